@@ -1,4 +1,4 @@
-//! Tests `examples/billing.rs` with a file of deliveries.
+//! Tests `examples/billing` with a file of deliveries.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;

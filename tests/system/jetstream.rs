@@ -1,4 +1,4 @@
-//! Tests `examples/publish.rs`, and `examples/billing.rs` with a JetStream stream.
+//! Tests `examples/publish.rs`, and `examples/billing` with a JetStream stream.
 
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests the metrics of `examples/billing.rs`, and that the guide, the dashboard and the alerts use the right names.
+//! Tests the metrics of `examples/billing`, and that the guide, the dashboard and the alerts use the right names.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Tests `examples/orders_api.rs` with clients that repeat their requests, while the service is killed again and again.
+//! Tests `examples/orders_api` with clients that repeat their requests, while the service is killed again and again.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Tests `examples/payments.rs`.
+//! Tests `examples/payments`.
 
 use std::process::Command;
 

@@ -24,21 +24,15 @@ use inbox::{BoxError, Inbox, InboxStore, MessageId, Outcome, Pending, Transactio
 use serde::Deserialize;
 
 #[cfg(feature = "nats")]
-#[path = "billing/live.rs"]
 mod live;
 #[cfg(feature = "metrics")]
-#[path = "billing/metrics.rs"]
 mod metrics;
 #[cfg(feature = "mysql")]
-#[path = "billing/mysql.rs"]
 mod mysql;
 #[cfg(feature = "postgres")]
-#[path = "billing/postgres.rs"]
 mod postgres;
 #[cfg(feature = "redis")]
-#[path = "billing/redis.rs"]
 mod redis;
-#[path = "billing/sqlite.rs"]
 mod sqlite;
 
 type Result<T, E = BoxError> = std::result::Result<T, E>;

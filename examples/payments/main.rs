@@ -21,7 +21,6 @@ use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
-#[path = "payments/service.rs"]
 mod service;
 
 type Result<T, E = BoxError> = std::result::Result<T, E>;

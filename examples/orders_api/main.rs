@@ -31,9 +31,7 @@ use inbox::{BoxError, Inbox, Purge, Transactions, Upkeep, async_trait};
 use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "postgres")]
-#[path = "orders_api/postgres.rs"]
 mod postgres;
-#[path = "orders_api/sqlite.rs"]
 mod sqlite;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
