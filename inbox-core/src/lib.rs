@@ -51,51 +51,40 @@
 //! | authors of stores | [`InboxStore`], [`Transactions`], [`ClaimIn`], [`Upkeep`], [`Pending`] |
 //! | errors | [`Error`], [`ErrorKind`] |
 
-mod answer;
-mod blocking;
-mod claim;
-mod counts;
-mod delivery;
 mod error;
-mod headers;
-mod id;
 mod inbox;
-mod key;
-mod lease;
 mod memory;
 mod message;
-/// For the crate `inbox-consumer`.
-#[doc(hidden)]
-pub mod meter;
-mod operators;
-mod pending;
-mod process;
+mod outcome;
 mod retry;
 mod store;
-mod ticks;
-mod trace;
-mod upkeep;
+mod telemetry;
 
-pub use answer::Answer;
 pub use async_trait::async_trait;
-pub use blocking::blocking;
-pub use claim::{Claim, InFlight, Processed};
-pub use counts::Counts;
-pub use delivery::{Delivery, Fingerprint};
 pub use error::{BoxError, Error, ErrorKind, Result};
-pub use headers::Headers;
-pub use id::MessageId;
 pub use inbox::Inbox;
-pub use key::{ConsumerGroup, Key, check_name};
+pub use inbox::answer::Answer;
+pub use inbox::operators::{ErrorCount, GroupStats, RetryOutcome};
+pub use inbox::process::batch::FailedAt;
+pub use inbox::process::handler_error::boxed;
 pub use memory::{MemoryInbox, MemoryTx};
-pub use message::Message;
-pub use operators::{ErrorCount, GroupStats, RetryOutcome};
-pub use pending::{Acquired, Lease, Pending, PendingCounts, PendingMessage, PendingState};
-pub use process::{FailedAt, Outcome, boxed};
+pub use message::delivery::{Delivery, Fingerprint};
+pub use message::headers::Headers;
+pub use message::id::MessageId;
+pub use message::key::{ConsumerGroup, Key, check_name};
+pub use message::{Lease, Message};
+pub use outcome::Outcome;
 pub use retry::RetryPolicy;
-pub use store::{ClaimIn, InboxStore, Transactions, Upkeep};
-pub use ticks::{duration_to_ticks, from_ticks, to_ticks};
-pub use upkeep::{Finding, Health, Purge, Purged, Record, RecordCounts, Severity, WaitPolicy, try_tables};
+pub use store::blocking::blocking;
+pub use store::claim::{Claim, InFlight, Processed, WaitPolicy};
+pub use store::health::{Finding, Health, Severity, try_tables};
+pub use store::pending::{Acquired, Pending, PendingCounts, PendingMessage, PendingState};
+pub use store::ticks::{duration_to_ticks, from_ticks, to_ticks};
+pub use store::upkeep::{Purge, Purged, Record, RecordCounts, Upkeep};
+pub use store::{ClaimIn, InboxStore, Transactions};
+pub use telemetry::counts::Counts;
+#[doc(hidden)]
+pub use telemetry::meter;
 /// Re-exported because [`MessageId`] uses `uuid::Uuid` in its public API.
 #[doc(no_inline)]
 pub use uuid;

@@ -1,14 +1,18 @@
-//! The traits that stores implement: [`InboxStore`], [`Transactions`], [`ClaimIn`] and [`Upkeep`].
+//! The traits that every store implements: [`InboxStore`], [`Transactions`] and [`ClaimIn`].
+
+pub(crate) mod blocking;
+pub(crate) mod claim;
+pub(crate) mod health;
+pub(crate) mod pending;
+pub(crate) mod ticks;
+pub(crate) mod upkeep;
 
 use std::error::Error as StdError;
 use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{
-    Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, Key, MessageId, Pending, Purge, Purged, Record,
-    RecordCounts, Result,
-};
+use crate::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Key, Pending, Result};
 
 /// A store that keeps a record of each processed message. Implement this trait to use the inbox with another database.
 ///
@@ -84,7 +88,7 @@ pub trait InboxStore: Send + Sync + 'static {
     ///
     /// - [`ErrorKind::Busy`], [`ErrorKind::Conflict`] or [`ErrorKind::Unavailable`] if running the whole transaction
     ///   again may succeed.
-    /// - [`ErrorKind::Schema`] if the table is missing. The error message must mention [`setup`](Upkeep::setup).
+    /// - [`ErrorKind::Schema`] if the table is missing. The error message must mention [`setup`](crate::Upkeep::setup).
     /// - [`ErrorKind::TransactionEnded`] if `tx` can no longer be used.
     async fn try_claim(&self, tx: &mut Self::Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim>;
 
@@ -288,112 +292,5 @@ impl<S: InboxStore + ?Sized> ClaimIn<S::Tx> for S {
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
         self.try_claim_batch(tx, group, deliveries).await
-    }
-}
-
-/// Creates and checks the store's table, and finds and deletes records.
-#[async_trait]
-pub trait Upkeep: InboxStore {
-    /// Creates the store's table if it does not exist. Applications call this at every start, even from several
-    /// processes at once.
-    ///
-    /// # Errors
-    ///
-    /// Implementations return [`ErrorKind::Denied`] if the database user lacks privileges, and [`ErrorKind::Schema`] if
-    /// an incompatible table exists. The message of a `Denied` error contains the SQL to run as a privileged user.
-    async fn setup(&self) -> Result<()>;
-
-    /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
-    /// guarantee](crate#the-guarantee). Changes nothing.
-    ///
-    /// The default implementation only looks up a record. Override it if server settings can break the guarantee.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error only if the check itself is impossible, for example [`ErrorKind::Unavailable`]. Problems that
-    /// the check finds are in the returned [`Health`].
-    async fn check(&self) -> Result<Health> {
-        let mut health = Health::new();
-        // Whether this record exists does not matter.
-        let any = Key::new(ConsumerGroup::new("check")?, MessageId::MAX);
-        match self.find(&any).await {
-            Err(error) if error.kind() == ErrorKind::Schema => {
-                health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
-            }
-            found => drop(found?),
-        }
-        Ok(health)
-    }
-
-    /// Returns the committed record of `key`, or `None` if there is no record.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn find(&self, key: &Key) -> Result<Option<Record>>;
-
-    /// Deletes the record of `key`, so that the next delivery of the message is processed again. Returns `false` if
-    /// there was no record.
-    ///
-    /// Does not delete the record of a [pending message](Pending), unless the message was
-    /// [discarded](crate::PendingState::Discarded). In this case, deletes both the record and the message.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn forget(&self, key: &Key) -> Result<bool>;
-
-    /// Runs **one step** of a purge: deletes at most [`Purge::step`] records that are older than [`Purge::older_than`]
-    /// by the store's clock, and returns whether there may be more. [`Inbox::purge`](crate::Inbox::purge) calls this
-    /// method repeatedly.
-    ///
-    /// Does not delete the records of [pending messages](Pending), unless a message was
-    /// [discarded](crate::PendingState::Discarded) that long ago. In this case, deletes the message before its record,
-    /// or both together. Also deletes leases that ended that long ago.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn purge(&self, purge: &Purge) -> Result<Purged>;
-
-    /// Counts the records of a group that a [purge](Self::purge) would delete now.
-    ///
-    /// The default implementation returns [`ErrorKind::Unsupported`].
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
-        let _ = (group, older_than);
-        Err(Error::new(
-            ErrorKind::Unsupported,
-            "this store cannot count old records",
-        ))
-    }
-
-    /// Returns the groups that have records or pending messages, in alphabetical order. Implementations should be fast,
-    /// however many records there are.
-    ///
-    /// The command-line tool and the web page need this method and [`count_records`](Self::count_records). The default
-    /// implementations return [`ErrorKind::Unsupported`].
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
-        Err(Error::new(ErrorKind::Unsupported, "this store cannot list its groups"))
-    }
-
-    /// Counts the records of a group. If this would take longer than about a second, implementations return estimates.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
-        let _ = group;
-        Err(Error::new(
-            ErrorKind::Unsupported,
-            "this store cannot count its records",
-        ))
     }
 }

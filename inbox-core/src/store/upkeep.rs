@@ -1,13 +1,122 @@
-//! The types that [`Upkeep`](crate::Upkeep) uses, and [`WaitPolicy`].
+//! [`Upkeep`], and the types for records and purges.
 
-use std::fmt;
 use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime};
 
+use async_trait::async_trait;
+
 use crate::{
-    ConsumerGroup, Error, ErrorKind, Fingerprint, Key, Message, MessageId, Pending, PendingMessage, PendingState,
-    Processed, Result, to_ticks,
+    ConsumerGroup, Error, ErrorKind, Fingerprint, Health, InboxStore, Key, MessageId, Processed, Result, to_ticks,
 };
+#[cfg(doc)]
+use crate::{Pending, PendingState};
+
+/// Creates and checks the store's table, and finds and deletes records.
+#[async_trait]
+pub trait Upkeep: InboxStore {
+    /// Creates the store's table if it does not exist. Applications call this at every start, even from several
+    /// processes at once.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return [`ErrorKind::Denied`] if the database user lacks privileges, and [`ErrorKind::Schema`] if
+    /// an incompatible table exists. The message of a `Denied` error contains the SQL to run as a privileged user.
+    async fn setup(&self) -> Result<()>;
+
+    /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
+    /// guarantee](crate#the-guarantee). Changes nothing.
+    ///
+    /// The default implementation only looks up a record. Override it if server settings can break the guarantee.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error only if the check itself is impossible, for example [`ErrorKind::Unavailable`]. Problems that
+    /// the check finds are in the returned [`Health`].
+    async fn check(&self) -> Result<Health> {
+        let mut health = Health::new();
+        // Whether this record exists does not matter.
+        let any = Key::new(ConsumerGroup::new("check")?, MessageId::MAX);
+        match self.find(&any).await {
+            Err(error) if error.kind() == ErrorKind::Schema => {
+                health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
+            }
+            found => drop(found?),
+        }
+        Ok(health)
+    }
+
+    /// Returns the committed record of `key`, or `None` if there is no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn find(&self, key: &Key) -> Result<Option<Record>>;
+
+    /// Deletes the record of `key`, so that the next delivery of the message is processed again. Returns `false` if
+    /// there was no record.
+    ///
+    /// Does not delete the record of a [pending message](Pending), unless the message was
+    /// [discarded](crate::PendingState::Discarded). In this case, deletes both the record and the message.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn forget(&self, key: &Key) -> Result<bool>;
+
+    /// Runs **one step** of a purge: deletes at most [`Purge::step`] records that are older than [`Purge::older_than`]
+    /// by the store's clock, and returns whether there may be more. [`Inbox::purge`](crate::Inbox::purge) calls this
+    /// method repeatedly.
+    ///
+    /// Does not delete the records of [pending messages](Pending), unless a message was
+    /// [discarded](crate::PendingState::Discarded) that long ago. In this case, deletes the message before its record,
+    /// or both together. Also deletes leases that ended that long ago.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn purge(&self, purge: &Purge) -> Result<Purged>;
+
+    /// Counts the records of a group that a [purge](Self::purge) would delete now.
+    ///
+    /// The default implementation returns [`ErrorKind::Unsupported`].
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
+        let _ = (group, older_than);
+        Err(Error::new(
+            ErrorKind::Unsupported,
+            "this store cannot count old records",
+        ))
+    }
+
+    /// Returns the groups that have records or pending messages, in alphabetical order. Implementations should be fast,
+    /// however many records there are.
+    ///
+    /// The command-line tool and the web page need this method and [`count_records`](Self::count_records). The default
+    /// implementations return [`ErrorKind::Unsupported`].
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
+        Err(Error::new(ErrorKind::Unsupported, "this store cannot list its groups"))
+    }
+
+    /// Counts the records of a group. If this would take longer than about a second, implementations return estimates.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
+        let _ = group;
+        Err(Error::new(
+            ErrorKind::Unsupported,
+            "this store cannot count its records",
+        ))
+    }
+}
 
 /// A committed record of a processed message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,119 +196,6 @@ impl Default for RecordCounts {
     }
 }
 
-/// The result of [`Upkeep::check`](crate::Upkeep::check). Prints `healthy`, or one line per problem.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Health {
-    findings: Vec<Finding>,
-}
-
-impl Health {
-    /// Creates a result that contains no problems.
-    pub const fn new() -> Self {
-        Self { findings: Vec::new() }
-    }
-
-    /// Adds a problem that prevents claims or breaks the exactly-once guarantee, and says how to fix it.
-    pub fn fault(&mut self, problem: impl Into<String>, remedy: impl Into<String>) {
-        self.add(Severity::Fault, problem.into(), remedy.into());
-    }
-
-    /// Adds a problem that neither prevents claims nor breaks the exactly-once guarantee, and says how to fix it.
-    pub fn warning(&mut self, problem: impl Into<String>, remedy: impl Into<String>) {
-        self.add(Severity::Warning, problem.into(), remedy.into());
-    }
-
-    fn add(&mut self, severity: Severity, problem: String, remedy: String) {
-        self.findings.push(Finding {
-            severity,
-            problem,
-            remedy,
-        });
-    }
-
-    /// Returns `true` if messages can be claimed and the exactly-once guarantee holds, even if there are warnings.
-    pub fn is_healthy(&self) -> bool {
-        self.findings.iter().all(|finding| finding.severity != Severity::Fault)
-    }
-
-    /// Returns all problems, including warnings.
-    pub fn findings(&self) -> &[Finding] {
-        &self.findings
-    }
-}
-
-impl fmt::Display for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.findings.is_empty() {
-            return f.write_str("healthy");
-        }
-        for (index, finding) in self.findings.iter().enumerate() {
-            if index > 0 {
-                f.write_str("\n")?;
-            }
-            write!(f, "{finding}")?;
-        }
-        Ok(())
-    }
-}
-
-/// A problem that a check found.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Finding {
-    /// How severe the problem is.
-    pub severity: Severity,
-    /// The problem and its consequence.
-    pub problem: String,
-    /// How to fix the problem.
-    pub remedy: String,
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let severity = match self.severity {
-            Severity::Fault => "fault",
-            Severity::Warning => "warning",
-        };
-        write!(f, "{severity}: {}; {}", self.problem, self.remedy)
-    }
-}
-
-/// The severity of a [`Finding`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Severity {
-    /// Messages can be claimed, and the exactly-once guarantee holds.
-    Warning,
-    /// Messages cannot be claimed, or the exactly-once guarantee does not hold.
-    Fault,
-}
-
-/// Claims a test message twice in `tx`, then [parks](Pending::park) and [settles](Pending::settle) it, to check that
-/// the store's tables can be used.
-///
-/// This is a building block for [`Upkeep::setup`](crate::Upkeep::setup) and [`Upkeep::check`](crate::Upkeep::check).
-/// Roll back `tx` afterwards.
-///
-/// # Errors
-///
-/// Returns the errors of [`InboxStore::try_claim`](crate::InboxStore::try_claim) and [`Pending::park`], and
-/// [`ErrorKind::Schema`] if the first claim is not new, or if the second one is.
-pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
-    let (id, group) = (MessageId::random(), ConsumerGroup::new("inbox check")?);
-    let first = store.try_claim(tx, &group, id.into()).await?;
-    let second = store.try_claim(tx, &group, id.into()).await?;
-    if !first.is_new() || second.is_new() {
-        return Err(Error::new(
-            ErrorKind::Schema,
-            "the inbox's table does not distinguish new messages from duplicates; compare its primary key with \
-             `setup_sql`, and remove its triggers",
-        ));
-    }
-    let pending = PendingMessage::new(group, Message::new(id, ""), PendingState::Waiting);
-    store.park(tx, &pending, Duration::ZERO).await?;
-    store.settle(tx, &pending.key(), 0).await.map(drop)
-}
-
 /// Selects the records to delete.
 ///
 /// ```
@@ -219,7 +215,7 @@ pub struct Purge {
     /// message's record is deleted, the next delivery is processed again.
     pub older_than: Duration,
     /// Delete only this group's records. If this is `None`, [`Inbox::purge_with`](crate::Inbox::purge_with) deletes the
-    /// records of the inbox's own group, and [`Upkeep::purge`](crate::Upkeep::purge) those of all groups.
+    /// records of the inbox's own group, and [`Upkeep::purge`] those of all groups.
     pub group: Option<ConsumerGroup>,
     /// The maximum number of records to delete in one step. The default is 1,000.
     pub step: NonZeroU32,
@@ -294,19 +290,6 @@ impl Purged {
     pub const fn new(removed: u64, more: bool) -> Self {
         Self { removed, more }
     }
-}
-
-/// What a claim does if another open transaction has claimed the message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum WaitPolicy {
-    /// Wait until that transaction ends. The answer is then [`Claim::New`](crate::Claim::New) if it rolled back, and
-    /// [`Claim::Duplicate`](crate::Claim::Duplicate) if it committed.
-    #[default]
-    Wait,
-    /// Return [`Claim::InFlight`](crate::Claim::InFlight) immediately.
-    DontWait,
-    /// Wait at most this long, then return [`Claim::InFlight`](crate::Claim::InFlight).
-    AtMost(Duration),
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
-use crate::{ConsumerGroup, InFlight, Inbox, InboxStore, Key, Message, MessageId, Processed, Result};
+use crate::{ConsumerGroup, InFlight, InboxStore, Key, Lease, Message, Processed, Result};
 
 /// The optional part of a store that keeps messages which still need work: retries, dead letters and leases.
 ///
@@ -20,7 +20,7 @@ use crate::{ConsumerGroup, InFlight, Inbox, InboxStore, Key, Message, MessageId,
 /// | yes | in any other state | taken over from the broker: waiting for its next attempt, being processed, or a dead letter |
 ///
 /// A store that implements this trait also overrides [`Transactions::pending`](crate::Transactions::pending).
-/// Applications use the methods of [`Inbox`] instead of this trait.
+/// Applications use the methods of [`Inbox`](crate::Inbox) instead of this trait.
 ///
 /// # Rules
 ///
@@ -257,18 +257,6 @@ impl PendingState {
     }
 }
 
-/// Temporary ownership of a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Lease {
-    /// The message.
-    pub id: MessageId,
-    /// The fencing token, which is greater than in all earlier leases of the message. A service that remembers the
-    /// greatest token can reject calls from consumers that have lost their lease.
-    pub token: i64,
-    /// The number of attempts so far, including this one.
-    pub attempt: u32,
-}
-
 /// The result of [`Pending::acquire`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "process the message only under the lease"]
@@ -314,66 +302,5 @@ impl PendingCounts {
             PendingState::Discarded => self.discarded = count,
             PendingState::Leased => self.leased = count,
         }
-    }
-}
-
-/// Methods for operators, to inspect and retry pending messages of the inbox's group.
-impl<S: Pending> Inbox<S> {
-    /// Returns a page of pending messages, oldest first, without headers and payloads.
-    ///
-    /// If `state` is given, such as [`PendingState::Dead`], returns only messages in that state. `after` is the last
-    /// message of the previous page.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Pending::list_pending`].
-    pub async fn list_pending(
-        &self,
-        state: impl Into<Option<PendingState>> + Send,
-        after: Option<&PendingMessage>,
-        limit: u32,
-    ) -> Result<Vec<PendingMessage>> {
-        self.store.list_pending(self.group(), state.into(), after, limit).await
-    }
-
-    /// Returns a pending message with its headers and payload.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Pending::find_pending`].
-    pub async fn find_pending(&self, id: MessageId) -> Result<Option<PendingMessage>> {
-        self.store.find_pending(&self.key(id)).await
-    }
-
-    /// Counts the pending messages.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Pending::count_pending`].
-    pub async fn count_pending(&self) -> Result<PendingCounts> {
-        self.store.count_pending(self.group()).await
-    }
-
-    /// Retries a dead letter, a waiting message or a [discarded](Self::discard) one now. A consumer of the group
-    /// processes it, and its attempts start again at 1. Returns `false` if there is no such message.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Pending::retry`].
-    pub async fn retry(&self, id: MessageId) -> Result<bool> {
-        self.store.retry(&self.key(id)).await
-    }
-
-    /// Gives up a dead letter or a waiting message. Consumers no longer process it, and redeliveries are duplicates.
-    /// Returns `false` if there is no such message.
-    ///
-    /// To undo this, [retry](Self::retry) the message. This is possible until a [purge](Self::purge) deletes the
-    /// message, which is when it was discarded longer ago than the purge keeps records.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Pending::discard`].
-    pub async fn discard(&self, id: MessageId) -> Result<bool> {
-        self.store.discard(&self.key(id)).await
     }
 }

@@ -103,3 +103,16 @@ impl InFlight {
         self
     }
 }
+
+/// What a claim does if another open transaction has claimed the message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub enum WaitPolicy {
+    /// Wait until that transaction ends. The answer is then [`Claim::New`] if it rolled back, and
+    /// [`Claim::Duplicate`] if it committed.
+    #[default]
+    Wait,
+    /// Return [`Claim::InFlight`] immediately.
+    DontWait,
+    /// Wait at most this long, then return [`Claim::InFlight`].
+    AtMost(Duration),
+}

@@ -6,8 +6,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::process::Failure;
-use crate::retry::YEAR;
+use super::process::attempts::YEAR;
+use super::process::failure::Failure;
 use crate::{
     Acquired, BoxError, Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Key, Lease, Outcome, Pending, Result,
     Transactions, meter,

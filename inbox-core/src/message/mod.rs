@@ -1,9 +1,14 @@
 //! [`Message`], a message from any broker.
 
+pub(crate) mod delivery;
+pub(crate) mod headers;
+pub(crate) mod id;
+pub(crate) mod key;
+
 use std::fmt;
 use std::time::SystemTime;
 
-use crate::{Headers, Lease, MessageId};
+use crate::{Headers, MessageId};
 
 /// A message from any broker.
 ///
@@ -71,4 +76,16 @@ impl fmt::Debug for Message {
             .field("attempt", &self.attempt)
             .finish_non_exhaustive()
     }
+}
+
+/// Temporary ownership of a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Lease {
+    /// The message.
+    pub id: MessageId,
+    /// The fencing token, which is greater than in all earlier leases of the message. A service that remembers the
+    /// greatest token can reject calls from consumers that have lost their lease.
+    pub token: i64,
+    /// The number of attempts so far, including this one.
+    pub attempt: u32,
 }

@@ -1,0 +1,127 @@
+//! Claims in the caller's transaction.
+
+use crate::{Claim, ClaimIn, Delivery, Error, ErrorKind, Inbox, InboxStore, Processed, Result};
+
+impl<S: InboxStore> Inbox<S> {
+    /// Claims a message in your open transaction.
+    ///
+    /// If the answer is [`Claim::New`], process the message in `tx` and commit `tx`, which also commits the message's
+    /// record. After any other answer, `tx` contains no new record, and you can continue to use it.
+    ///
+    /// Most stores claim a new message in one round trip.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe, because it writes nothing outside `tx`. If you drop the future, roll back `tx`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`InboxStore::try_claim`], and [`ErrorKind::PayloadMismatch`] if the message was already
+    /// processed with a different payload. After any error, roll back `tx`. If the error [is
+    /// retryable](Error::is_retryable), run the whole transaction again.
+    pub async fn try_claim<T>(&self, tx: &mut T, delivery: impl Into<Delivery>) -> Result<Claim>
+    where
+        T: Send,
+        S: ClaimIn<T>,
+    {
+        let delivery = delivery.into();
+        let claim = self.store.claim_in(tx, &self.group, delivery).await;
+        self.verify(claim, &delivery)
+    }
+
+    /// Claims several messages in your open transaction. Returns one answer per message, in the same order.
+    ///
+    /// If a message was already processed with a different payload, only the answer for that message is an error. If
+    /// the batch contains an id more than once, only the first occurrence can be [`Claim::New`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`try_claim`](Self::try_claim) if the whole batch fails.
+    pub async fn try_claim_batch<T>(&self, tx: &mut T, deliveries: &[Delivery]) -> Result<Vec<Result<Claim>>>
+    where
+        T: Send,
+        S: ClaimIn<T>,
+    {
+        // The store gets each id once and in ascending order, so that two batches cannot deadlock.
+        let mut distinct = deliveries.to_vec();
+        distinct.sort_by_key(Delivery::id);
+        distinct.dedup_by_key(|delivery| delivery.id());
+        let claims = self.claim_distinct(tx, &distinct).await;
+        let mut claims = claims.inspect_err(|_| self.counters.add_errors(deliveries.len()))?;
+        let answers = deliveries.iter().map(|delivery| {
+            let index = distinct.partition_point(|other| other.id() < delivery.id());
+            // A later occurrence of this id in the batch is a duplicate.
+            let next = match &claims[index] {
+                Claim::New => Claim::Duplicate(Processed::new(None, distinct[index].fingerprint())),
+                claim => claim.clone(),
+            };
+            self.verify(Ok(std::mem::replace(&mut claims[index], next)), delivery)
+        });
+        Ok(answers.collect())
+    }
+
+    async fn claim_distinct<T>(&self, tx: &mut T, deliveries: &[Delivery]) -> Result<Vec<Claim>>
+    where
+        T: Send,
+        S: ClaimIn<T>,
+    {
+        // The statement for a single message is cheaper.
+        if let [delivery] = *deliveries {
+            return Ok(vec![self.store.claim_in(tx, &self.group, delivery).await?]);
+        }
+        let claims = self.store.claim_batch_in(tx, &self.group, deliveries).await?;
+        if claims.len() != deliveries.len() {
+            let message = format!(
+                "the store returned {} answers for {} claims; this is a bug in the store; test it with inbox-conformance",
+                claims.len(),
+                deliveries.len()
+            );
+            return Err(Error::new(ErrorKind::Store, message));
+        }
+        Ok(claims)
+    }
+
+    /// Claims a message in your open transaction, and returns `true` if the message was already processed. If this
+    /// method returns `false`, process the message in `tx`.
+    ///
+    /// This is a simpler form of [`try_claim`](Self::try_claim).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`try_claim`](Self::try_claim), and [`ErrorKind::InFlight`], which is retryable, if
+    /// another consumer is processing the message.
+    pub async fn is_duplicate<T>(&self, tx: &mut T, delivery: impl Into<Delivery>) -> Result<bool>
+    where
+        T: Send,
+        S: ClaimIn<T>,
+    {
+        let delivery = delivery.into();
+        match self.try_claim(tx, delivery).await? {
+            Claim::New => Ok(false),
+            Claim::Duplicate(_) => Ok(true),
+            Claim::InFlight(_) => Err(Error::new(
+                ErrorKind::InFlight,
+                format!(
+                    "another consumer of group {} is processing message {}; do not acknowledge the message, so that \
+                     the broker delivers it again",
+                    self.group,
+                    delivery.id()
+                ),
+            )),
+        }
+    }
+
+    /// Compares the payload's fingerprint with the recorded one, then counts and logs the answer.
+    pub(crate) fn verify(&self, claim: Result<Claim>, delivery: &Delivery) -> Result<Claim> {
+        let claim = claim.and_then(|claim| claim.verified(delivery));
+        self.counters.count(&claim);
+        let answer = match &claim {
+            Ok(Claim::New) => "new",
+            Ok(Claim::Duplicate(_)) => "duplicate",
+            Ok(Claim::InFlight(_)) => "in flight",
+            Err(_) => "error",
+        };
+        tracing::debug!(group = %self.group, message_id = %delivery.id(), claim = answer, "claimed");
+        claim
+    }
+}

@@ -1,0 +1,36 @@
+//! Questions that are answered by a claim which is rolled back.
+
+use crate::{Claim, Delivery, Inbox, MessageId, Processed, Result, Transactions};
+
+impl<S: Transactions> Inbox<S> {
+    /// Checks that messages can be processed now: claims a message that does not exist, and rolls back. This fails, for
+    /// example, if the database is unavailable or read-only.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Transactions`] and [`InboxStore`](crate::InboxStore).
+    pub async fn probe(&self) -> Result<()> {
+        let id = MessageId::random();
+        let mut tx = self.store.begin().await?;
+        let _ = self.store.try_claim(&mut tx, self.group(), id.into()).await?;
+        self.store.rollback(tx).await?;
+        match self.store.pending() {
+            Some(store) => store.find_pending(&self.key(id)).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the record of a message if the message needs no more work. For the crate `inbox-consumer`.
+    #[doc(hidden)]
+    pub async fn find_processed(&self, delivery: Delivery) -> Result<Option<Processed>> {
+        let mut tx = self.store.begin().await?;
+        let claim = self.store.try_claim(&mut tx, self.group(), delivery).await;
+        self.store.rollback(tx).await?;
+        let Claim::Duplicate(processed) = claim?.verified(&delivery)? else {
+            return Ok(None);
+        };
+        // A pending message has a record, too. It is created before or with its record, so look for it afterwards.
+        let pending = self.pending()?.find_pending(&self.key(delivery.id())).await?;
+        Ok(pending.is_none().then_some(processed))
+    }
+}

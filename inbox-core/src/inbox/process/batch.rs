@@ -1,0 +1,247 @@
+//! [`Inbox::process_batch`]: several messages in one transaction, which is split if it fails.
+
+use std::fmt;
+
+use super::attempts::Deadline;
+use super::failure::Failure;
+use crate::{BoxError, Claim, Delivery, Error, ErrorKind, Inbox, Outcome, Result, Transactions, boxed, meter};
+
+impl<S: Transactions> Inbox<S> {
+    /// Processes several messages in one transaction: claims all of them at once, runs `handler` once with the new
+    /// ones, and commits once.
+    ///
+    /// `delivery_of` returns the id of a message, as a [`MessageId`](crate::MessageId), a [`Delivery`], or a `Result`
+    /// with one of them. If it returns an error, that error is the message's outcome.
+    ///
+    /// The handler gets the new messages in their original order. If there are none, it does not run.
+    ///
+    /// If the handler fails, the transaction is rolled back, and each half of the batch is processed separately, and so
+    /// on. In the end, only the bad message fails. The handler can therefore run several times for the same message. If
+    /// the handler knows which message failed, it can return [`FailedAt`]. The others are then processed without that
+    /// message.
+    ///
+    /// Returns one outcome per message, in the same order. Acknowledge a message if its outcome [allows
+    /// it](Outcome::may_acknowledge). If the store becomes unavailable, all remaining messages get that error.
+    ///
+    /// In a spawned task, `M` must be an owned type such as `Order`, not `&Order`, because the compiler cannot prove
+    /// that the reference is `Send`.
+    ///
+    /// ```
+    /// # use inbox_core::{Inbox, MemoryInbox, MessageId, Outcome};
+    /// # struct Order { id: MessageId, cents: u64 }
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// # let inbox = Inbox::new(MemoryInbox::with_state(0), "billing")?;
+    /// # let orders = [Order { id: MessageId::new("a")?, cents: 100 }, Order { id: MessageId::new("b")?, cents: 50 }];
+    /// let outcomes = inbox.process_batch(&orders, |order| order.id, async |tx, new| {
+    ///     for order in new {
+    ///         let cents = order.cents;
+    ///         tx.apply(move |total| *total += cents);
+    ///     }
+    ///     Ok::<_, inbox_core::Error>(())
+    /// }).await;
+    /// for (_order, outcome) in orders.iter().zip(outcomes) {
+    ///     if outcome?.may_acknowledge() { /* acknowledge the order's message */ }
+    /// }
+    /// # assert_eq!(inbox.store().state(|total| *total), 150);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the current transaction behaves as in [`process`](Self::process). Parts of the batch
+    /// that are already committed stay committed.
+    pub async fn process_batch<M, D, E, F>(
+        &self,
+        messages: &[M],
+        delivery_of: impl Fn(&M) -> D,
+        handler: F,
+    ) -> Vec<Result<Outcome<()>>>
+    where
+        D: TryInto<Delivery>,
+        Error: From<D::Error>,
+        F: AsyncFnOnce(&mut S::Tx, &[&M]) -> Result<(), E> + Clone,
+        E: Into<BoxError> + 'static,
+    {
+        // `None` if a message was not processed.
+        let mut outcomes: Vec<Option<Result<Outcome<()>>>> = messages.iter().map(|_| None).collect();
+        let mut batch = Vec::with_capacity(messages.len());
+        for (position, message) in messages.iter().enumerate() {
+            match delivery_of(message).try_into() {
+                Ok(delivery) => batch.push((position, delivery)),
+                Err(error) => {
+                    outcomes[position] = Some(Err(error.into()));
+                    if self.is_ordered {
+                        break;
+                    }
+                }
+            }
+        }
+        let mut attempts = self.attempts();
+        // The parts that are still to be processed, in reverse order.
+        let mut parts = vec![batch];
+        while let Some(mut part) = parts.pop() {
+            let attempt = self.attempt_batch(messages, &part, handler.clone(), attempts.deadline);
+            let failure = match attempt.await {
+                Ok(done) => {
+                    attempts.succeeded();
+                    for ((position, _), outcome) in part.into_iter().zip(done) {
+                        set_outcome(&mut outcomes[position], outcome);
+                    }
+                    continue;
+                }
+                Err(failure) => failure,
+            };
+            let Err(mut failure) = attempts.pause_after(failure).await else {
+                parts.push(part);
+                continue;
+            };
+            if let [(position, _)] = part[..] {
+                failure.failed = vec![position];
+            }
+            for &position in &failure.failed {
+                set_outcome(&mut outcomes[position], Err(failure.error.clone()));
+            }
+            if failure.of_the_store {
+                // The other messages get the store's error, not the handler's.
+                let error = failure.rollback.unwrap_or(failure.error);
+                for (position, _) in part.into_iter().chain(parts.into_iter().flatten()) {
+                    set_outcome(&mut outcomes[position], Err(error.clone()));
+                }
+                break;
+            }
+            for &position in &failure.recorded {
+                outcomes[position] = Some(Err(failure.error.clone()));
+            }
+            tracing::debug!(error = %failure.error, messages = part.len(), "the batch failed; processing it in parts");
+            // Split the part at the first message that failed, or in the middle if that is unknown.
+            let middle = failure.failed.first().map_or(part[part.len() / 2].0, |first| *first);
+            part.retain(|(position, _)| !failure.failed.contains(position));
+            let mut after = part.split_off(part.partition_point(|(position, _)| *position < middle));
+            if self.is_ordered && !(failure.failed.is_empty() && failure.recorded.is_empty()) {
+                // Leave the later messages to the caller, except those that may have a record now.
+                parts.clear();
+                if failure.recorded.is_empty() {
+                    after.clear();
+                }
+            }
+            parts.extend([after, part]);
+        }
+        let outcomes: Vec<Result<Outcome<()>>> = outcomes.into_iter().map_while(|outcome| outcome).collect();
+        if self.is_metered {
+            for outcome in &outcomes {
+                meter::message(self.group(), outcome.as_ref());
+            }
+        }
+        outcomes
+    }
+
+    /// Makes one attempt to process a part of a batch in a transaction. `part` contains the positions of its messages.
+    async fn attempt_batch<M, E, F>(
+        &self,
+        messages: &[M],
+        part: &[(usize, Delivery)],
+        handler: F,
+        deadline: Deadline,
+    ) -> Result<Vec<Result<Outcome<()>>>, Failure>
+    where
+        F: AsyncFnOnce(&mut S::Tx, &[&M]) -> Result<(), E>,
+        E: Into<BoxError> + 'static,
+    {
+        if part.is_empty() {
+            return Ok(Vec::new());
+        }
+        let deliveries: Vec<Delivery> = part.iter().map(|(_, delivery)| *delivery).collect();
+        let (mut tx, claims) = self.begin(&deliveries, deadline).await?;
+        let claimed = part.iter().zip(&claims);
+        let new = claimed.filter(|(_, claim)| matches!(claim, Ok(Claim::New)));
+        let new: Vec<usize> = new.map(|((position, _), _)| *position).collect();
+        if new.is_empty() {
+            let _ = deadline.wait(self.roll_back(tx)).await;
+        } else {
+            let new_messages: Vec<&M> = new.iter().map(|position| &messages[*position]).collect();
+            let mut failed = Vec::new();
+            let run = async {
+                let _time = self.is_metered.then(|| meter::time(self.group(), "handle"));
+                let result = handler(&mut tx, &new_messages).await.map_err(boxed);
+                result.map_err(|error| match error.downcast::<FailedAt>() {
+                    Ok(at) => {
+                        failed = at.positions;
+                        self.handler_error(at.error)
+                    }
+                    Err(error) => self.handler_error(error),
+                })
+            };
+            let result = deadline.wait(run).await;
+            if let Err(mut failure) = self.end(tx, result, deadline).await {
+                failure.failed = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
+                if failure.error.kind() == ErrorKind::TransactionEnded {
+                    failure.recorded = new;
+                }
+                return Err(failure);
+            }
+        }
+        let mut outcomes = Vec::with_capacity(claims.len());
+        for (claim, delivery) in claims.into_iter().zip(deliveries) {
+            outcomes.push(match claim {
+                Ok(Claim::New) => Ok(Outcome::Processed(())),
+                Ok(Claim::Duplicate(processed)) => Ok(Outcome::Duplicate(processed)),
+                Ok(Claim::InFlight(in_flight)) => Ok(self.in_flight(delivery, in_flight, deadline).await),
+                Err(error) => Err(error),
+            });
+        }
+        Ok(outcomes)
+    }
+}
+
+/// An error that tells [`Inbox::process_batch`] which messages of the batch failed.
+///
+/// ```
+/// # use inbox_core::{BoxError, FailedAt, Inbox, MemoryInbox, MessageId};
+/// # fn check(id: MessageId) -> Result<(), BoxError> { Ok(()) }
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+/// # let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
+/// # let ids = [MessageId::new("a")?];
+/// inbox.process_batch(&ids, |id| *id, async |_tx, new| {
+///     for (position, &&id) in new.iter().enumerate() {
+///         check(id).map_err(|error| FailedAt::new([position], error))?;
+///     }
+///     Ok::<_, BoxError>(())
+/// }).await;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct FailedAt {
+    positions: Vec<usize>,
+    error: BoxError,
+}
+
+impl FailedAt {
+    /// Creates the error for the messages at these positions, which failed because of `error`. The positions refer to
+    /// the slice that the handler received, in ascending order.
+    pub fn new(positions: impl Into<Vec<usize>>, error: impl Into<BoxError>) -> Self {
+        Self {
+            positions: positions.into(),
+            error: error.into(),
+        }
+    }
+}
+
+impl fmt::Display for FailedAt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the messages at positions {:?} failed", self.positions)
+    }
+}
+
+impl std::error::Error for FailedAt {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&*self.error)
+    }
+}
+
+/// Stores a message's outcome, but keeps an earlier error unless the message was processed now. Such an error means
+/// that a handler ended its transaction itself. The message may then have a record although it was not processed.
+fn set_outcome(earlier: &mut Option<Result<Outcome<()>>>, outcome: Result<Outcome<()>>) {
+    if !matches!(earlier, Some(Err(_))) || matches!(outcome, Ok(Outcome::Processed(()))) {
+        *earlier = Some(outcome);
+    }
+}

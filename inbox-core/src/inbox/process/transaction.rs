@@ -1,0 +1,142 @@
+//! Begins, commits and rolls back the transaction of one attempt.
+
+use std::time::Duration;
+
+use super::attempts::Deadline;
+use super::failure::Failure;
+use crate::{Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Outcome, PendingState, Result, Transactions, meter};
+
+impl<S: Transactions> Inbox<S> {
+    /// Begins a transaction and claims the messages in it.
+    pub(super) async fn begin(
+        &self,
+        deliveries: &[Delivery],
+        deadline: Deadline,
+    ) -> Result<(S::Tx, Vec<Result<Claim>>), Failure> {
+        let begin = async {
+            match deliveries {
+                &[delivery] if delivery.token().is_none() => self.store.begin_with_claim(self.group(), delivery).await,
+                _ => Ok((self.store.begin().await?, false)),
+            }
+        };
+        let answer = deadline.answer(begin, ErrorKind::Busy).await;
+        let (mut tx, is_new) = answer.map_err(Failure::of_the_store)?;
+        if is_new {
+            return Ok((tx, vec![self.verify(Ok(Claim::New), &deliveries[0])]));
+        }
+        let claims = self.claim_or_settle_all(&mut tx, deliveries);
+        match deadline.answer(claims, ErrorKind::Busy).await {
+            Ok(claims) => Ok((tx, claims)),
+            Err(error) => Err(self.abort(tx, Failure::of_the_claim(error), deadline).await),
+        }
+    }
+
+    /// Claims a message. If the delivery has a lease, ends the lease in the same transaction.
+    async fn claim_or_settle(&self, tx: &mut S::Tx, delivery: Delivery) -> Result<Claim> {
+        let Some(token) = delivery.token() else {
+            return self.try_claim(tx, delivery).await;
+        };
+        match self.pending()?.settle(tx, &self.key(delivery.id()), token).await? {
+            None => {
+                meter::lost_leases(self.group(), 1);
+                Ok(Claim::InFlight(InFlight::new()))
+            }
+            Some(PendingState::Leased) => self.try_claim(tx, delivery).await,
+            // The message already has a record, from when the store took it over.
+            Some(_) => Ok(Claim::New),
+        }
+    }
+
+    async fn claim_or_settle_all(&self, tx: &mut S::Tx, deliveries: &[Delivery]) -> Result<Vec<Result<Claim>>> {
+        if deliveries.iter().all(|delivery| delivery.token().is_none()) {
+            return self.try_claim_batch(tx, deliveries).await;
+        }
+        let mut claims = Vec::with_capacity(deliveries.len());
+        for &delivery in deliveries {
+            claims.push(match self.claim_or_settle(tx, delivery).await {
+                Err(error) if error.kind() != ErrorKind::PayloadMismatch => return Err(error),
+                claim => claim,
+            });
+        }
+        Ok(claims)
+    }
+
+    /// Returns the outcome of a message that is in flight. If this is because its lease is lost, the message may be
+    /// processed. For example, an earlier attempt may have committed without getting an answer.
+    pub(super) async fn in_flight<T>(&self, delivery: Delivery, in_flight: InFlight, deadline: Deadline) -> Outcome<T> {
+        if delivery.token().is_some() {
+            let processed = deadline.answer(self.find_processed(delivery), ErrorKind::Busy).await;
+            if let Ok(Some(processed)) = processed {
+                return Outcome::Duplicate(processed);
+            }
+        }
+        Outcome::InFlight(in_flight)
+    }
+
+    /// Commits if the handler succeeded, and otherwise rolls back.
+    pub(super) async fn end<T>(&self, tx: S::Tx, result: Result<T>, deadline: Deadline) -> Result<T, Failure> {
+        match result {
+            Ok(value) => self.commit(tx, deadline).await.map(|()| value),
+            Err(error) => Err(self.abort(tx, Failure::of_the_message(error), deadline).await),
+        }
+    }
+
+    async fn commit(&self, tx: S::Tx, deadline: Deadline) -> Result<(), Failure> {
+        let _time = meter::time_commit(self.group());
+        let committed = deadline.answer(self.store.commit(tx), ErrorKind::TimedOut).await;
+        committed.map_err(|error| {
+            let error = match error.kind() {
+                ErrorKind::TimedOut => Error::new(
+                    ErrorKind::OutcomeUnknown,
+                    "the store did not answer the commit in time, so the message may or may not be processed; process \
+                     it again, and do not undo anything: if the commit succeeded, it is a duplicate",
+                ),
+                _ => error,
+            };
+            Failure {
+                of_the_store: error.kind().concerns_the_store(),
+                ..Failure::of_the_message(error)
+            }
+        })
+    }
+
+    /// Rolls back and returns `failure`. Adjusts `failure` if the rollback shows that the handler had ended the
+    /// transaction, or that the store does not answer.
+    pub(super) async fn abort(&self, tx: S::Tx, failure: Failure, deadline: Deadline) -> Failure {
+        if failure.error.kind() == ErrorKind::TimedOut && deadline.has_passed() {
+            drop(tx); // The store rolls back in the background. No time is left to wait, or to try other messages.
+            return Failure {
+                of_the_store: true,
+                ..failure
+            };
+        }
+        match deadline.wait(self.roll_back(tx)).await {
+            Ok(()) => failure,
+            Err(error) if error.kind() == ErrorKind::TransactionEnded => {
+                Failure::of_the_message(error.with_source(failure.error))
+            }
+            Err(error) => Failure {
+                of_the_store: true,
+                rollback: Some(error),
+                ..failure
+            },
+        }
+    }
+
+    /// Rolls back the transaction, and waits up to five seconds for the result. After that, the store continues in the
+    /// background.
+    pub(crate) async fn roll_back(&self, tx: S::Tx) -> Result<()> {
+        const PATIENCE: Duration = Duration::from_secs(5);
+        let rolled_back = tokio::time::timeout(PATIENCE, self.store.rollback(tx)).await;
+        let rolled_back = rolled_back.unwrap_or_else(|_| {
+            Err(Error::new(
+                ErrorKind::Unavailable,
+                "the store did not answer the rollback",
+            ))
+        });
+        if let Err(error) = &rolled_back {
+            tracing::debug!(%error, "the rollback failed; the database rolls back when the connection is closed");
+        }
+        rolled_back
+    }
+}

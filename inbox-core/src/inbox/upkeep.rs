@@ -1,0 +1,52 @@
+//! Sets up and checks the store, and finds and deletes single records.
+
+use std::time::Duration;
+
+use crate::{Error, ErrorKind, Health, Inbox, MessageId, Record, Result, Upkeep};
+
+impl<S: Upkeep> Inbox<S> {
+    /// Creates the inbox's table if it does not exist. You can call this at every start, even from several processes at
+    /// once. See [`Upkeep::setup`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::setup`].
+    pub async fn setup(&self) -> Result<()> {
+        self.store.setup().await
+    }
+
+    /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
+    /// guarantee](crate#the-guarantee). Returns within two seconds, so you can call it from a readiness probe. See
+    /// [`Upkeep::check`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Unavailable`] if the store does not answer, and the errors of [`Upkeep::check`].
+    pub async fn check(&self) -> Result<Health> {
+        const LIMIT: Duration = Duration::from_millis(1_900);
+        let health = tokio::time::timeout(LIMIT, self.store.check()).await;
+        health.unwrap_or_else(|_| {
+            let message = format!("the store did not answer within {LIMIT:?}; check that the database is running");
+            Err(Error::new(ErrorKind::Unavailable, message))
+        })
+    }
+
+    /// Returns this group's record of a message, or `None` if there is no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::find`].
+    pub async fn find(&self, id: MessageId) -> Result<Option<Record>> {
+        self.store.find(&self.key(id)).await
+    }
+
+    /// Deletes this group's record of a message, so that the next delivery is processed again. Returns `false` if there
+    /// was no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::forget`].
+    pub async fn forget(&self, id: MessageId) -> Result<bool> {
+        self.store.forget(&self.key(id)).await
+    }
+}

@@ -1,0 +1,119 @@
+//! [`Health`], the result of a check, and a test of a store's tables.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::{ConsumerGroup, Error, ErrorKind, Message, MessageId, Pending, PendingMessage, PendingState, Result};
+
+/// The result of [`Upkeep::check`](crate::Upkeep::check). Prints `healthy`, or one line per problem.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Health {
+    findings: Vec<Finding>,
+}
+
+impl Health {
+    /// Creates a result that contains no problems.
+    pub const fn new() -> Self {
+        Self { findings: Vec::new() }
+    }
+
+    /// Adds a problem that prevents claims or breaks the exactly-once guarantee, and says how to fix it.
+    pub fn fault(&mut self, problem: impl Into<String>, remedy: impl Into<String>) {
+        self.add(Severity::Fault, problem.into(), remedy.into());
+    }
+
+    /// Adds a problem that neither prevents claims nor breaks the exactly-once guarantee, and says how to fix it.
+    pub fn warning(&mut self, problem: impl Into<String>, remedy: impl Into<String>) {
+        self.add(Severity::Warning, problem.into(), remedy.into());
+    }
+
+    fn add(&mut self, severity: Severity, problem: String, remedy: String) {
+        self.findings.push(Finding {
+            severity,
+            problem,
+            remedy,
+        });
+    }
+
+    /// Returns `true` if messages can be claimed and the exactly-once guarantee holds, even if there are warnings.
+    pub fn is_healthy(&self) -> bool {
+        self.findings.iter().all(|finding| finding.severity != Severity::Fault)
+    }
+
+    /// Returns all problems, including warnings.
+    pub fn findings(&self) -> &[Finding] {
+        &self.findings
+    }
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.findings.is_empty() {
+            return f.write_str("healthy");
+        }
+        for (index, finding) in self.findings.iter().enumerate() {
+            if index > 0 {
+                f.write_str("\n")?;
+            }
+            write!(f, "{finding}")?;
+        }
+        Ok(())
+    }
+}
+
+/// A problem that a check found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Finding {
+    /// How severe the problem is.
+    pub severity: Severity,
+    /// The problem and its consequence.
+    pub problem: String,
+    /// How to fix the problem.
+    pub remedy: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let severity = match self.severity {
+            Severity::Fault => "fault",
+            Severity::Warning => "warning",
+        };
+        write!(f, "{severity}: {}; {}", self.problem, self.remedy)
+    }
+}
+
+/// The severity of a [`Finding`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Severity {
+    /// Messages can be claimed, and the exactly-once guarantee holds.
+    Warning,
+    /// Messages cannot be claimed, or the exactly-once guarantee does not hold.
+    Fault,
+}
+
+/// Claims a test message twice in `tx`, then [parks](Pending::park) and [settles](Pending::settle) it, to check that
+/// the store's tables can be used.
+///
+/// This is a building block for [`Upkeep::setup`](crate::Upkeep::setup) and [`Upkeep::check`](crate::Upkeep::check).
+/// Roll back `tx` afterwards.
+///
+/// # Errors
+///
+/// Returns the errors of [`InboxStore::try_claim`](crate::InboxStore::try_claim) and [`Pending::park`], and
+/// [`ErrorKind::Schema`] if the first claim is not new, or if the second one is.
+pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
+    let (id, group) = (MessageId::random(), ConsumerGroup::new("inbox check")?);
+    let first = store.try_claim(tx, &group, id.into()).await?;
+    let second = store.try_claim(tx, &group, id.into()).await?;
+    if !first.is_new() || second.is_new() {
+        return Err(Error::new(
+            ErrorKind::Schema,
+            "the inbox's table does not distinguish new messages from duplicates; compare its primary key with \
+             `setup_sql`, and remove its triggers",
+        ));
+    }
+    let pending = PendingMessage::new(group, Message::new(id, ""), PendingState::Waiting);
+    store.park(tx, &pending, Duration::ZERO).await?;
+    store.settle(tx, &pending.key(), 0).await.map(drop)
+}
