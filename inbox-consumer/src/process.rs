@@ -191,7 +191,7 @@ where
         self.counts.add_message(self.inbox.group(), Err(error));
         tracing::warn!(parent: &job.span, error = text, "the message failed");
         job.pending.error = text;
-        self.retry_later(job, error.kind()).await
+        self.retry_later(job, error).await
     }
 
     /// Returns whether the store is to blame for an error, and not the message.
@@ -209,7 +209,8 @@ where
     }
 
     /// Schedules the next attempt, or makes the message a dead letter. Returns the same as [`failed`](Self::failed).
-    async fn retry_later(&self, job: &mut Job<T>, kind: ErrorKind) -> Result<Option<AckKind>> {
+    async fn retry_later(&self, job: &mut Job<T>, error: &Error) -> Result<Option<AckKind>> {
+        let kind = error.kind();
         let (retry, key, attempt) = (self.options.retry, job.pending.key(), job.pending.message.attempt);
         let pause = retry.pause_after(attempt);
         let Some(store) = self.inbox.store().pending() else {
@@ -217,6 +218,7 @@ where
         };
         // If the handler committed the transaction itself, the message counts as processed, but effects may be missing.
         let is_committed = kind == ErrorKind::TransactionEnded
+            && error.early_end() != Some(inbox_core::EarlyEnd::RolledBack)
             && self.ask(|| self.inbox.find_processed(key.id().into())).await?.is_some();
         let is_last = is_committed || kind == ErrorKind::Poison || attempt >= retry.attempts();
         job.pending.state = if is_last { Dead } else { Waiting };

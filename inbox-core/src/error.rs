@@ -109,6 +109,21 @@ impl fmt::Display for ErrorKind {
     }
 }
 
+/// What is stored of a transaction that ended before the store could end it. See [`ErrorKind::TransactionEnded`].
+///
+/// A store reports a commit only if it can prove that **this** transaction was committed. Finding the message's record is
+/// no proof, because another consumer may have written it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum EarlyEnd {
+    /// The transaction's claims are undone, for example because a statement failed.
+    RolledBack,
+    /// The handler committed. The claims are stored, and so is everything that the handler wrote.
+    Committed,
+    /// The handler committed, so the claims are stored. What it wrote after that may be undone.
+    PartlyCommitted,
+}
+
 /// The error type of this crate and of all stores. Its message says what failed and what to do.
 ///
 /// Use [`kind`](Self::kind) to distinguish errors, and [`is_retryable`](Self::is_retryable) to decide whether to run
@@ -125,6 +140,7 @@ impl fmt::Display for ErrorKind {
 #[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,
+    early_end: Option<EarlyEnd>,
     /// `None` if a handler failed, because then the source says everything.
     message: Option<Cow<'static, str>>,
     source: Option<Arc<dyn StdError + Send + Sync + 'static>>,
@@ -135,6 +151,7 @@ impl Error {
     pub fn new(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
         Self {
             kind,
+            early_end: None,
             message: Some(message.into()),
             source: None,
         }
@@ -146,6 +163,7 @@ impl Error {
     pub fn of_handler(kind: ErrorKind, source: impl Into<BoxError>) -> Self {
         Self {
             kind,
+            early_end: None,
             message: None,
             source: Some(Arc::from(source.into())),
         }
@@ -193,6 +211,18 @@ impl Error {
     pub fn with_source(mut self, source: impl Into<BoxError>) -> Self {
         self.source = Some(Arc::from(source.into()));
         self
+    }
+
+    /// Says what is stored of the transaction. For stores that return [`ErrorKind::TransactionEnded`].
+    #[must_use]
+    pub const fn with_early_end(mut self, end: EarlyEnd) -> Self {
+        self.early_end = Some(end);
+        self
+    }
+
+    /// Returns what is stored of the transaction, if the kind is [`ErrorKind::TransactionEnded`] and the store knows it.
+    pub const fn early_end(&self) -> Option<EarlyEnd> {
+        self.early_end
     }
 
     /// Appends `text` to the message.
@@ -278,6 +308,9 @@ impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("Error");
         debug.field("kind", &self.kind).field("message", &self.to_string());
+        if let Some(end) = &self.early_end {
+            debug.field("early_end", end);
+        }
         if let Some(source) = &self.source {
             debug.field("source", source);
         }

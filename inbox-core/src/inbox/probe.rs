@@ -14,6 +14,7 @@ impl<S: Transactions> Inbox<S> {
         let mut tx = self.store.begin().await?;
         let _ = self.store.try_claim(&mut tx, self.group(), id.into()).await?;
         self.store.rollback(tx).await?;
+        self.store.ready().await?;
         match self.store.pending() {
             Some(store) => store.find_pending(&self.key(id)).await.map(drop),
             None => Ok(()),

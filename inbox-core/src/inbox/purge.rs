@@ -70,6 +70,8 @@ impl<S: Upkeep> Inbox<S> {
     /// step, and so uses the database for at most a tenth of the time. It logs errors and tries again after the next
     /// pause.
     ///
+    /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
+    ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if `purge` would delete all records, like [`purge`](Self::purge).
@@ -78,11 +80,16 @@ impl<S: Upkeep> Inbox<S> {
         let interval = interval.max(Duration::from_secs(1));
         let pauses = RetryPolicy::never().with_pauses(interval / 2, interval / 2);
         Ok(async move {
+            let group = purge.group.as_ref().unwrap_or(inbox.group());
             loop {
+                let kept = inbox.store.keep_records_for(group, purge.older_than);
+                if let Ok(Err(error)) = tokio::time::timeout(interval, kept).await {
+                    tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
+                }
                 tokio::time::sleep(pauses.pause_after(1)).await;
                 // If a purge takes longer, the next one continues. So a connection that hangs does not stop purging.
                 if let Ok(Err(error)) = tokio::time::timeout(interval, inbox.purge_slowly(&purge)).await {
-                    let (group, error) = (inbox.group(), format!("{error:#}"));
+                    let error = format!("{error:#}");
                     tracing::warn!(%group, error, "cannot delete old records; trying again later");
                 }
             }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::{Error, ErrorKind, Health, Inbox, MessageId, Record, Result, Upkeep};
 
 impl<S: Upkeep> Inbox<S> {
-    /// Creates the inbox's table if it does not exist. You can call this at every start, even from several processes at
-    /// once. See [`Upkeep::setup`].
+    /// Creates the inbox's table if it does not exist, and migrates older data. You can call this at every start, even
+    /// from several processes at once. See [`Upkeep::setup`].
     ///
     /// # Errors
     ///

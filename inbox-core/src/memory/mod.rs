@@ -412,7 +412,7 @@ impl<W: Send + 'static> Upkeep for MemoryInbox<W> {
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
         let state = self.shared.lock();
         let groups = state.records.keys().chain(state.pending.keys()).map(Key::group);
-        let groups: BTreeSet<&ConsumerGroup> = groups.collect();
+        let groups: BTreeSet<&ConsumerGroup> = groups.filter(|group| !group.is_internal()).collect();
         Ok(groups.into_iter().cloned().collect())
     }
 

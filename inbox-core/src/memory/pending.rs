@@ -1,6 +1,5 @@
 //! The implementation of [`Pending`] for [`MemoryInbox`].
 
-use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -8,7 +7,7 @@ use async_trait::async_trait;
 use super::{MemoryInbox, NO_TX, State, TxNumber};
 use crate::{
     Acquired, ConsumerGroup, Headers, InFlight, Key, Message, Pending, PendingCounts, PendingMessage, PendingState,
-    Processed, Result,
+    Processed, Result, Take,
 };
 
 /// A pending message.
@@ -51,6 +50,17 @@ impl Row {
 }
 
 impl<W> State<W> {
+    /// Returns the waiting and running messages of each ordering key, in order. A message without a key is alone.
+    fn queues(&self, group: &ConsumerGroup) -> Vec<Vec<&Row>> {
+        let rows = self.pending.values();
+        let mut rows: Vec<&Row> = rows
+            .filter(|row| row.is_active() && row.message.group == *group)
+            .collect();
+        rows.sort_by_key(|row| (&row.message.ordering_key, row.position));
+        let queues = rows.chunk_by(|a, b| a.message.ordering_key.as_ref().is_some_and(|key| b.blocks(group, key)));
+        queues.map(<[_]>::to_vec).collect()
+    }
+
     fn next_token(&mut self) -> i64 {
         let now = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now = i64::try_from(now.as_micros()).unwrap_or_default();
@@ -135,29 +145,26 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     }
 
     async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
+        self.take_batch(group, Take::new(limit, lease)).await
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
         let mut state = self.shared.lock();
         let now = state.now();
-        let is_first = |row: &Row| {
-            let key = row.message.ordering_key.as_deref();
-            key.is_none_or(|key| {
-                let mut others = state.pending.values().filter(|other| other.blocks(group, key));
-                others.all(|other| other.position >= row.position)
-            })
-        };
-        let mut due: Vec<(&Key, &Row)> = state
-            .pending
-            .iter()
-            .filter(|(key, row)| key.group() == group && row.is_active())
-            .filter(|(_, row)| row.is_due(now) && is_first(row))
-            .collect();
-        due.sort_by_key(|(_, row)| (Reverse(row.message.state), row.message.available_at, row.position));
+        let mut queues = state.queues(group);
+        queues.retain(|queue| queue[0].is_due(now));
+        queues.sort_by_key(|queue| (queue[0].message.available_at, queue[0].position));
         // An interrupted message may have crashed its process, so it runs alone.
-        let is_interrupted = due
-            .first()
-            .is_some_and(|(_, row)| row.message.state == PendingState::Running);
-        due.truncate(if is_interrupted { 1 } else { limit as usize });
-        let due: Vec<Key> = due.into_iter().map(|(key, _)| key.clone()).collect();
-        Ok(due.iter().filter_map(|key| state.lease(key, lease)).collect())
+        let due: Vec<Key> = if let Some(interrupted) = queues.iter().find(|queue| queue[0].is_held()) {
+            vec![interrupted[0].message.key()]
+        } else {
+            let runs = queues.iter().flat_map(|queue| {
+                let run = queue.iter().take_while(|row| row.is_due(now) && !row.is_held());
+                run.take(take.per_key as usize)
+            });
+            runs.take(take.limit as usize).map(|row| row.message.key()).collect()
+        };
+        Ok(due.iter().filter_map(|key| state.lease(key, take.lease)).collect())
     }
 
     async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {

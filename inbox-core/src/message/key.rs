@@ -8,6 +8,8 @@ use std::sync::Arc;
 use crate::ErrorKind;
 use crate::{Error, MessageId, Result};
 
+const INTERNAL: &str = "inbox.internal";
+
 /// The name of a consumer, such as `billing`. Each group processes every message once. Processes that share the work
 /// use the same group.
 ///
@@ -37,6 +39,16 @@ impl ConsumerGroup {
         let name = name.as_ref();
         check_name("consumer group", name, Self::MAX_BYTES)?;
         Ok(Self(name.into()))
+    }
+
+    /// Returns the group `inbox.internal`, in which consumers keep leases that belong to no message.
+    pub fn internal() -> Self {
+        Self(INTERNAL.into())
+    }
+
+    /// Returns `true` for the [internal](Self::internal) group, which tools for operators do not show.
+    pub fn is_internal(&self) -> bool {
+        self.as_str() == INTERNAL
     }
 
     /// Returns the name.

@@ -3,7 +3,9 @@
 pub(crate) mod blocking;
 pub(crate) mod claim;
 pub(crate) mod health;
+pub(crate) mod ordering_key;
 pub(crate) mod pending;
+pub(crate) mod schema;
 pub(crate) mod ticks;
 pub(crate) mod upkeep;
 
@@ -183,7 +185,7 @@ pub trait Transactions: InboxStore {
     /// Implementations return:
     ///
     /// - [`ErrorKind::TransactionEnded`] if a statement in the transaction failed, or if the handler ended the
-    ///   transaction with its own `COMMIT` or `ROLLBACK`.
+    ///   transaction with its own `COMMIT` or `ROLLBACK`. Say what is stored with [`Error::with_early_end`].
     /// - [`ErrorKind::Handler`] if the handler's changes violate a deferred constraint of the application's own tables.
     /// - [`ErrorKind::OutcomeUnknown`] if the commit may have succeeded, for example if the connection broke after the
     ///   commit was sent.
@@ -191,16 +193,30 @@ pub trait Transactions: InboxStore {
     /// After any other error, the transaction must be rolled back.
     async fn commit(&self, tx: Self::Tx) -> Result<()>;
 
-    /// Rolls back the transaction, and waits until that is done.
+    /// Rolls back the transaction, and waits until that is done. Stops a statement that a cancelled handler has left
+    /// running, because the claims stay locked until it ends.
     ///
     /// # Errors
     ///
     /// Implementations return:
     ///
     /// - [`ErrorKind::TransactionEnded`] if the handler had already ended the transaction, so that its changes may be
-    ///   stored.
+    ///   stored. Say what is stored with [`Error::with_early_end`].
     /// - Driver errors. The database then rolls back when the connection is closed.
     async fn rollback(&self, tx: Self::Tx) -> Result<()>;
+
+    /// Checks what a claim that is rolled back does not show: that the data has the current
+    /// [schema version](crate::SchemaVersion), and that the database accepts writes.
+    ///
+    /// [`Inbox::probe`](crate::Inbox::probe) calls this method. The default implementation returns `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return [`ErrorKind::Schema`] for another version, and [`ErrorKind::Unavailable`] if the database
+    /// refuses writes.
+    async fn ready(&self) -> Result<()> {
+        Ok(())
+    }
 
     /// Returns the kind of a driver error that occurred in one of the handler's statements, or `None` if `error` is not
     /// from this store's driver.

@@ -53,7 +53,8 @@ pub trait Pending: InboxStore {
     ///
     /// # Errors
     ///
-    /// Implementations return the same errors as [`InboxStore::try_claim`].
+    /// Implementations return the same errors as [`InboxStore::try_claim`], and
+    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput) if the message is too large for the store.
     async fn park(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<bool>;
 
     /// Leases at most `limit` due messages to the caller for the duration `lease`, and counts an attempt for each.
@@ -98,8 +99,8 @@ pub trait Pending: InboxStore {
 
     /// Renews a lease, which then expires after `lease` from now. Returns whether the lease is still valid.
     ///
-    /// Does not wait for other transactions. A lease stays valid while an open transaction has [settled](Self::settle)
-    /// its message.
+    /// Does not wait for other transactions, or for a pool whose connections they use. A lease stays valid while an open
+    /// transaction has [settled](Self::settle) its message.
     ///
     /// # Errors
     ///
@@ -177,6 +178,114 @@ pub trait Pending: InboxStore {
     ///
     /// Returns driver errors.
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts>;
+
+    /// [Parks](Self::park) distinct messages of one group, each with its delay, in this order. Returns one answer per
+    /// message.
+    ///
+    /// The default implementations of this and the following methods handle one message at a time. A store that talks
+    /// to a remote server should override them.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`park`](Self::park).
+    async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        let mut parked = Vec::with_capacity(messages.len());
+        for &(message, delay) in messages {
+            parked.push(self.park(tx, message, delay).await?);
+        }
+        Ok(parked)
+    }
+
+    /// Like [`take`](Self::take), but can return up to [`Take::per_key`] messages with the same ordering key.
+    ///
+    /// These are the key's first message and those that follow it without a gap, in the order in which they were parked.
+    /// All of them are waiting and due. A message with an expired lease is still returned alone, and only if it is the
+    /// first of its key. The cost should not depend on the number of pending messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.take(group, take.limit, take.lease).await
+    }
+
+    /// [Settles](Self::settle) distinct messages. Returns one answer per lease, in the same order. Only the ids and tokens
+    /// of the leases matter.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`settle`](Self::settle).
+    async fn settle_batch(
+        &self,
+        tx: &mut Self::Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        let mut settled = Vec::with_capacity(leases.len());
+        for lease in leases {
+            settled.push(self.settle(tx, &Key::new(group.clone(), lease.id), lease.token).await?);
+        }
+        Ok(settled)
+    }
+
+    /// [Renews](Self::renew) the leases of distinct messages. Returns one answer per lease, in the same order.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        let mut renewed = Vec::with_capacity(leases.len());
+        for lease in leases {
+            renewed.push(
+                self.renew(&Key::new(group.clone(), lease.id), lease.token, duration)
+                    .await?,
+            );
+        }
+        Ok(renewed)
+    }
+
+    /// [Releases](Self::release) the leases of distinct messages. Returns one answer per lease, in the same order.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        let mut released = Vec::with_capacity(leases.len());
+        for lease in leases {
+            released.push(self.release(&Key::new(group.clone(), lease.id), lease.token).await?);
+        }
+        Ok(released)
+    }
+}
+
+/// Says how many messages [`Pending::take_batch`] leases, and for how long.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Take {
+    /// The maximum number of messages.
+    pub limit: u32,
+    /// The maximum number of messages with the same ordering key. At least 1.
+    pub per_key: u32,
+    /// The duration of the leases.
+    pub lease: Duration,
+}
+
+impl Take {
+    /// Asks for at most `limit` messages, and for one per ordering key.
+    pub const fn new(limit: u32, lease: Duration) -> Self {
+        Self {
+            limit,
+            per_key: 1,
+            lease,
+        }
+    }
+
+    /// Asks for up to this many messages per ordering key. 0 counts as 1.
+    #[must_use]
+    pub fn per_key(mut self, messages: u32) -> Self {
+        self.per_key = messages.max(1);
+        self
+    }
 }
 
 /// A message that still needs work, such as a retry or a dead letter.

@@ -46,6 +46,11 @@ pub fn duration_to_ticks(duration: Duration, tick: Duration) -> i64 {
     to_ticks(UNIX_EPOCH + duration.min(CENTURY), tick)
 }
 
+/// Converts a duration to microseconds, at most 100 years, so that an SQL database can add it to a time.
+pub fn duration_to_micros(duration: Duration) -> i64 {
+    duration_to_ticks(duration, Duration::from_micros(1))
+}
+
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
 #[cfg(test)]

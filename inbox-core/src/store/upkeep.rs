@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 
 use crate::{
-    ConsumerGroup, Error, ErrorKind, Fingerprint, Health, InboxStore, Key, MessageId, Processed, Result, to_ticks,
+    ConsumerGroup, Error, ErrorKind, Fingerprint, Health, InboxStore, Key, MessageId, Processed, Result, SchemaVersion,
+    SetupProgress, to_ticks,
 };
 #[cfg(doc)]
 use crate::{Pending, PendingState};
@@ -14,14 +15,46 @@ use crate::{Pending, PendingState};
 /// Creates and checks the store's table, and finds and deletes records.
 #[async_trait]
 pub trait Upkeep: InboxStore {
-    /// Creates the store's table if it does not exist. Applications call this at every start, even from several
-    /// processes at once.
+    /// Creates the store's table if it does not exist, and migrates data of an older [`SchemaVersion`]. Applications
+    /// call this at every start, even from several processes at once. An interrupted migration continues at the next call.
     ///
     /// # Errors
     ///
     /// Implementations return [`ErrorKind::Denied`] if the database user lacks privileges, and [`ErrorKind::Schema`] if
     /// an incompatible table exists. The message of a `Denied` error contains the SQL to run as a privileged user.
     async fn setup(&self) -> Result<()>;
+
+    /// Like [`setup`](Self::setup), but calls `progress` during a migration. The default implementation reports nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`setup`](Self::setup).
+    async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
+        let _ = progress;
+        self.setup().await
+    }
+
+    /// Returns the format of the stored data. `None` means that the store is not set up, or that it has no versions,
+    /// which is what the default implementation returns.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
+        Ok(None)
+    }
+
+    /// Makes the group's records last at least `retention`, including those that exist already.
+    ///
+    /// Only a store that deletes records by itself needs this method. The default implementation does nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+        let _ = (group, retention);
+        Ok(())
+    }
 
     /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
     /// guarantee](crate#the-guarantee). Changes nothing.
@@ -92,7 +125,7 @@ pub trait Upkeep: InboxStore {
     }
 
     /// Returns the groups that have records or pending messages, in alphabetical order. Implementations should be fast,
-    /// however many records there are.
+    /// however many records there are, and leave out the [internal](ConsumerGroup::is_internal) group.
     ///
     /// The command-line tool and the web page need this method and [`count_records`](Self::count_records). The default
     /// implementations return [`ErrorKind::Unsupported`].
