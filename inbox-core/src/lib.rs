@@ -51,6 +51,7 @@
 //! | authors of stores | [`InboxStore`], [`Transactions`], [`ClaimIn`], [`Upkeep`], [`Pending`] |
 //! | errors | [`Error`], [`ErrorKind`] |
 
+mod deprecated;
 mod error;
 mod inbox;
 mod memory;
@@ -61,6 +62,10 @@ mod store;
 mod telemetry;
 
 pub use async_trait::async_trait;
+#[allow(deprecated, reason = "programs still use them")]
+pub use deprecated::{
+    DeadLetter, DeadLetterInfo, DeadLetterPlace, DeadLetterState, DeadLetters, RetryIf, Turn, TurnQueue,
+};
 pub use error::{BoxError, EarlyEnd, Error, ErrorKind, Result};
 pub use inbox::Inbox;
 pub use inbox::answer::Answer;

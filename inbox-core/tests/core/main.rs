@@ -5,6 +5,7 @@
 mod answer;
 mod batch;
 mod claim;
+mod deprecated;
 mod errors;
 mod group;
 mod lease;
