@@ -278,3 +278,58 @@ async fn crashes_and_restarts_neither_lose_nor_repeat_effects() {
     let distinct = "SELECT count(DISTINCT id) FROM effects";
     assert_eq!(observer.number(distinct).await, acknowledged);
 }
+
+/// Processes one message, then adds an `obstacle` to the table. All claims must fail with the `expected` words.
+pub(crate) async fn assert_claims_are_rejected(obstacle: &str, expected: &str) {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    assert_eq!(process(&inbox, "first").await.unwrap(), Outcome::Processed(()));
+    database.run(obstacle).await;
+    let mut errors = vec![process(&inbox, "a").await.unwrap_err()];
+    for batch in [false, true] {
+        let mut tx = database.pool.begin().await.unwrap();
+        errors.push(if batch {
+            inbox.try_claim_batch(&mut tx, &ids("b", 2)).await.unwrap_err()
+        } else {
+            inbox.try_claim(&mut tx, id("a")).await.unwrap_err()
+        });
+    }
+    for error in errors {
+        assert_eq!(error.kind(), ErrorKind::Schema, "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+/// Creates a table that `setup` must refuse with the `expected` words.
+pub(crate) async fn assert_table_is_unsuitable(table: &str, expected: &str) {
+    let database = Database::new(1).await;
+    database.run(table).await;
+    let store = Store::new(database.pool.clone());
+    let error = store.setup().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Schema, "{table}: {error}");
+    assert!(error.to_string().contains(expected), "{table}: {error}");
+    assert!(!store.check().await.unwrap().is_healthy(), "{table}");
+}
+
+#[tokio::test]
+async fn records_that_a_constraint_rejects_are_errors_and_not_duplicates() {
+    let unique = "CREATE UNIQUE INDEX one_per_group ON inbox_events (consumer_group)";
+    assert_claims_are_rejected(unique, "one_per_group").await;
+    let check = "DELETE FROM inbox_events; \
+                 ALTER TABLE inbox_events ADD CONSTRAINT never CHECK (processed_at < '2000-01-01')";
+    assert_claims_are_rejected(check, "never").await;
+}
+
+#[tokio::test]
+async fn view_in_place_of_the_table_is_reported() {
+    assert_table_is_unsuitable("CREATE VIEW inbox_events AS SELECT 1", "inbox_events").await;
+}
+
+#[tokio::test]
+async fn missing_tables_ask_for_setup() {
+    let database = Database::new(1).await;
+    let inbox = Inbox::new(Store::new(database.pool.clone()), "billing").unwrap();
+    let error = process(&inbox, "a").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Schema, "{error}");
+    assert!(error.to_string().contains("call `setup`"), "{error}");
+}

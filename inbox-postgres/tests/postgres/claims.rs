@@ -7,6 +7,7 @@ use inbox_postgres::{PostgresInbox, sqlx};
 use sqlx::{Row, raw_sql};
 
 use crate::database::{Database, id, ids, pool, process, proxy};
+use crate::sql::assert_claims_are_rejected;
 
 #[tokio::test]
 async fn new_messages_take_one_round_trip_and_duplicates_two() {
@@ -38,39 +39,10 @@ async fn new_messages_take_one_round_trip_and_duplicates_two() {
 }
 
 #[tokio::test]
-async fn rejected_records_are_errors_and_not_duplicates() {
-    for (obstacle, expected) in [
-        (
-            "CREATE UNIQUE INDEX one_per_group ON inbox_events (consumer_group)",
-            "one_per_group",
-        ),
-        (
-            "ALTER TABLE inbox_events ADD CONSTRAINT never CHECK (consumer_group = 'x') NOT VALID",
-            "never",
-        ),
-        (
-            "CREATE FUNCTION divert() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'; \
-             CREATE TRIGGER divert BEFORE INSERT ON inbox_events FOR EACH ROW EXECUTE FUNCTION divert()",
-            "triggers",
-        ),
-    ] {
-        let database = Database::new(1).await;
-        let inbox = database.inbox().await;
-        let mut tx = database.pool.begin().await.unwrap();
-        let _ = inbox.try_claim(&mut tx, id("first")).await.unwrap();
-        tx.commit().await.unwrap();
-        database.run(obstacle).await;
-        for batch in [false, true] {
-            let mut tx = database.pool.begin().await.unwrap();
-            let error = if batch {
-                inbox.try_claim_batch(&mut tx, &ids("b", 2)).await.unwrap_err()
-            } else {
-                inbox.try_claim(&mut tx, id("a")).await.unwrap_err()
-            };
-            assert_eq!(error.kind(), ErrorKind::Schema, "{error}");
-            assert!(error.to_string().contains(expected), "{error}");
-        }
-    }
+async fn records_that_a_trigger_diverts_are_errors_and_not_duplicates() {
+    let divert = "CREATE FUNCTION divert() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'; \
+                  CREATE TRIGGER divert BEFORE INSERT ON inbox_events FOR EACH ROW EXECUTE FUNCTION divert()";
+    assert_claims_are_rejected(divert, "triggers").await;
 }
 
 #[tokio::test]

@@ -9,7 +9,8 @@ use inbox_postgres::sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use crate::database::{Database, eventually, id, ids, pool, process};
+use crate::database::{Database, eventually, id, ids, pool};
+use crate::sql::assert_table_is_unsuitable;
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -105,21 +106,8 @@ async fn unsuitable_tables_are_reported() {
             "triggers",
         ),
     ] {
-        let database = Database::new(1).await;
-        database.run(table).await;
-        let store = PostgresInbox::new(database.pool.clone());
-        let error = store.setup().await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Schema, "{table}: {error}");
-        assert!(error.to_string().contains(expected), "{table}: {error}");
-        assert!(!store.check().await.unwrap().is_healthy(), "{table}");
+        assert_table_is_unsuitable(table, expected).await;
     }
-    let database = Database::new(1).await;
-    let inbox = Inbox::new(PostgresInbox::new(database.pool.clone()), "billing").unwrap();
-    let error = process(&inbox, "a").await.unwrap_err();
-    assert!(
-        error.kind() == ErrorKind::Schema && error.to_string().contains("call `setup`"),
-        "{error}"
-    );
 }
 
 #[tokio::test]

@@ -43,26 +43,29 @@ impl Postgres {
     /// Panics if PostgreSQL is not installed or does not start within a minute.
     pub fn start() -> Self {
         let folder = Folder::new();
+        let mut initdb = folder.command(find("initdb", "postgresql"));
+        initdb.args(["--pgdata=data", "--no-sync", "--auth=trust", "--username=postgres"]);
+        run(initdb.args(["--encoding=UTF8", "--no-locale"]));
+        Self::start_in(folder)
+    }
+
+    /// Starts a copy of this server that replicates it.
+    pub(crate) fn start_standby(&self) -> Self {
+        let folder = Folder::new();
+        let mut copy = folder.command(find("pg_basebackup", "postgresql"));
+        copy.args([
+            "--pgdata=data",
+            "--no-sync",
+            "--checkpoint=fast",
+            "--write-recovery-conf",
+        ]);
+        // The slot keeps the write-ahead log while the standby is stopped.
+        run(copy.args(["--create-slot", "--slot=standby", "--dbname", &self.url()]));
+        Self::start_in(folder)
+    }
+
+    fn start_in(folder: Folder) -> Self {
         let data = folder.path().join("data");
-        let initdb = folder
-            .command(find("initdb", "postgresql"))
-            .args([
-                "--no-sync",
-                "--auth=trust",
-                "--username=postgres",
-                "--encoding=UTF8",
-                "--no-locale",
-                "-D",
-            ])
-            .arg(&data)
-            .stdin(Stdio::null())
-            .output()
-            .unwrap_or_else(|error| panic!("initdb: {error}"));
-        assert!(
-            initdb.status.success(),
-            "initdb: {}",
-            String::from_utf8_lossy(&initdb.stderr)
-        );
         let port = free_port();
         let port_text = port.to_string();
         let program = find("postgres", "postgresql");
@@ -132,6 +135,40 @@ impl Postgres {
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.shell.folder().join("log")).unwrap_or_default()
     }
+
+    pub(crate) fn data_folder(&self) -> PathBuf {
+        self.shell.folder().join("data")
+    }
+
+    /// Runs a statement, and returns one line per row.
+    pub(crate) fn query(&self, sql: &str) -> String {
+        let mut psql = Command::new(find("psql", "postgresql"));
+        run(psql.args([
+            "--no-psqlrc",
+            "--no-align",
+            "--tuples-only",
+            "--command",
+            sql,
+            &self.url(),
+        ]))
+    }
+
+    /// Waits until a query returns true.
+    pub(crate) fn wait_until(&self, what: &str, sql: &str) {
+        self.shell.wait_until(what, || self.query(sql) == "t");
+    }
+}
+
+/// Runs a program that must succeed, and returns its output.
+fn run(command: &mut Command) -> String {
+    let output = command.stdin(Stdio::null()).output();
+    let output = output.unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 /// Returns whether a server or PgBouncer on this port accepts connections.

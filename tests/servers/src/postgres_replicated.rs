@@ -1,0 +1,98 @@
+//! A PostgreSQL server with a synchronous standby.
+
+use std::fs;
+
+use crate::postgres::{Postgres, Stop};
+
+/// A private primary whose commits wait for one standby. The primary's address stays the same after a failover, as it
+/// does behind a proxy.
+///
+/// All methods block until the servers are in the new state, and panic if that takes longer than a minute.
+#[derive(Debug)]
+pub struct ReplicatedPostgres {
+    primary: Postgres,
+    standby: Postgres,
+}
+
+impl ReplicatedPostgres {
+    /// Starts both servers.
+    pub fn start() -> Self {
+        let primary = Postgres::start();
+        primary.query("ALTER SYSTEM SET synchronous_standby_names = '*'");
+        primary.query("ALTER SYSTEM SET wal_retrieve_retry_interval = '100ms'");
+        primary.query("SELECT pg_reload_conf()");
+        let servers = Self {
+            standby: primary.start_standby(),
+            primary,
+        };
+        servers.wait_for_standby();
+        servers
+    }
+
+    /// Returns the URL of the primary.
+    pub fn url(&self) -> String {
+        self.primary.url()
+    }
+
+    /// Returns the port of the primary.
+    pub const fn port(&self) -> u16 {
+        self.primary.port()
+    }
+
+    /// Returns the URL of the standby, which changes at a failover.
+    pub fn standby_url(&self) -> String {
+        self.standby.url()
+    }
+
+    /// Stops the standby, so that commits on the primary wait.
+    pub fn stop_standby(&mut self) {
+        self.standby.stop(Stop::Immediate);
+    }
+
+    /// Starts the [stopped](Self::stop_standby) standby again.
+    pub fn start_standby(&mut self) {
+        self.standby.start_again();
+        self.wait_for_standby();
+    }
+
+    /// Crashes the primary and starts it again. Commits that were waiting for the standby are then visible.
+    pub fn restart_primary(&mut self) {
+        self.primary.stop(Stop::Immediate);
+        self.primary.start_again();
+    }
+
+    /// Cancels all commits' waits for the standby, which makes them succeed. Returns how many there were.
+    pub fn cancel_waiting_commits(&self) -> usize {
+        let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        self.primary.query(cancel).lines().count()
+    }
+
+    /// Returns the number of commits that wait for the standby.
+    pub fn waiting_commits(&self) -> usize {
+        let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        self.primary.query(waiting).lines().count()
+    }
+
+    /// Destroys the primary, promotes the standby (even a stopped one), and starts a new standby.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the servers' data cannot be moved.
+    pub fn fail_over(&mut self) {
+        self.primary.stop(Stop::Immediate);
+        self.standby.stop(Stop::Immediate);
+        let data = self.primary.data_folder();
+        fs::remove_dir_all(&data)
+            .and_then(|()| fs::rename(self.standby.data_folder(), &data))
+            .unwrap_or_else(|error| panic!("{}: {error}", data.display()));
+        self.primary.start_again();
+        assert_eq!(self.primary.query("SELECT pg_promote()"), "t");
+        self.standby = self.primary.start_standby();
+        self.wait_for_standby();
+    }
+
+    fn wait_for_standby(&self) {
+        let is_synchronous = "SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = 'sync'";
+        self.primary.wait_until("the standby", is_synchronous);
+    }
+}
