@@ -179,9 +179,16 @@ pub struct DeadLetterInfo {
 impl DeadLetterInfo {
     /// Creates a value with this key and error. Everything else is empty.
     pub fn new(key: Key, error: impl Into<String>) -> Self {
-        let mut pending = empty_dead_letter(key.group(), key.id());
-        pending.error = error.into();
-        DeadLetter::from_pending(pending).info
+        Self {
+            key,
+            state: DeadLetterState::Dead,
+            subject: String::new(),
+            origin: String::new(),
+            error: error.into(),
+            attempts: 0,
+            published_at: None,
+            died_at: SystemTime::UNIX_EPOCH,
+        }
     }
 
     /// Returns the position in the group's list of dead letters.
@@ -191,10 +198,6 @@ impl DeadLetterInfo {
             id: self.key.id(),
         }
     }
-}
-
-fn empty_dead_letter(group: &ConsumerGroup, id: MessageId) -> PendingMessage {
-    PendingMessage::new(group.clone(), Message::new(id, []), PendingState::Dead)
 }
 
 /// The state of a [`DeadLetter`].
@@ -276,7 +279,7 @@ pub trait DeadLetters: Pending {
     ) -> Result<Vec<DeadLetterInfo>> {
         let after = after.map(|position| PendingMessage {
             created_at: position.died_at,
-            ..empty_dead_letter(group, position.id)
+            ..PendingMessage::new(group.clone(), Message::new(position.id, []), PendingState::Dead)
         });
         let page = self
             .list_pending(group, Some(PendingState::Dead), after.as_ref(), limit.get())
