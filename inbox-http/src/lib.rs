@@ -82,6 +82,7 @@
 //! [`Inbox::purge`]: inbox_core::Inbox::purge
 
 mod failure;
+mod handler;
 mod layer;
 mod once;
 mod problem;
@@ -92,6 +93,7 @@ mod running;
 mod service;
 mod shared;
 mod tx;
+mod uri;
 
 #[cfg(doc)]
 use inbox_core::Inbox;

@@ -9,11 +9,11 @@ use inbox_core::{
     Answer, BoxError, Delivery, Error, ErrorKind, InFlight, Lease, MessageId, Outcome, RetryPolicy, Transactions,
 };
 
+use crate::handler::{Handler, Stop};
 use crate::layer::IdempotencyLayer;
 use crate::reply::{Reply, Undone};
 use crate::request::Repeatable;
 use crate::running::{Run, Stage, Work};
-use crate::service::{Handler, Stop};
 use crate::tx::{MovableStore, Slot};
 use crate::{problem, response};
 

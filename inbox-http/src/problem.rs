@@ -10,10 +10,11 @@ use axum::response::Response;
 use inbox_core::{Error, ErrorKind, InFlight};
 use serde_json::json;
 
-use crate::request::path;
+use crate::uri::path;
 
 /// `name` is the name of a row in the table on the crate's page. `detail` tells the client what to do.
 fn problem(status: StatusCode, name: &str, title: &str, detail: &str) -> Response {
+    // This URI is an identifier. Clients may compare it, so it must not change.
     let kind = format!("https://docs.rs/inbox-http/latest/inbox_http/#{name}");
     let text = json!({ "type": kind, "title": title, "status": status.as_u16(), "detail": detail });
     let mut response = Response::new(Body::from(text.to_string()));

@@ -4,16 +4,17 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::SystemTime;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{OriginalUri, Request};
-use axum::http::{self, Extensions, HeaderMap, Uri};
+use axum::extract::Request;
+use axum::http::{self, HeaderMap};
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
 use inbox_core::{Delivery, Fingerprint, MessageId, Result};
 
+use crate::handler::Handler;
 use crate::layer::Options;
 use crate::problem;
-use crate::service::Handler;
 use crate::shared::Shared;
+use crate::uri::path;
 
 /// Reads at most `limit` bytes of a body. If the body is larger, also returns the whole body.
 pub(crate) async fn read(body: Body, limit: usize) -> Result<(Bytes, Option<Body>), axum::Error> {
@@ -28,12 +29,6 @@ pub(crate) async fn read(body: Body, limit: usize) -> Result<(Bytes, Option<Body
         }
     }
     Ok((start.into(), None))
-}
-
-/// Returns the whole path of a request. Nested routers remove the beginning of the path from the URI.
-pub(crate) fn path<'r>(extensions: &'r Extensions, uri: &'r Uri) -> &'r str {
-    let original = extensions.get::<OriginalUri>();
-    original.map_or(uri, |original| &original.0).path()
 }
 
 /// A request that can be sent to the handler several times.

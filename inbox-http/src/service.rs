@@ -1,6 +1,5 @@
 //! [`Idempotent`] as a tower service.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -8,13 +7,14 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::{self, Method};
 use axum::response::Response;
-use inbox_core::{BoxError, Error, InFlight, Transactions};
+use inbox_core::{BoxError, Transactions};
 use tower_service::Service;
 use tracing::Instrument;
 
+use crate::handler::{Handler, Stop};
 use crate::layer::Idempotent;
 use crate::problem;
-use crate::request::path;
+use crate::uri::path;
 
 impl<Svc, S, B, R> Service<http::Request<B>> for Idempotent<Svc, S>
 where
@@ -52,53 +52,5 @@ where
                 Err(Stop::Fail(error)) => Err(error),
             }
         })
-    }
-}
-
-/// The service that the layer wraps.
-pub(crate) trait Handler: Clone + Send + Sync + 'static {
-    type Failure: Send + 'static;
-
-    /// Waits until the service is ready, and calls it.
-    fn send(&self, request: Request) -> impl Future<Output = Result<Response, Self::Failure>> + Send;
-}
-
-impl<Svc, B> Handler for Svc
-where
-    Svc: Service<Request, Response = http::Response<B>> + Clone + Send + Sync + 'static,
-    Svc::Error: Send + 'static,
-    Svc::Future: Send,
-    B: HttpBody<Data = Bytes> + Send + 'static,
-    B::Error: Into<BoxError>,
-{
-    type Failure = Svc::Error;
-
-    async fn send(&self, request: Request) -> Result<Response, Svc::Error> {
-        let mut service = self.clone();
-        poll_fn(|cx| service.poll_ready(cx)).await?;
-        let response = service.call(request).await?;
-        Ok(response.map(Body::new))
-    }
-}
-
-/// Why the layer does not return the handler's response.
-pub(crate) enum Stop<E> {
-    /// The layer has its own response.
-    Respond(Response),
-    /// Another request with the same key is running.
-    InFlight(InFlight),
-    /// The service has failed without a response.
-    Fail(E),
-}
-
-impl<E> From<Response> for Stop<E> {
-    fn from(response: Response) -> Self {
-        Self::Respond(response)
-    }
-}
-
-impl<E> From<Error> for Stop<E> {
-    fn from(error: Error) -> Self {
-        Self::Respond(problem::of(&error))
     }
 }

@@ -129,6 +129,10 @@ impl<S: Transactions> InboxStore for MovableStore<S> {
         let tx = tx.as_mut().ok_or_else(kept)?;
         self.0.store().write_answer(tx, key, answer).await
     }
+
+    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
+        self.0.store().find_answer(key).await
+    }
 }
 
 #[async_trait]
@@ -148,6 +152,14 @@ impl<S: Transactions> Transactions for MovableStore<S> {
 
     async fn rollback(&self, tx: Self::Tx) -> Result<()> {
         self.0.store().rollback(tx.ok_or_else(kept)?).await
+    }
+
+    async fn ready(&self) -> Result<()> {
+        self.0.store().ready().await
+    }
+
+    fn retention(&self) -> Option<Duration> {
+        self.0.store().retention()
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {

@@ -1,0 +1,60 @@
+//! [`Handler`], the service that the layer wraps, and [`Stop`].
+
+use std::future::poll_fn;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
+use axum::http;
+use axum::response::Response;
+use inbox_core::{BoxError, Error, InFlight};
+use tower_service::Service;
+
+use crate::problem;
+
+/// The service that the layer wraps.
+pub(crate) trait Handler: Clone + Send + Sync + 'static {
+    type Failure: Send + 'static;
+
+    /// Waits until the service is ready, and calls it.
+    fn send(&self, request: Request) -> impl Future<Output = Result<Response, Self::Failure>> + Send;
+}
+
+impl<Svc, B> Handler for Svc
+where
+    Svc: Service<Request, Response = http::Response<B>> + Clone + Send + Sync + 'static,
+    Svc::Error: Send + 'static,
+    Svc::Future: Send,
+    B: HttpBody<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    type Failure = Svc::Error;
+
+    async fn send(&self, request: Request) -> Result<Response, Svc::Error> {
+        let mut service = self.clone();
+        poll_fn(|cx| service.poll_ready(cx)).await?;
+        let response = service.call(request).await?;
+        Ok(response.map(Body::new))
+    }
+}
+
+/// Why the layer does not return the handler's response.
+pub(crate) enum Stop<E> {
+    /// The layer has its own response.
+    Respond(Response),
+    /// Another request with the same key is running.
+    InFlight(InFlight),
+    /// The service has failed without a response.
+    Fail(E),
+}
+
+impl<E> From<Response> for Stop<E> {
+    fn from(response: Response) -> Self {
+        Self::Respond(response)
+    }
+}
+
+impl<E> From<Error> for Stop<E> {
+    fn from(error: Error) -> Self {
+        Self::Respond(problem::of(&error))
+    }
+}
