@@ -36,8 +36,8 @@ What you need most:
 
 Words:
   group        A consumer, such as `billing`. Each group processes every message once
-  waiting      The message failed, and the consumer will try again by itself
-  running      The consumer is trying the message again right now
+  waiting      The message failed, or waits for an earlier one. The consumer will try it by itself
+  running      The consumer is processing a message that it has stored, such as a retry
   dead letter  The message failed too often. Nobody tries again until you retry it
   discarded    Somebody decided not to process the message. `inbox pending retry ID` undoes this
   leased       `inbox exec`, or a consumer that uses leases, is working or was interrupted
@@ -133,7 +133,8 @@ pub(crate) enum Command {
     #[command(after_help = FORGET)]
     Forget(OneMessage),
 
-    /// Create the tables of the inbox if they do not exist
+    /// Create the tables of the inbox, or migrate those of an earlier version
+    #[command(after_help = SETUP)]
     Setup(Setup),
 
     /// Print a script that completes commands and options when you press Tab
@@ -164,6 +165,12 @@ Without its record, a message that is delivered again is processed again.
 
 The records of messages that still need work are kept. You can press Ctrl-C and continue later.
 Redis deletes old records by itself.";
+
+const SETUP: &str = "\
+It is safe to interrupt this command, to repeat it, and to run it on several machines at once.
+A migration prints its progress to standard error.
+
+JSON: ready, schema_version, migrated_from. With --print-sql: sql";
 
 const FORGET: &str = "\
 This does not deliver the message; publish it again for that. To process a dead letter again,
@@ -371,7 +378,7 @@ pub(crate) struct Purge {
 
 #[derive(Args)]
 pub(crate) struct Setup {
-    /// Print the SQL instead, for an administrator to run
+    /// Print the SQL instead, including the migration, for an administrator to run
     #[arg(long)]
     pub(crate) print_sql: bool,
 }

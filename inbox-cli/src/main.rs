@@ -20,7 +20,7 @@ use inbox::Inbox;
 use serde_json::json;
 
 use crate::args::{Command, Options, Pending};
-use crate::commands::{pending, show, stats, ui, upkeep};
+use crate::commands::{pending, setup, show, stats, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print, print_json};
 use crate::store::{Location, open_mysql, open_postgres, open_redis, open_sqlite};
@@ -86,17 +86,7 @@ async fn run(options: &Options) -> Result<()> {
     }
     let (store, table) = (options.global.store(), options.global.table());
     let table = table.as_deref();
-    // The exit codes of `inbox exec` are those of the command.
-    let failed = |failure| {
-        if options.command.is_exec() {
-            Failure {
-                code: code::EXEC_FAILED,
-                ..failure
-            }
-        } else {
-            failure
-        }
-    };
+    let failed = |failure| failure_of(&options.command, failure);
     let location = Location::parse(store.as_deref()).map_err(failed)?;
     match (&options.command, location) {
         (Command::Setup(setup), location) if setup.print_sql => {
@@ -117,12 +107,25 @@ async fn run(options: &Options) -> Result<()> {
     }
 }
 
+/// Gives a failure of `inbox exec` its own exit code, because the others belong to the command that it runs.
+fn failure_of(command: &Command, failure: Failure) -> Failure {
+    if command.is_exec() {
+        Failure::new(code::EXEC_FAILED, failure.message)
+    } else {
+        failure
+    }
+}
+
 async fn run_on<S: Store>(store: S, options: &Options) -> Result<()> {
     let session = &Session {
         inbox: Inbox::new(store, "inbox")?,
         group: options.global.group.clone(),
         json: options.global.json,
     };
+    if !matches!(options.command, Command::Setup(_) | Command::Check) {
+        let usable = session.require_current_schema().await;
+        usable.map_err(|failure| failure_of(&options.command, failure))?;
+    }
     match &options.command {
         Command::Stats(options) => stats::stats(session, options).await,
         Command::Show(options) => show::show(session, options).await,
@@ -136,7 +139,7 @@ async fn run_on<S: Store>(store: S, options: &Options) -> Result<()> {
         Command::Exec(options) => commands::exec::exec(session, options).await,
         Command::Purge(options) => upkeep::purge(session, options).await,
         Command::Forget(message) => upkeep::forget(session, message).await,
-        Command::Setup(_) => upkeep::setup(session).await,
+        Command::Setup(_) => setup::setup(session).await,
         Command::Ui(options) => ui::ui(session, options).await,
         Command::Completions { .. } => Ok(()), // needs no store
     }

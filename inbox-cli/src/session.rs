@@ -23,6 +23,14 @@ pub(crate) struct Session<S> {
 }
 
 impl<S: Store> Session<S> {
+    /// Refuses data in another format, which would look empty or incomplete.
+    pub(crate) async fn require_current_schema(&self) -> Result<()> {
+        if let Some(version) = self.inbox.store().schema_version().await? {
+            version.require_current()?;
+        }
+        Ok(())
+    }
+
     /// Returns the inbox of the chosen group, or those of all groups.
     pub(crate) async fn inboxes(&self) -> Result<Vec<Inbox<S>>> {
         let known = self.inbox.store().groups().await?;

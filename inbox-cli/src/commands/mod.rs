@@ -3,6 +3,7 @@
 #[cfg(unix)]
 pub(crate) mod exec;
 pub(crate) mod pending;
+pub(crate) mod setup;
 pub(crate) mod show;
 pub(crate) mod stats;
 pub(crate) mod ui;

@@ -1,4 +1,4 @@
-//! `inbox check`, `setup`, `purge` and `forget`
+//! `inbox check`, `purge` and `forget`
 
 use console::style;
 use inbox::{Inbox, Severity};
@@ -54,11 +54,6 @@ const fn severity(severity: Severity) -> &'static str {
         Severity::Fault => "fault",
         Severity::Warning => "warning",
     }
-}
-
-pub(crate) async fn setup<S: Store>(session: &Session<S>) -> Result<()> {
-    session.inbox.setup().await?;
-    session.print(&json!({"ready": true}), "The inbox is ready.")
 }
 
 pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Result<()> {

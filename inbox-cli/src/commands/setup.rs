@@ -1,0 +1,59 @@
+//! `inbox setup`
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use inbox::{SchemaVersion, SetupProgress};
+use serde_json::json;
+
+use crate::failure::Result;
+use crate::session::{Session, Store, note};
+
+pub(crate) async fn setup<S: Store>(session: &Session<S>) -> Result<()> {
+    let store = session.inbox.store();
+    let current = SchemaVersion::CURRENT;
+    let older = store.schema_version().await?.filter(|version| *version < current);
+    if older.is_some() {
+        note("migrating the inbox; if this is interrupted, run `inbox setup` again to continue");
+    }
+    let log = MigrationLog::default();
+    let report = |progress: SetupProgress| {
+        // The steps of a new store have nothing to migrate.
+        if older.is_some() || progress.done > 0 {
+            log.report(progress);
+        }
+    };
+    store.setup_with_progress(&report).await?;
+
+    let migrated = older.map(|older| format!("Migrated from schema version {older} to {current}. "));
+    session.print(
+        &json!({"ready": true, "schema_version": current.get(), "migrated_from": older.map(SchemaVersion::get)}),
+        &format!("{}The inbox is ready.", migrated.unwrap_or_default()),
+    )
+}
+
+/// Prints progress as lines instead of a bar, because people often watch a migration in the log of a deployment.
+#[derive(Default)]
+struct MigrationLog {
+    last_line: Mutex<Option<(SetupProgress, Instant)>>,
+}
+
+impl MigrationLog {
+    const PAUSE: Duration = Duration::from_secs(1);
+
+    /// Prints the start and the first number of each step, and after that one line per pause.
+    fn report(&self, progress: SetupProgress) {
+        let mut last_line = self.last_line.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_repetition = last_line.is_some_and(|(last, at)| {
+            last.step == progress.step && (last.done > 0 || progress.done == 0) && at.elapsed() < Self::PAUSE
+        });
+        if is_repetition {
+            return;
+        }
+        *last_line = Some((progress, Instant::now()));
+        match progress.done {
+            0 => note(progress.step),
+            done => note(&format!("{}: {done} so far", progress.step)),
+        }
+    }
+}
