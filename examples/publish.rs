@@ -6,21 +6,29 @@
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
+use std::error::Error;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Parser;
 use inbox::BoxError;
-use inbox::nats::async_nats::jetstream::context::PublishAckFuture;
-use inbox::nats::async_nats::jetstream::{self, stream};
+use inbox::nats::async_nats::jetstream::context::{PublishAckFuture, PublishError};
+use inbox::nats::async_nats::jetstream::{self, Context, ErrorCode, stream};
 use inbox::nats::async_nats::{self, HeaderMap, HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 /// The maximum number of messages that the server has not confirmed yet.
 const UNCONFIRMED: usize = 256;
+
+/// How often a message is sent again if a cluster cannot tell yet whether it is a duplicate.
+const REPETITIONS: u32 = 20;
+
+/// Some editors on Windows begin a file with this character.
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Publishes the deliveries of a file to a JetStream stream.
 #[derive(Parser)]
@@ -88,33 +96,92 @@ async fn run(args: Args) -> Result<(), BoxError> {
         )
     })?;
 
-    let (mut unconfirmed, mut published, mut duplicates) = (VecDeque::new(), 0, 0);
-    let mut confirm = async |sent: PublishAckFuture| {
-        let confirmed = sent.await?;
-        published += 1;
-        duplicates += u32::from(confirmed.duplicate);
-        Ok::<_, BoxError>(())
+    let mut publisher = Publisher {
+        context,
+        unconfirmed: VecDeque::new(),
+        published: 0,
+        duplicates: 0,
     };
-    for (index, line) in open(args.input)?.lines().enumerate() {
-        let delivery: Delivery =
-            serde_json::from_str(&line?).map_err(|error| format!("line {}: {error}", index + 1))?;
+    let sent = publisher.send_all(open(args.input)?).await;
+    // Also after a bad line, because the lines before it may not have reached the server yet.
+    let confirmed = publisher.confirm_until(0).await;
+    println!(
+        "{} published, {} of them were already in the stream",
+        publisher.published, publisher.duplicates
+    );
+    sent.and(confirmed)
+}
+
+/// Sends messages without waiting for each confirmation.
+struct Publisher {
+    context: Context,
+    unconfirmed: VecDeque<(Delivery, PublishAckFuture)>,
+    published: u64,
+    duplicates: u64,
+}
+
+impl Publisher {
+    async fn send_all(&mut self, input: impl BufRead) -> Result<(), BoxError> {
+        for (index, line) in input.lines().enumerate() {
+            let sent = async { self.send_line(&line?).await }.await;
+            sent.map_err(|error| format!("line {}: {error}", index + 1))?;
+            self.confirm_until(UNCONFIRMED).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_line(&mut self, line: &str) -> Result<(), BoxError> {
+        let line = line.trim_start_matches(BYTE_ORDER_MARK).trim();
+        if !line.is_empty() {
+            let delivery = serde_json::from_str(line)?;
+            let confirmation = self.send(&delivery).await?;
+            self.unconfirmed.push_back((delivery, confirmation));
+        }
+        Ok(())
+    }
+
+    async fn send(&self, delivery: &Delivery) -> Result<PublishAckFuture, BoxError> {
         let mut headers = HeaderMap::new();
         for (name, value) in &delivery.headers {
             headers.insert(name.parse::<HeaderName>()?, value.parse::<HeaderValue>()?);
         }
+        let subject = delivery.subject.clone();
         let payload = delivery.payload.get().to_owned().into();
-        unconfirmed.push_back(context.publish_with_headers(delivery.subject, headers, payload).await?);
-        if unconfirmed.len() == UNCONFIRMED {
-            if let Some(sent) = unconfirmed.pop_front() {
-                confirm(sent).await?;
+        Ok(self.context.publish_with_headers(subject, headers, payload).await?)
+    }
+
+    /// Waits until at most `remaining` messages are unconfirmed.
+    async fn confirm_until(&mut self, remaining: usize) -> Result<(), BoxError> {
+        while self.unconfirmed.len() > remaining {
+            if let Some((delivery, confirmation)) = self.unconfirmed.pop_front() {
+                self.confirm(&delivery, confirmation).await?;
             }
         }
+        Ok(())
     }
-    for sent in unconfirmed {
-        confirm(sent).await?;
+
+    async fn confirm(&mut self, delivery: &Delivery, confirmation: PublishAckFuture) -> Result<(), BoxError> {
+        let mut answer = confirmation.await;
+        for repetition in 0..REPETITIONS {
+            if !answer.as_ref().is_err_and(is_being_replicated) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(50) * repetition).await;
+            answer = self.send(delivery).await?.await;
+        }
+        self.duplicates += u64::from(answer?.duplicate);
+        self.published += 1;
+        Ok(())
     }
-    println!("{published} published, {duplicates} of them were already in the stream");
-    Ok(())
+}
+
+/// A cluster refuses a message while it replicates another one with the same id. That one may still get lost, so the
+/// refusal does not mean that the stream has the message.
+fn is_being_replicated(error: &PublishError) -> bool {
+    let cause = error
+        .source()
+        .and_then(|cause| cause.downcast_ref::<jetstream::Error>());
+    cause.is_some_and(|cause| cause.error_code() == ErrorCode::STREAM_DUPLICATE_MESSAGE_CONFLICT)
 }
 
 fn open(input: Option<PathBuf>) -> Result<Box<dyn BufRead>, BoxError> {

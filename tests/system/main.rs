@@ -15,3 +15,5 @@ mod orders_api;
 mod packages;
 mod payments;
 mod program;
+#[cfg(feature = "nats")]
+mod publish;
