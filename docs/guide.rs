@@ -43,7 +43,7 @@ mod markdown;
 mod tests {
     use std::collections::BTreeSet;
     use std::fs;
-    use std::path::Path;
+    use std::path::{Path, PathBuf};
 
     use super::PAGES;
     use super::markdown::{anchors, targets};
@@ -61,25 +61,67 @@ mod tests {
         assert_eq!(targets(&read("SUMMARY.md")), PAGES);
     }
 
+    /// Returns the files of the repository with one of these extensions.
+    fn files(folder: &Path, extensions: &[&str]) -> Vec<PathBuf> {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(folder).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() && !path.ends_with("target") && !path.ends_with(".git") {
+                found.extend(files(&path, extensions));
+            } else if extensions
+                .iter()
+                .any(|wanted| path.extension() == Some(wanted.as_ref()))
+            {
+                found.push(path);
+            }
+        }
+        found
+    }
+
+    fn repository() -> &'static Path {
+        source().ancestors().nth(2).unwrap()
+    }
+
     #[test]
-    fn links_and_pictures_exist() {
-        let mut pictures = BTreeSet::new();
-        for &page in PAGES {
-            for target in targets(&read(page)) {
-                if target.starts_with("https://") {
-                    continue;
-                }
-                let (file, anchor) = target.split_once('#').unwrap_or((&target, ""));
-                let file = if file.is_empty() { page } else { file };
-                assert!(source().join(file).is_file(), "{page} links to {target}");
-                if !anchor.is_empty() {
-                    assert!(anchors(&read(file)).contains(anchor), "{page} links to {target}");
-                }
-                if let Some(picture) = file.strip_prefix("images/") {
-                    pictures.insert(picture.to_owned());
+    fn links_of_all_pages_lead_to_files_and_headings() {
+        let pages = files(repository(), &["md"]);
+        assert!(pages.len() > PAGES.len());
+        let mut broken = Vec::new();
+        for page in pages {
+            for target in targets(&fs::read_to_string(&page).unwrap()) {
+                if !target.starts_with("https://") && !exists(&page, &target) {
+                    broken.push(format!("{}: {target}", page.display()));
                 }
             }
         }
+        assert!(broken.is_empty(), "{broken:#?}");
+    }
+
+    fn exists(page: &Path, target: &str) -> bool {
+        let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+        let file = if file.is_empty() {
+            page.to_owned()
+        } else {
+            page.with_file_name(file)
+        };
+        // The built guide contains only its own folder.
+        let folder = if page.starts_with(source()) {
+            source()
+        } else {
+            repository()
+        };
+        file.canonicalize()
+            .is_ok_and(|file| file.starts_with(folder.canonicalize().unwrap()))
+            && (anchor.is_empty() || anchors(&fs::read_to_string(file).unwrap()).contains(anchor))
+    }
+
+    #[test]
+    fn every_picture_is_used() {
+        let pictures: BTreeSet<String> = PAGES
+            .iter()
+            .flat_map(|page| targets(&read(page)))
+            .filter_map(|target| Some(target.split_once("images/")?.1.to_owned()))
+            .collect();
         let files = fs::read_dir(source().join("images")).unwrap();
         let files: BTreeSet<_> = files
             .map(|file| file.unwrap().file_name().into_string().unwrap())
