@@ -159,6 +159,46 @@ fn every_metric() -> String {
     recorder.handle().render()
 }
 
+/// Dashboards and alerts of users contain these names and labels. Add to this list, and never change a line.
+#[test]
+fn released_metrics_stay() {
+    const RELEASED: &str = r#"# TYPE messaging_client_consumed_messages_total counter
+        messaging_client_consumed_messages_total{GROUP,inbox_outcome="processed"}
+        messaging_client_consumed_messages_total{GROUP,inbox_outcome="duplicate"}
+        messaging_client_consumed_messages_total{GROUP,inbox_outcome="failed",error_type="Poison"}
+        # TYPE messaging_process_duration_seconds histogram
+        messaging_process_duration_seconds_count{GROUP,messaging_operation_name="handle"}
+        messaging_process_duration_seconds_count{GROUP,messaging_operation_name="prepare"}
+        # TYPE inbox_commit_duration_seconds histogram
+        inbox_commit_duration_seconds_count{GROUP}
+        # TYPE inbox_transaction_retries_total counter
+        inbox_transaction_retries_total{GROUP,error_type="Transient"}
+        # TYPE inbox_pending_messages gauge
+        inbox_pending_messages{GROUP,inbox_state="waiting"}
+        inbox_pending_messages{GROUP,inbox_state="running"}
+        inbox_pending_messages{GROUP,inbox_state="dead"}
+        inbox_pending_messages{GROUP,inbox_state="leased"}
+        # TYPE inbox_pending_age_seconds gauge
+        inbox_pending_age_seconds{GROUP,inbox_state="dead"}
+        # TYPE inbox_dead_letters_total counter
+        inbox_dead_letters_total{GROUP}
+        # TYPE inbox_lost_leases_total counter
+        inbox_lost_leases_total{GROUP}
+        # TYPE inbox_purged_records_total counter
+        inbox_purged_records_total{GROUP}"#;
+    // As sets, because a metric may get more labels, and their order does not matter.
+    fn parts(line: &str) -> BTreeSet<&str> {
+        line.split([' ', '{', ',', '}'])
+            .filter(|part| !part.is_empty())
+            .collect()
+    }
+    let today = every_metric().replace(r#"messaging_consumer_group_name="billing""#, "GROUP");
+    for released in RELEASED.lines() {
+        let is_kept = today.lines().any(|line| parts(line).is_superset(&parts(released)));
+        assert!(is_kept, "{} is missing from:\n{today}", released.trim());
+    }
+}
+
 /// Returns the words of `text` that can be names of metrics or labels.
 fn names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

@@ -1,62 +1,60 @@
-//! Writes the public items of each published library to a text file in `tests/api`, with all features enabled. After a
-//! change, `git diff tests/api` shows what changes for users.
-//!
-//! ```text
-//! cargo run -p api
-//! ```
+//! Reads the JSON that rustdoc has written for a library, and prints its public items. `scripts/api` runs this program.
 
 use std::collections::BTreeSet;
+use std::env;
 use std::error::Error;
-use std::path::Path;
-use std::process::Command;
-use std::{env, fs};
 
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
-
-fn main() -> Result<()> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let repository = folder.ancestors().nth(2).ok_or("the repository is missing")?;
-    let program = env::current_exe()?;
-    let target = program.ancestors().nth(2).ok_or("the target folder is missing")?;
-
-    let published = output(&mut Command::new(repository.join("scripts/published")))?;
-    let packages = published.lines().filter_map(|line| {
-        let mut words = line.split(' ');
-        let (package, manifest) = (words.next()?, words.next()?);
-        let library = repository.join(manifest).with_file_name("src/lib.rs");
-        library.exists().then_some(package)
-    });
-    let packages: Vec<&str> = packages.collect();
-    let mut rustdoc = Command::new("cargo");
-    rustdoc.args(["doc", "--quiet", "--locked", "--lib", "--no-deps", "--all-features"]);
-    rustdoc.args(packages.iter().flat_map(|package| ["-p", package]));
-    rustdoc.current_dir(repository).env("CARGO_TARGET_DIR", target);
-    rustdoc.env("RUSTDOC", repository.join("scripts/rustdoc-unstable"));
-    rustdoc.env(
-        "RUSTDOCFLAGS",
-        "-Z unstable-options --output-format json --cap-lints allow",
-    );
-    output(&mut rustdoc)?;
-
-    for package in packages {
-        let library = if package == "inbox-pattern" { "inbox" } else { package };
-        let json = target.join(format!("doc/{}.json", library.replace('-', "_")));
-        let api = public_api::Builder::from_rustdoc_json(json)
-            .omit_blanket_impls(true)
-            .omit_auto_trait_impls(true)
-            .omit_auto_derived_impls(true)
-            .build()?;
-        let items: BTreeSet<String> = api.items().map(|item| format!("{item}\n")).collect();
-        println!("{package}: {} public items", items.len());
-        fs::write(folder.join(package).with_extension("txt"), String::from_iter(items))?;
+fn main() -> Result<(), Box<dyn Error>> {
+    let json = env::args_os().nth(1).ok_or("to update the lists, run scripts/api")?;
+    let api = public_api::Builder::from_rustdoc_json(json)
+        .omit_blanket_impls(true)
+        .omit_auto_trait_impls(true)
+        .omit_auto_derived_impls(true)
+        .build()?;
+    let items: Vec<String> = api.items().map(ToString::to_string).collect();
+    let modules: Vec<&str> = items.iter().filter_map(|item| item.strip_prefix("pub mod ")).collect();
+    let lines: BTreeSet<String> = items
+        .iter()
+        .map(|item| without_private_modules(item, &modules))
+        .collect();
+    for line in lines {
+        println!("{line}");
     }
     Ok(())
 }
 
-fn output(command: &mut Command) -> Result<String> {
-    let output = command.output()?;
-    if !output.status.success() {
-        return Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr)).into());
+/// Rustdoc names the file that defines a type, so moving the type would look like a change of the API.
+fn without_private_modules(item: &str, public_modules: &[&str]) -> String {
+    item.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_' && c != ':')
+        .map(|word| match word.split_once("::") {
+            Some((library, rest)) if library.starts_with("inbox") => public_path(library, rest, public_modules),
+            _ => word.to_owned(),
+        })
+        .collect()
+}
+
+fn public_path(library: &str, mut rest: &str, public_modules: &[&str]) -> String {
+    let mut path = library.to_owned();
+    while let Some((module, after)) = rest.split_once("::").filter(|_| rest.starts_with(char::is_lowercase)) {
+        let longer = format!("{path}::{module}");
+        if public_modules.contains(&longer.as_str()) {
+            path = longer;
+        }
+        rest = after;
     }
-    Ok(String::from_utf8(output.stdout)?)
+    format!("{path}::{rest}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_private_modules_of_this_project_are_removed() {
+        let item = "pub fn inbox_a::driver::Driver::run(&inbox_b::message::key::Key) -> core::fmt::Result";
+        assert_eq!(
+            without_private_modules(item, &["inbox_a::driver"]),
+            "pub fn inbox_a::driver::Driver::run(&inbox_b::Key) -> core::fmt::Result"
+        );
+    }
 }

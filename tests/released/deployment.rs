@@ -1,0 +1,96 @@
+//! A broker and a store, and the programs of both versions that use them.
+
+use std::env;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use inbox::nats::async_nats;
+use inbox::nats::async_nats::jetstream::consumer::{PullConsumer, pull};
+use inbox_test_servers::Nats;
+
+use crate::program::Store;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Version {
+    Released,
+    Today,
+}
+
+impl Version {
+    /// `program` is a path in cargo's folder `debug`. Spaces separate the arguments.
+    pub(crate) fn command(self, program: &str, arguments: &str) -> Command {
+        let folder: PathBuf = match self {
+            Self::Released => env::var_os("INBOX_RELEASED_PROGRAMS")
+                .unwrap_or_else(|| panic!("run `scripts/check-release old-programs`"))
+                .into(),
+            Self::Today => env::current_exe().unwrap().ancestors().nth(2).unwrap().into(),
+        };
+        let mut command = Command::new(folder.join(program));
+        command.args(arguments.split_whitespace()).stdin(Stdio::null());
+        command.env_remove("INBOX_TABLE").env_remove("INBOX_UI_PASSWORD");
+        command
+    }
+}
+
+/// Returns the output of a command that must succeed.
+#[track_caller]
+pub(crate) fn succeed(mut command: Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// A process that is killed when this value is dropped.
+pub(crate) struct Process(pub(crate) Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The sample events in a stream, and an empty store.
+pub(crate) struct Deployment {
+    broker: Nats,
+    consumer: PullConsumer,
+    store: Store,
+}
+
+impl Deployment {
+    pub(crate) async fn start(store: Store) -> Self {
+        let broker = Nats::start();
+        succeed(Version::Released.command("examples/publish", &format!("--create --nats {}", broker.url())));
+        let context = async_nats::jetstream::new(async_nats::connect(broker.url()).await.unwrap());
+        let config = pull::Config {
+            durable_name: Some("billing".into()),
+            ack_wait: Duration::from_secs(1),
+            ..pull::Config::default()
+        };
+        let consumer = context.create_consumer_on_stream(config, "ORDERS").await.unwrap();
+        Self {
+            broker,
+            consumer,
+            store,
+        }
+    }
+
+    pub(crate) fn billing(&self, version: Version, arguments: &str) -> Command {
+        let mut command = version.command("examples/billing", arguments);
+        command.args(["--store", &self.store.url(), "--nats", &self.broker.url()]);
+        command
+    }
+
+    pub(crate) fn inbox(&self, version: Version, arguments: &str) -> Command {
+        let mut command = version.command("inbox", arguments);
+        command.env("INBOX_STORE", self.store.url());
+        command
+    }
+
+    /// Returns the number of events that are not acknowledged yet, or `None` if the broker is too slow to answer.
+    pub(crate) async fn remaining(&self) -> Option<u64> {
+        let info = self.consumer.get_info().await.ok()?;
+        Some(info.num_pending + info.num_ack_pending as u64)
+    }
+}

@@ -1,0 +1,12 @@
+//! Compares today's programs with those of the released commit, and runs both side by side.
+//!
+//! `scripts/check-release old-programs` builds the programs and runs these tests.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod deployment;
+mod interface;
+#[allow(dead_code, reason = "the tests in that folder use the rest")]
+#[path = "../system/program.rs"]
+mod program;
+mod side_by_side;

@@ -1,0 +1,81 @@
+//! A rolling deployment: both versions of `billing` use one stream and one store.
+
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use tokio::task::JoinSet;
+
+use crate::deployment::Version::{self, Released, Today};
+use crate::deployment::{Deployment, Process, succeed};
+use crate::program::{Store, assert_fails, assert_right};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn both_versions_write_each_invoice_once_despite_failures_and_kills() {
+    // At the same time, because they mostly wait for the leases of killed processes.
+    let tests: JoinSet<()> = Store::one_of_each().into_iter().map(roll_out).collect();
+    tests.join_all().await;
+}
+
+/// The stream has 400 events. That at position 50 is an order, whose invoice is missing until an operator retries it.
+async fn roll_out(store: Store) {
+    let deployment = Deployment::start(store).await;
+    let start = |version: Version| {
+        let mut billing = deployment.billing(version, "--follow --batch 3 --delay 30 --fail-every 7 --poison 50");
+        Process(billing.stdout(Stdio::null()).spawn().unwrap())
+    };
+
+    let mut processes = vec![start(Released)];
+    wait_for(&deployment, &mut processes, 360).await;
+    // These two migrate the store while the released version uses it.
+    processes.extend([start(Today), start(Today)]);
+    // Progress decides when a process is killed, so that a slow machine does not use up a message's attempts.
+    let replacements = [Released, Today, Today, Released, Today, Released, Released];
+    for (remaining, version) in (0..=280).rev().step_by(40).zip(replacements) {
+        wait_for(&deployment, &mut processes, remaining).await;
+        drop(processes.remove(0));
+        processes.push(start(version));
+    }
+    wait_for(&deployment, &mut processes, 0).await;
+    drop(processes);
+
+    let totals = deployment.billing(Today, "--poison 50").output().unwrap();
+    let stdout = String::from_utf8_lossy(&totals.stdout);
+    assert!(stdout.contains("invoices                     295\n"), "{totals:?}");
+    assert_right(&deployment.billing(Released, "--retry").output().unwrap());
+    for version in [Released, Today] {
+        let mut replay = deployment.billing(version, &format!("--retry --durable replay-{version:?}"));
+        let stdout = assert_right(&replay.output().unwrap());
+        assert!(stdout.contains("\n0 processed, "), "{stdout}");
+        succeed(deployment.inbox(version, "check"));
+    }
+}
+
+/// Waits until at most this many events remain. No process may end by itself.
+async fn wait_for(deployment: &Deployment, processes: &mut [Process], remaining: u64) {
+    let deadline = Instant::now() + Duration::from_secs(300);
+    while deployment.remaining().await.is_none_or(|now| now > remaining) {
+        for Process(child) in &mut *processes {
+            assert_eq!(child.try_wait().unwrap(), None, "a consumer has ended");
+        }
+        assert!(Instant::now() < deadline, "more than {remaining} events remain");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test]
+async fn the_command_refuses_released_data_until_it_has_migrated_it() {
+    for store in Store::one_of_each() {
+        let deployment = Deployment::start(store).await;
+        deployment.billing(Released, "--poison 50").output().unwrap();
+        let dead_letters = succeed(deployment.inbox(Released, "pending list --json"));
+        assert_eq!(dead_letters.lines().count(), 1);
+
+        assert_fails(&deployment.inbox(Today, "stats").output().unwrap(), "`inbox setup`");
+        let migrated = succeed(deployment.inbox(Today, "setup"));
+        assert!(migrated.contains("from schema version 2 to "), "{migrated}");
+        assert_eq!(succeed(deployment.inbox(Released, "pending list --json")), dead_letters);
+
+        succeed(deployment.inbox(Today, "pending retry --all --no-wait"));
+        assert_right(&deployment.billing(Today, "").output().unwrap());
+    }
+}
