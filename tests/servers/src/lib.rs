@@ -14,6 +14,7 @@
 //! If a program is not installed, the test panics with the name of the package to install.
 
 mod browser;
+mod galera;
 mod logs;
 mod mysql;
 mod nats;
@@ -26,6 +27,7 @@ mod redis;
 mod shell;
 
 pub use browser::Browser;
+pub use galera::Galera;
 pub use logs::collect_logs;
 pub use mysql::{MySql, mysql_url};
 pub use nats::{Nats, nats_url};

@@ -1,13 +1,13 @@
 //! A MariaDB or MySQL server.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io::Read;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::Stop;
 use crate::programs::{asked_for, find};
@@ -25,8 +25,7 @@ pub fn mysql_url() -> String {
 }
 
 /// A private server with the user `root`, without a password, and the empty database `test`. This is MySQL if the
-/// folder
-/// `INBOX_TEST_PROGRAMS` contains `mysqld`, and otherwise MariaDB.
+/// folder `INBOX_TEST_PROGRAMS` contains `mysqld`, and otherwise MariaDB.
 #[derive(Debug)]
 pub struct MySql {
     shell: Shell,
@@ -40,45 +39,80 @@ impl MySql {
     ///
     /// Panics if MariaDB is not installed or does not start within a minute.
     pub fn start() -> Self {
-        let folder = Folder::new();
+        Self::start_with("")
+    }
+
+    /// Starts a server with more options, one per line, as in `my.cnf`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if MariaDB is not installed or does not start within a minute.
+    pub fn start_with(options: &str) -> Self {
         let mysql = asked_for()
             .map(|folder| folder.join("mysqld"))
             .filter(|program| program.is_file());
-        let server = mysql.clone().unwrap_or_else(|| find("mariadbd", "mariadb-server-core"));
-        let data = folder.path().join("data");
+        let mut server = Self::create(mysql);
+        let statements = server.folder().join("start.sql");
+        write(&statements, "CREATE DATABASE IF NOT EXISTS test;\n");
+        server.configure(&format!("init-file = {}\n{options}", statements.display()));
+        server.start_again();
+        server
+    }
+
+    /// Creates a server that is neither configured nor started: this program of MySQL, or MariaDB.
+    pub(crate) fn create(mysql: Option<PathBuf>) -> Self {
+        let folder = Folder::new();
+        let is_mysql = mysql.is_some();
+        let server = mysql.unwrap_or_else(|| find("mariadbd", "mariadb-server-core"));
         run(folder
             .command("cp")
             .arg("-R")
-            .args([&system_tables(&server, mysql.is_some()), &data]));
-        let statements = folder.path().join("start.sql");
-        std::fs::write(&statements, "CREATE DATABASE IF NOT EXISTS test;\n")
-            .unwrap_or_else(|error| panic!("{}: {error}", statements.display()));
-        let port = free_port();
-        let option = |name: &str, value: &Path| {
-            let mut option = OsString::from(format!("--{name}="));
-            option.push(value);
-            option
-        };
+            .args([system_tables(&server, is_mysql), folder.path().join("data")]));
+        let (path, port) = (folder.path().display(), free_port());
         let mut arguments = vec![
-            server.into_os_string(),
-            "--no-defaults".into(),
-            option("datadir", &data),
-            option("socket", &folder.path().join("socket")),
-            option("pid-file", &folder.path().join("pid")),
-            option("init-file", &statements),
-            format!("--port={port}").into(),
+            "env".to_owned(),
+            // Galera looks for its script there.
+            format!("PATH={path}:/usr/bin:/bin"),
+            server.display().to_string(),
+            format!("--defaults-file={path}/my.cnf"),
+            format!("--datadir={path}/data"),
+            format!("--socket={path}/socket"),
+            format!("--pid-file={path}/pid"),
+            format!("--tmpdir={path}"),
+            format!("--port={port}"),
+            "--bind-address=127.0.0.1".to_owned(),
         ];
-        arguments.extend(["--bind-address=127.0.0.1", "--max-connections=500", "--skip-log-bin"].map(OsString::from));
-        if mysql.is_some() {
-            arguments.extend(["--mysqlx=0", "--secure-file-priv="].map(OsString::from));
+        if is_mysql {
+            arguments.extend(["--mysqlx=0", "--secure-file-priv="].map(String::from));
         }
         let arguments: Vec<&OsStr> = arguments.iter().map(AsRef::as_ref).collect();
-        let mut server = Self {
+        Self {
             shell: folder.into_shell(&arguments, "KILL"),
             port,
-        };
-        server.start_again();
-        server
+        }
+    }
+
+    /// Sets the options for the next start.
+    pub(crate) fn configure(&self, options: &str) {
+        let file = format!("[mysqld]\nmax-connections = 500\nskip-log-bin\n{options}\n");
+        write(&self.folder().join("my.cnf"), &file);
+    }
+
+    /// Waits until MariaDB's client can run `sql`, and its output ends with `expected`.
+    pub(crate) fn wait_for_output(&self, sql: &str, expected: &str) {
+        let mut client = Command::new(find("mariadb", "mariadb-client-core"));
+        client.args(["--no-defaults", "--user=root", "--connect-timeout=5", "--execute", sql]);
+        client.arg("--socket").arg(self.socket());
+        self.shell.wait_until("the server", || {
+            let output = client.output();
+            output.is_ok_and(|output| {
+                output.status.success() && output.stdout.trim_ascii_end().ends_with(expected.as_bytes())
+            })
+        });
+    }
+
+    pub(crate) fn folder(&self) -> &Path {
+        self.shell.folder()
     }
 
     /// Starts a [stopped](Self::stop) server again, with the same data and port.
@@ -109,6 +143,11 @@ impl MySql {
         format!("mysql://root@127.0.0.1:{}/test", self.port)
     }
 
+    /// Returns the server's port on `127.0.0.1`.
+    pub const fn port(&self) -> u16 {
+        self.port
+    }
+
     /// Returns the path of the server's Unix socket.
     pub fn socket(&self) -> PathBuf {
         self.shell.folder().join("socket")
@@ -118,6 +157,7 @@ impl MySql {
 /// Returns whether the server greets its clients.
 fn is_ready(port: u16) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut greeting = [0; 5];
     stream.read_exact(&mut greeting)?;
     Ok(greeting[4] == 10) // the version of the protocol
@@ -169,4 +209,8 @@ fn run(command: &mut Command) {
         "{command:?}: {}",
         String::from_utf8_lossy(&output.stderr)
     );
+}
+
+fn write(path: &Path, text: &str) {
+    std::fs::write(path, text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
 }
