@@ -27,6 +27,7 @@ pages! {
     Testing: "testing.md",
     Migrating: "migrating.md",
     Stores: "stores.md",
+    Sqlite: "stores/sqlite.md",
     Retention: "retention.md",
     Monitoring: "monitoring.md",
     OnCall: "on-call.md",

@@ -26,13 +26,17 @@ pub(crate) fn kind_of(error: &rusqlite::Error) -> ErrorKind {
 
 /// Converts the error of one of the store's statements. `what` completes the message "could not ..".
 pub(crate) fn of_statement(what: &str, error: rusqlite::Error) -> Error {
-    let kind = kind_of(&error);
+    let kind = match error.sqlite_error_code() {
+        Some(ErrorCode::TooBig) => ErrorKind::InvalidInput,
+        _ => kind_of(&error),
+    };
     let remedy = match kind {
         ErrorKind::Conflict => {
             "; another connection has written since this transaction began to read; begin transactions with BEGIN \
              IMMEDIATE"
         }
         ErrorKind::Busy => "; another connection is writing; keep transactions short, or raise the busy timeout",
+        ErrorKind::InvalidInput => "; send smaller messages",
         ErrorKind::Denied => "; make the database file and its folder writable",
         ErrorKind::Unavailable => "; check the disk, the path and its permissions",
         ErrorKind::Schema => {
@@ -49,7 +53,7 @@ pub(crate) fn of_answer(error: rusqlite::Error, table: &str) -> Error {
         return of_statement("store or read an answer", error);
     }
     let message = format!(
-        r#"could not use the column for answers: {error}; if it is missing, run ALTER TABLE "{table}" ADD COLUMN answer BLOB"#
+        "could not use the column for answers: {error}; if it is missing, run ALTER TABLE {table} ADD COLUMN answer BLOB"
     );
     Error::new(ErrorKind::Schema, message).with_source(error)
 }
@@ -87,4 +91,9 @@ pub(crate) fn ended() -> Error {
          after an error that the handler ignored; leave COMMIT and ROLLBACK to the inbox, and return errors from the \
          handler",
     )
+}
+
+/// Creates the error for a database without the inbox's tables.
+pub(crate) fn not_set_up() -> Error {
+    Error::new(ErrorKind::Schema, "the inbox's tables do not exist; call `setup`")
 }

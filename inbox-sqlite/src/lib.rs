@@ -44,15 +44,23 @@
 //! builds its own copy of SQLite.
 
 mod claim;
+mod deprecated;
 mod error;
+mod files;
 mod pending;
+mod renewals;
+mod row;
+mod schema;
+mod sql;
 mod store;
+mod table;
+mod take;
 mod tx;
 mod upkeep;
 
-pub use claim::SqliteTable;
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]
 pub use rusqlite;
 pub use store::{Builder, SqliteInbox};
+pub use table::SqliteTable;
 pub use tx::SqliteTx;

@@ -2,19 +2,19 @@
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Error, ErrorKind, Key, Pending, Result, Transactions, async_trait, blocking};
+use inbox_core::{Error, ErrorKind, Pending, Result, Transactions, async_trait, blocking};
 use rusqlite::Connection;
 use rusqlite::limits::Limit;
-#[cfg(target_os = "linux")]
-use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 
-use crate::SqliteTable;
 use crate::error;
+use crate::files::Files;
+use crate::renewals::Renewals;
+use crate::table::{DEFAULT_NAME, SqliteTable};
 use crate::tx::{Session, SqliteTx};
 
 /// After a checkpoint, SQLite truncates the write-ahead log to this size.
@@ -26,11 +26,11 @@ pub(crate) const LOG_SIZE_LIMIT: u64 = 16 << 20;
 /// connection in the order in which they ask for it, without blocking a thread of the async runtime. Statements run on
 /// the thread that calls them. If the disk is slow, commits run on a separate thread.
 ///
-/// A [lease](inbox_core::Lease) can only be renewed between transactions, so make leases longer than your longest
-/// transaction.
+/// A [lease](inbox_core::Lease) cannot be renewed while another process writes. If several processes share the file,
+/// make leases longer than your longest transaction.
 ///
-/// The store sets WAL mode and `synchronous = FULL`, so that a power failure cannot undo the commit of an acknowledged
-/// message. Keep the file on a local disk, because WAL mode does not work on network file systems.
+/// The store sets WAL mode, `synchronous = FULL` and `fullfsync`, so that a power failure cannot undo the commit of an
+/// acknowledged message. Keep the file on a local disk, because WAL mode does not work on network file systems.
 ///
 /// Requires a tokio runtime with its timer enabled.
 #[derive(Debug, Clone)]
@@ -40,8 +40,7 @@ pub struct SqliteInbox {
     /// Used to look up records while a handler runs. If the database is in memory, this is the same connection as
     /// `writer`.
     reader: Arc<Mutex<Session>>,
-    /// The leases that the open transaction has settled.
-    pub(crate) settled: watch::Receiver<Vec<(Key, i64)>>,
+    pub(crate) renewals: Arc<Renewals>,
     pub(crate) files: Arc<Files>,
     busy_timeout: Duration,
 }
@@ -61,7 +60,7 @@ impl SqliteInbox {
     /// Returns a builder, which has more options.
     pub fn builder() -> Builder {
         Builder {
-            table: SqliteTable::default().name,
+            table: DEFAULT_NAME.into(),
             busy_timeout: Duration::from_secs(5),
             on_connect: Box::new(|_| Ok(())),
         }
@@ -80,37 +79,13 @@ impl SqliteInbox {
         })
     }
 
-    /// Runs `work` on the connection for reading. `what` completes the message "could not ..".
-    pub(crate) async fn read<T: Send + 'static>(
-        &self,
-        what: &'static str,
-        work: impl FnOnce(&SqliteTable, &Connection) -> rusqlite::Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let table = Arc::clone(&self.table);
-        let session = self.wait(Arc::clone(&self.reader).lock_owned()).await?;
-        blocking(move || work(&table, &session.connection).map_err(|error| error::of_statement(what, error))).await
+    /// Returns whether the store can read while one of its transactions is open.
+    pub(crate) fn has_reader(&self) -> bool {
+        !Arc::ptr_eq(&self.reader, &self.writer)
     }
 
-    /// Runs `work` in a separate transaction. `what` completes the message "could not ..".
-    pub(crate) async fn write<T: Send + 'static>(
-        &self,
-        what: &'static str,
-        work: impl FnOnce(&SqliteTable, &Connection) -> rusqlite::Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let (table, tx) = (Arc::clone(&self.table), self.begin().await?);
-        let work = move || match work(&table, &tx) {
-            Ok(value) => Ok((value, tx)),
-            Err(error) => Err(error::of_statement(what, error)),
-        };
-        let (value, tx) = blocking(work).await?;
-        self.commit(tx).await?;
-        Ok(value)
-    }
-}
-
-#[async_trait]
-impl Transactions for SqliteInbox {
-    async fn begin(&self) -> Result<SqliteTx> {
+    /// Begins a transaction, which takes the write lock.
+    pub(crate) async fn lock(&self) -> Result<SqliteTx> {
         // On a fast disk, a transaction has no other point at which it lets other tasks run.
         tokio::task::yield_now().await;
         let begin = async {
@@ -130,6 +105,52 @@ impl Transactions for SqliteInbox {
         self.wait(begin).await?
     }
 
+    /// Runs `work` on the connection for reading. `what` completes the message "could not ..".
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        what: &'static str,
+        work: impl FnOnce(&SqliteTable, &Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let table = Arc::clone(&self.table);
+        let session = self.wait(Arc::clone(&self.reader).lock_owned()).await?;
+        blocking(move || work(&table, &session.connection).map_err(|error| error::of_statement(what, error))).await
+    }
+
+    /// Runs `work` in a separate transaction. `what` completes the message "could not ..".
+    pub(crate) async fn write<T: Send + 'static>(
+        &self,
+        what: &'static str,
+        work: impl FnOnce(&SqliteTable, &Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.write_in(self.lock().await?, what, work).await
+    }
+
+    /// Runs `work` in `tx`, and commits.
+    pub(crate) async fn write_in<T: Send + 'static>(
+        &self,
+        tx: SqliteTx,
+        what: &'static str,
+        work: impl FnOnce(&SqliteTable, &Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let table = Arc::clone(&self.table);
+        let work = move || match work(&table, &tx) {
+            Ok(value) => Ok((value, tx)),
+            Err(error) => Err(error::of_statement(what, error)),
+        };
+        let (value, tx) = blocking(work).await?;
+        self.commit(tx).await?;
+        Ok(value)
+    }
+}
+
+#[async_trait]
+impl Transactions for SqliteInbox {
+    async fn begin(&self) -> Result<SqliteTx> {
+        let tx = self.lock().await?;
+        self.renewals.open();
+        Ok(tx)
+    }
+
     async fn commit(&self, tx: SqliteTx) -> Result<()> {
         self.files.ensure_in_place()?;
         tx.commit().await
@@ -137,6 +158,11 @@ impl Transactions for SqliteInbox {
 
     async fn rollback(&self, tx: SqliteTx) -> Result<()> {
         tx.rollback()
+    }
+
+    async fn ready(&self) -> Result<()> {
+        let version = self.read("read the schema version", SqliteTable::version).await?;
+        version.ok_or_else(error::not_set_up)?.require_current()
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -169,7 +195,7 @@ impl Transactions for SqliteInbox {
 /// ```
 #[must_use]
 pub struct Builder {
-    table: String,
+    pub(crate) table: String,
     busy_timeout: Duration,
     on_connect: Box<OnConnect>,
 }
@@ -211,25 +237,30 @@ impl Builder {
         blocking(move || {
             let table = SqliteTable::new(self.table.clone())?;
             let writer = self.connect(&path)?;
-            let files = Files::of(&writer);
-            let writer = Session::new(writer);
-            let settled = writer.settled.subscribe();
-            let writer = Arc::new(Mutex::new(writer));
-            let reader = if files.0.is_empty() {
-                Arc::clone(&writer)
+            let reader = if Files::of(&writer).is_in_memory() {
+                None
             } else {
-                Arc::new(Mutex::new(Session::new(self.connect(&path)?)))
+                Some(self.connect(&path)?)
             };
-            Ok(SqliteInbox {
-                table: Arc::new(table),
-                writer,
-                reader,
-                settled,
-                files: Arc::new(files),
-                busy_timeout: self.busy_timeout,
-            })
+            Ok(self.build(table, writer, reader))
         })
         .await
+    }
+
+    /// Creates the store. Without a `reader`, it reads on the connection for writing.
+    pub(crate) fn build(&self, table: SqliteTable, writer: Connection, reader: Option<Connection>) -> SqliteInbox {
+        let files = Arc::new(Files::of(&writer));
+        let renewals = Arc::new(Renewals::new(table.sql.pending.renew.clone()));
+        let session = |connection| Arc::new(Mutex::new(Session::new(connection, Arc::clone(&renewals))));
+        let writer = session(writer);
+        SqliteInbox {
+            table: Arc::new(table),
+            reader: reader.map_or_else(|| Arc::clone(&writer), session),
+            writer,
+            renewals,
+            files,
+            busy_timeout: self.busy_timeout,
+        }
     }
 
     fn connect(&self, path: &Path) -> Result<Connection> {
@@ -239,15 +270,21 @@ impl Builder {
         connection.set_prepared_statement_cache_capacity(64); // also for the handlers' statements
         (self.on_connect)(&connection)
             .map_err(|error| Error::new(ErrorKind::Store, format!("on_connect failed: {error}")).with_source(error))?;
+        self.make_durable(connection, &what)
+    }
+
+    /// Sets what a commit needs to survive a power failure. `what` completes the message "could not ..".
+    pub(crate) fn make_durable(&self, connection: Connection, what: &str) -> Result<Connection> {
         let configure = || {
+            // Without `fullfsync`, macOS leaves commits in the disk's cache. Other systems ignore it.
             connection.execute_batch(&format!(
-                "PRAGMA synchronous = FULL; PRAGMA journal_size_limit = {LOG_SIZE_LIMIT}"
+                "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA journal_size_limit = {LOG_SIZE_LIMIT}"
             ))?;
             let mode = self.set_wal_mode(&connection)?;
             connection.execute_batch("PRAGMA schema_version")?; // the first read creates the write-ahead log
             Ok(mode)
         };
-        let mode = configure().map_err(|error| error::of_statement(&what, error))?;
+        let mode = configure().map_err(|error| error::of_statement(what, error))?;
         if !matches!(mode.as_str(), "wal" | "memory") {
             let message = format!(
                 "could not {what}: SQLite is using journal mode {mode} instead of WAL; if the database is on a network \
@@ -273,6 +310,12 @@ impl Builder {
     }
 }
 
+impl Default for Builder {
+    fn default() -> Self {
+        SqliteInbox::builder()
+    }
+}
+
 impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder")
@@ -280,59 +323,4 @@ impl fmt::Debug for Builder {
             .field("busy_timeout", &self.busy_timeout)
             .finish_non_exhaustive()
     }
-}
-
-/// The database's files, by which the store notices if somebody deletes or replaces them. SQLite would otherwise
-/// continue to write to files that nobody can find. Empty for a database in memory.
-#[derive(Debug)]
-pub(crate) struct Files(Vec<(PathBuf, FileId)>);
-
-/// Device and inode.
-type FileId = (u64, u64);
-
-impl Files {
-    fn of(connection: &Connection) -> Self {
-        let database = connection.path().filter(|path| !path.is_empty());
-        let paths = database
-            .into_iter()
-            .flat_map(|path| ["", "-wal"].map(|end| PathBuf::from(format!("{path}{end}"))));
-        Self(paths.filter_map(|path| file_id(&path).map(|id| (path, id))).collect())
-    }
-
-    pub(crate) fn ensure_in_place(&self) -> Result<()> {
-        match self.0.iter().find(|(path, id)| file_id(path) != Some(*id)) {
-            None => Ok(()),
-            Some((path, _)) => {
-                let message = format!(
-                    "the file {} was deleted or replaced while it was open; restart the application",
-                    path.display()
-                );
-                Err(Error::new(ErrorKind::Schema, message))
-            }
-        }
-    }
-
-    /// Returns the size of the write-ahead log, or `None` for a database in memory.
-    pub(crate) fn log_size(&self) -> Option<u64> {
-        let (log, _) = self.0.get(1)?;
-        Some(std::fs::metadata(log).map_or(0, |log| log.len()))
-    }
-}
-
-#[cfg(unix)]
-fn file_id(path: &Path) -> Option<FileId> {
-    use std::os::unix::fs::MetadataExt;
-    // `metadata` also reads the file's times. Since Linux 6.13, this makes the next write store a precise time, and so
-    // each commit would also have to write the inode.
-    #[cfg(target_os = "linux")]
-    if let Ok(file) = statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
-        return Some((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino));
-    }
-    std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
-}
-
-/// Other systems do not allow anybody to delete an open file.
-#[cfg(not(unix))]
-fn file_id(path: &Path) -> Option<FileId> {
-    path.exists().then_some((0, 0))
 }

@@ -1,47 +1,86 @@
 //! [`SqliteTx`], an open transaction, and the hooks that notice if a handler ends it.
 
 use std::ops::Deref;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use inbox_core::{Key, Result, blocking};
+use inbox_core::{EarlyEnd, Result, blocking};
 use rusqlite::Connection;
-use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::error;
+use crate::renewals::{Deferred, Renewals};
 
 /// A connection, and what SQLite's hooks have reported since the current transaction began.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) connection: Connection,
-    flags: Arc<HookFlags>,
-    /// The leases that the open transaction has settled.
-    pub(crate) settled: watch::Sender<Vec<(Key, i64)>>,
+    hooks: Arc<Hooks>,
+    renewals: Arc<Renewals>,
+    /// The renewals of the transaction that is ending, until they are committed.
+    unwritten: Deferred,
     last_commit: Duration,
 }
 
+/// What has happened to the current transaction.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum State {
+    #[default]
+    Open,
+    RolledBack,
+    /// After a rollback, the handler tried to commit more. That would have stored effects without their record.
+    CommitRefused,
+    Committed,
+    /// After a commit, later changes were rolled back.
+    PartlyCommitted,
+}
+
 #[derive(Debug, Default)]
-struct HookFlags {
-    committed: AtomicBool,
-    rolled_back: AtomicBool,
+struct Hooks(Mutex<State>);
+
+impl Hooks {
+    fn update(&self, next: impl FnOnce(State) -> State) -> State {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *state = next(*state);
+        *state
+    }
+
+    fn state(&self) -> State {
+        self.update(|state| state)
+    }
+
+    /// Returns whether SQLite must roll back instead.
+    fn on_commit(&self) -> bool {
+        let state = self.update(|state| match state {
+            State::Open => State::Committed,
+            State::RolledBack => State::CommitRefused,
+            other => other,
+        });
+        state == State::CommitRefused
+    }
+
+    fn on_rollback(&self) {
+        self.update(|state| match state {
+            State::Open => State::RolledBack,
+            State::Committed => State::PartlyCommitted,
+            other => other,
+        });
+    }
 }
 
 impl Session {
-    pub(crate) fn new(mut connection: Connection) -> Self {
-        let flags = Arc::new(HookFlags::default());
-        let (commits, rollbacks) = (Arc::clone(&flags), Arc::clone(&flags));
+    pub(crate) fn new(mut connection: Connection, renewals: Arc<Renewals>) -> Self {
+        let hooks = Arc::new(Hooks::default());
+        let (commits, rollbacks) = (Arc::clone(&hooks), Arc::clone(&hooks));
         // Some versions of rusqlite need `&mut`. The calls only fail on connections that rusqlite did not open.
         let hooked = &mut connection;
-        let _ = hooked.commit_hook(Some(move || {
-            commits.committed.store(true, Ordering::Relaxed);
-            false // continue with the commit
-        }));
-        let _ = hooked.rollback_hook(Some(move || rollbacks.rolled_back.store(true, Ordering::Relaxed)));
+        let _ = hooked.commit_hook(Some(move || commits.on_commit()));
+        let _ = hooked.rollback_hook(Some(move || rollbacks.on_rollback()));
         Self {
             connection,
-            flags,
-            settled: watch::Sender::default(),
+            hooks,
+            renewals,
+            unwritten: Deferred::new(),
             last_commit: Duration::MAX,
         }
     }
@@ -77,8 +116,7 @@ impl SqliteTx {
         self.busy_timeout(Duration::ZERO)?;
         // In a deferred transaction, writing fails if another connection has written in the meantime.
         self.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
-        self.0.flags.committed.store(false, Ordering::Relaxed);
-        self.0.flags.rolled_back.store(false, Ordering::Relaxed);
+        self.0.hooks.update(|_| State::Open);
         Ok(())
     }
 
@@ -93,14 +131,18 @@ impl SqliteTx {
     }
 
     fn commit_here(mut self) -> Result<()> {
-        if self.is_autocommit() || self.was_committed() || self.0.flags.rolled_back.load(Ordering::Relaxed) {
-            return Err(error::ended());
+        if let Some(end) = self.early_end() {
+            return Err(error::ended().with_early_end(end));
         }
+        self.0.unwritten = self.0.renewals.close();
+        self.write_renewals()
+            .map_err(|error| error::of_statement("renew leases", error))?;
         let start = Instant::now();
         self.prepare_cached("COMMIT")
             .and_then(|mut commit| commit.execute([]))
             .map_err(error::of_commit)?;
         self.0.last_commit = start.elapsed();
+        self.0.unwritten.clear();
         Ok(())
     }
 
@@ -108,20 +150,35 @@ impl SqliteTx {
     /// rolled back.
     pub(crate) fn rollback(self) -> Result<()> {
         // Dropping `self` rolls back the rest.
-        if self.was_committed() {
-            Err(error::ended())
-        } else {
-            Ok(())
+        match self.early_end() {
+            // After some errors, SQLite rolls back by itself. That is an ordinary failure.
+            Some(end) if self.0.hooks.state() != State::RolledBack => Err(error::ended().with_early_end(end)),
+            _ => Ok(()),
         }
     }
 
-    /// Remembers that this transaction has settled a lease, so that renewing it does not wait for the transaction.
-    pub(crate) fn remember_settled(&self, key: Key, token: i64) {
-        self.0.settled.send_modify(|settled| settled.push((key, token)));
+    /// Returns what is stored if the transaction has already ended.
+    fn early_end(&self) -> Option<EarlyEnd> {
+        match self.0.hooks.state() {
+            State::Open if !self.is_autocommit() => None,
+            State::Open | State::RolledBack | State::CommitRefused => Some(EarlyEnd::RolledBack),
+            State::Committed if self.is_autocommit() => Some(EarlyEnd::Committed),
+            State::Committed | State::PartlyCommitted => Some(EarlyEnd::PartlyCommitted),
+        }
     }
 
-    fn was_committed(&self) -> bool {
-        self.0.flags.committed.load(Ordering::Relaxed)
+    fn write_renewals(&self) -> rusqlite::Result<()> {
+        for (lease, millis) in &self.0.unwritten {
+            self.0.renewals.write(self, lease, *millis)?;
+        }
+        Ok(())
+    }
+
+    /// Rolls back, and then commits only the renewals.
+    fn commit_renewals(&self) -> rusqlite::Result<()> {
+        self.begin()?;
+        self.write_renewals()?;
+        self.execute_batch("COMMIT")
     }
 }
 
@@ -135,12 +192,16 @@ impl Deref for SqliteTx {
 
 impl Drop for SqliteTx {
     fn drop(&mut self) {
+        let deferred = self.0.renewals.close();
+        self.0.unwritten.extend(deferred);
+        if !self.0.unwritten.is_empty() {
+            // If this fails, the leases may be lost. Their holders then cannot settle the messages.
+            let _ = self.commit_renewals();
+            self.0.unwritten.clear();
+        }
         if !self.is_autocommit() {
             // If this fails, the next `begin` tries again.
             let _ = self.execute_batch("ROLLBACK");
-        }
-        if !self.0.settled.borrow().is_empty() {
-            self.0.settled.send_replace(Vec::new());
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use inbox_core::{BoxError, ErrorKind, Outcome};
+use inbox_core::{BoxError, EarlyEnd, ErrorKind, Outcome, Transactions};
 use inbox_sqlite::SqliteInbox;
 use inbox_sqlite::rusqlite::Connection;
 
@@ -78,12 +78,52 @@ async fn handler_that_commits_and_then_fails_is_reported() {
         let database = Database::new();
         let inbox = database.inbox().await;
         let failing = async |tx: &mut inbox_sqlite::SqliteTx| {
-            tx.execute_batch(sql)?;
+            let _ = tx.execute_batch(sql);
             Err::<(), BoxError>("out of stock".into())
         };
         let error = inbox.process(id("a"), failing).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TransactionEnded, "{sql}");
         assert!(format!("{error:#}").contains("out of stock"), "{error:#}");
+    }
+}
+
+#[tokio::test]
+async fn early_end_says_what_is_stored() {
+    for (sql, expected, effects) in [
+        ("COMMIT", EarlyEnd::Committed, 0),
+        ("COMMIT; INSERT INTO effects VALUES ('a')", EarlyEnd::Committed, 1),
+        (
+            "COMMIT; BEGIN; INSERT INTO effects VALUES ('a')",
+            EarlyEnd::PartlyCommitted,
+            0,
+        ),
+        (
+            "COMMIT; BEGIN; INSERT INTO effects VALUES ('a'); ROLLBACK",
+            EarlyEnd::PartlyCommitted,
+            0,
+        ),
+        // This effect would have no record, so the redelivery would repeat it.
+        ("ROLLBACK; INSERT INTO effects VALUES ('a')", EarlyEnd::RolledBack, 0),
+    ] {
+        for commit in [true, false] {
+            let database = Database::new();
+            let inbox = database.inbox().await;
+            let mut tx = inbox.store().begin().await.unwrap();
+            assert!(inbox.try_claim(&mut tx, id("a")).await.unwrap().is_new());
+            let _ = tx.execute_batch(sql);
+            let ended = if commit {
+                inbox.store().commit(tx)
+            } else {
+                inbox.store().rollback(tx)
+            };
+            assert_eq!(ended.await.unwrap_err().early_end(), Some(expected), "{sql}");
+            assert_eq!(
+                inbox.find(id("a")).await.unwrap().is_none(),
+                expected == EarlyEnd::RolledBack,
+                "{sql}"
+            );
+            assert_eq!(database.effects("a"), effects, "{sql}");
+        }
     }
 }
 

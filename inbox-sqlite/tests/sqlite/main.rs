@@ -5,7 +5,9 @@
 mod conformance;
 mod faults;
 mod locks;
+mod pending;
 mod schema;
+mod upgrade;
 
 use std::path::PathBuf;
 
@@ -64,4 +66,9 @@ async fn process(inbox: &Inbox<SqliteInbox>, name: &str) -> Result<Outcome<()>> 
         Ok::<_, BoxError>(())
     };
     inbox.process(id(name), handler).await
+}
+
+/// Processes a message, and returns whether it was a duplicate.
+async fn is_duplicate(inbox: &Inbox<SqliteInbox>, name: &str) -> bool {
+    matches!(process(inbox, name).await.unwrap(), Outcome::Duplicate(_))
 }

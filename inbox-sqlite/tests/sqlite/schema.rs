@@ -5,7 +5,7 @@ use std::path::Path;
 use inbox_core::{Answer, BoxError, ErrorKind, Inbox, Transactions, Upkeep};
 use inbox_sqlite::{SqliteInbox, SqliteTable};
 
-use crate::{Database, id, process};
+use crate::{Database, id, is_duplicate, process};
 
 #[tokio::test]
 async fn on_connect_cannot_turn_off_synchronous_commits() {
@@ -15,6 +15,8 @@ async fn on_connect_cannot_turn_off_synchronous_commits() {
     let tx = inbox.store().begin().await.unwrap();
     let synchronous: i64 = tx.query_row("PRAGMA synchronous", [], |row| row.get(0)).unwrap();
     assert_eq!(synchronous, 2, "FULL");
+    let fullfsync: bool = tx.query_row("PRAGMA fullfsync", [], |row| row.get(0)).unwrap();
+    assert!(fullfsync, "macOS needs this to flush the disk's cache");
 }
 
 #[tokio::test]
@@ -118,4 +120,16 @@ async fn table_without_a_column_for_answers_needs_one_statement() {
         .unwrap();
     assert_eq!(accept().await.unwrap(), Answer::New(b"accepted".into()));
     assert_eq!(accept().await.unwrap(), Answer::Repeated(b"accepted".into()));
+}
+
+#[tokio::test]
+async fn table_has_exactly_the_given_name() {
+    let database = Database::new();
+    for name in ["{pending}", "a{now}", "it's \"quoted\""] {
+        let inbox = database.inbox_with(SqliteInbox::builder().table(name)).await;
+        assert!(!is_duplicate(&inbox, "a").await);
+        assert!(inbox.check().await.unwrap().is_healthy());
+        let find = "SELECT 1 FROM sqlite_schema WHERE name = ?1";
+        assert!(database.connect().prepare(find).unwrap().exists([name]).unwrap());
+    }
 }

@@ -1,0 +1,67 @@
+//! [`Files`], which notices if the database is deleted or replaced.
+
+use std::path::{Path, PathBuf};
+
+use inbox_core::{Error, ErrorKind, Result};
+use rusqlite::Connection;
+#[cfg(target_os = "linux")]
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+
+/// The database's files, by which the store notices if somebody deletes or replaces them. SQLite would otherwise
+/// continue to write to files that nobody can find. Empty for a database in memory.
+#[derive(Debug)]
+pub(crate) struct Files(Vec<(PathBuf, FileId)>);
+
+/// Device and inode.
+type FileId = (u64, u64);
+
+impl Files {
+    pub(crate) fn is_in_memory(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn of(connection: &Connection) -> Self {
+        let database = connection.path().filter(|path| !path.is_empty());
+        let paths = database
+            .into_iter()
+            .flat_map(|path| ["", "-wal"].map(|end| PathBuf::from(format!("{path}{end}"))));
+        Self(paths.filter_map(|path| file_id(&path).map(|id| (path, id))).collect())
+    }
+
+    pub(crate) fn ensure_in_place(&self) -> Result<()> {
+        match self.0.iter().find(|(path, id)| file_id(path) != Some(*id)) {
+            None => Ok(()),
+            Some((path, _)) => {
+                let message = format!(
+                    "the file {} was deleted or replaced while it was open; restart the application",
+                    path.display()
+                );
+                Err(Error::new(ErrorKind::Schema, message))
+            }
+        }
+    }
+
+    /// Returns the size of the write-ahead log, or `None` for a database in memory.
+    pub(crate) fn log_size(&self) -> Option<u64> {
+        let (log, _) = self.0.get(1)?;
+        Some(std::fs::metadata(log).map_or(0, |log| log.len()))
+    }
+}
+
+#[cfg(unix)]
+fn file_id(path: &Path) -> Option<FileId> {
+    use std::os::unix::fs::MetadataExt;
+    // `metadata` also reads the file's times. Since Linux 6.13, this makes the next write store a precise time, and so
+    // each commit would also have to write the inode.
+    #[cfg(target_os = "linux")]
+    if let Ok(file) = statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
+        return Some((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino));
+    }
+    std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+}
+
+/// Other systems do not allow anybody to delete an open file.
+#[cfg(not(unix))]
+fn file_id(path: &Path) -> Option<FileId> {
+    path.exists().then_some((0, 0))
+}

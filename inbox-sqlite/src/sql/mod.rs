@@ -1,0 +1,50 @@
+//! The store's SQL. [`Statements`] builds it once for the name of a table.
+
+mod claim;
+pub(crate) mod names;
+mod pending;
+pub(crate) mod schema;
+mod upkeep;
+
+use std::fmt;
+use std::time::Duration;
+
+use names::Names;
+
+/// The unit of times in the database.
+pub(crate) const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// The statements of one inbox.
+pub(crate) struct Statements {
+    pub(crate) names: Names,
+    pub(crate) claims: claim::Claims,
+    pub(crate) pending: pending::Pending,
+    pub(crate) take: pending::Take,
+    pub(crate) upkeep: upkeep::Upkeep,
+    /// Separate from `purge_all`, because SQLite uses the index only if the condition always compares the group.
+    pub(crate) purge_group: upkeep::Purge,
+    pub(crate) purge_all: upkeep::Purge,
+}
+
+impl Statements {
+    pub(crate) fn new(table: &str) -> Self {
+        let names = Names::new(table);
+        Self {
+            claims: claim::Claims::new(&names),
+            pending: pending::Pending::new(&names),
+            take: pending::Take::new(&names),
+            upkeep: upkeep::Upkeep::new(&names),
+            purge_group: upkeep::Purge::new(&names, "consumer_group = ?1"),
+            purge_all: upkeep::Purge::new(&names, "?1 IS NULL"),
+            names,
+        }
+    }
+}
+
+impl fmt::Debug for Statements {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Statements")
+            .field("table", &self.names.plain)
+            .finish_non_exhaustive()
+    }
+}

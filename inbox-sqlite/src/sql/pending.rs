@@ -1,0 +1,135 @@
+//! The statements for pending messages.
+
+use super::names::{NOW, Names};
+
+/// Changes and reads pending messages.
+pub(crate) struct Pending {
+    pub(crate) park: String,
+    pub(crate) acquire: String,
+    pub(crate) remaining: String,
+    pub(crate) settle: String,
+    pub(crate) set_time: String,
+    pub(crate) renew: String,
+    pub(crate) fail: String,
+    pub(crate) release: String,
+    pub(crate) is_blocked: String,
+    pub(crate) retry: String,
+    pub(crate) discard: String,
+    pub(crate) find: String,
+    pub(crate) list: String,
+    pub(crate) count: String,
+    pub(crate) is_held: String,
+}
+
+impl Pending {
+    pub(super) fn new(names: &Names) -> Self {
+        let Names {
+            table, pending, by_key, ..
+        } = names;
+        Self {
+            // Replaces the message's row, unless another consumer holds a lease.
+            park: format!(
+                "REPLACE INTO {pending} (event_id, consumer_group, token, state, attempts, available_at, message_id,
+                     error, published_at, subject, origin, ordering_key, headers, payload)
+                 SELECT ?1, ?2, ?3, ?4, ?5, {NOW} + ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14
+                 WHERE NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2
+                                   AND state IN ('running', 'leased') AND token <> ?3 AND available_at > {NOW})"
+            ),
+            acquire: format!(
+                "INSERT INTO {pending} (event_id, consumer_group, state, attempts, token, available_at)
+                 VALUES (?1, ?2, 'leased', 1, ?3, {NOW} + ?4)
+                 ON CONFLICT (event_id, consumer_group) DO UPDATE SET
+                     attempts = attempts + 1, token = max(token + 1, excluded.token),
+                     available_at = excluded.available_at
+                 WHERE state = 'leased' AND available_at <= {NOW}
+                 RETURNING token, attempts"
+            ),
+            remaining: format!(
+                "SELECT coalesce(available_at - {NOW}, 0) FROM {pending}
+                 WHERE event_id = ?1 AND consumer_group = ?2"
+            ),
+            settle: format!(
+                "DELETE FROM {pending}
+                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')
+                 RETURNING state"
+            ),
+            set_time: format!("UPDATE {table} SET processed_at = {NOW} WHERE event_id = ?1 AND consumer_group = ?2"),
+            renew: format!(
+                "UPDATE {pending} SET available_at = {NOW} + ?4
+                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+            ),
+            fail: format!(
+                "UPDATE {pending} SET error = ?4, available_at = {NOW} + ?5, token = token + 1,
+                     state = CASE WHEN ?5 IS NULL THEN 'dead' WHEN state = 'running' THEN 'waiting' ELSE state END
+                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+            ),
+            release: format!(
+                "UPDATE {pending} SET attempts = attempts - 1, available_at = {NOW}, token = token + 1,
+                     state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
+                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+            ),
+            is_blocked: format!(
+                "SELECT 1 FROM {pending} INDEXED BY {by_key}
+                 WHERE consumer_group = ?1 AND ordering_key = ?2 AND state IN ('waiting', 'running')"
+            ),
+            retry: format!(
+                "UPDATE {pending} SET state = 'waiting', attempts = 0, available_at = {NOW}
+                 WHERE event_id = ?1 AND consumer_group = ?2 AND state IN ('waiting', 'dead', 'discarded')"
+            ),
+            discard: format!(
+                "UPDATE {pending} SET state = 'discarded', available_at = {NOW}
+                 WHERE event_id = ?1 AND consumer_group = ?2 AND state IN ('waiting', 'dead')"
+            ),
+            find: format!("SELECT * FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2"),
+            list: format!(
+                "SELECT * FROM {pending}
+                 WHERE consumer_group = ?1 AND state = coalesce(?2, state) AND (created_at, event_id) > (?3, ?4)
+                 ORDER BY created_at, event_id LIMIT ?5"
+            ),
+            count: format!(
+                "SELECT state, count(*), min(created_at) FROM {pending}
+                 WHERE consumer_group = ?1 GROUP BY state"
+            ),
+            is_held: format!(
+                "SELECT 1 FROM {pending}
+                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+            ),
+        }
+    }
+}
+
+/// Finds due messages and leases them.
+pub(crate) struct Take {
+    pub(crate) is_due: String,
+    pub(crate) due_heads: String,
+    pub(crate) followers: String,
+    pub(crate) lease: String,
+}
+
+impl Take {
+    pub(super) fn new(names: &Names) -> Self {
+        let Names {
+            pending, heads, by_key, ..
+        } = names;
+        Self {
+            is_due: format!(
+                "SELECT 1 FROM {heads}
+                 WHERE consumer_group = ?1 AND state IN ('waiting', 'running') AND available_at <= {NOW}"
+            ),
+            due_heads: format!(
+                "SELECT position, ordering_key FROM {heads}
+                 WHERE consumer_group = ?1 AND state = ?2 AND available_at <= {NOW} ORDER BY available_at LIMIT ?3"
+            ),
+            followers: format!(
+                "SELECT position, state = 'waiting' AND available_at <= {NOW} FROM {pending} INDEXED BY {by_key}
+                 WHERE consumer_group = ?1 AND ordering_key = ?2 AND state IN ('waiting', 'running') AND position > ?3
+                 ORDER BY position"
+            ),
+            lease: format!(
+                "UPDATE {pending}
+                 SET state = 'running', attempts = attempts + 1, token = max(token + 1, ?2), available_at = {NOW} + ?3
+                 WHERE position = ?1 RETURNING *"
+            ),
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The statements that create and migrate the tables. Each script can run repeatedly.
+
+use inbox_core::SchemaVersion;
+
+use super::names::{NOW, Names, quote};
+
+/// The suffixes of the triggers' names.
+pub(crate) const TRIGGERS: [&str; 4] = ["inserted", "updated", "deleted", "replaced"];
+
+/// Creates everything that is missing.
+pub(crate) fn create(names: &Names) -> String {
+    [tables(names), heads(names)].join("\n")
+}
+
+fn tables(names: &Names) -> String {
+    let Names {
+        table, pending, by_key, ..
+    } = names;
+    let by_age = quote(&format!("{}_by_age", names.plain));
+    let [due, list] = ["due", "list"].map(|suffix| names.of_pending(suffix));
+    // With WITHOUT ROWID, a claim does not have to write to a second B-tree.
+    format!(
+        "CREATE TABLE IF NOT EXISTS {table} (
+    event_id       BLOB    NOT NULL,
+    consumer_group TEXT    NOT NULL,
+    processed_at   INTEGER NOT NULL DEFAULT ({NOW}), -- milliseconds since 1970 (UTC)
+    fingerprint    BLOB,
+    answer         BLOB,
+    PRIMARY KEY (event_id, consumer_group)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS {by_age} ON {table} (consumer_group, processed_at);
+
+CREATE TABLE IF NOT EXISTS {pending} ( -- times are in milliseconds since 1970 (UTC)
+    event_id       BLOB    NOT NULL,
+    consumer_group TEXT    NOT NULL,
+    message_id     TEXT    NOT NULL DEFAULT '',
+    state          TEXT    NOT NULL CHECK (state IN ('waiting', 'running', 'dead', 'discarded', 'leased')),
+    attempts       INTEGER NOT NULL,
+    error          TEXT    NOT NULL DEFAULT '',
+    available_at   INTEGER,             -- when the next run is due, the lease ends, or the message was discarded
+    created_at     INTEGER NOT NULL DEFAULT ({NOW}),
+    published_at   INTEGER,
+    subject        TEXT    NOT NULL DEFAULT '',
+    origin         TEXT    NOT NULL DEFAULT '',
+    ordering_key   TEXT,
+    position       INTEGER PRIMARY KEY, -- the order in which messages were parked
+    token          INTEGER NOT NULL,
+    headers        TEXT    NOT NULL DEFAULT '[]',
+    payload        BLOB    NOT NULL DEFAULT x'',
+    UNIQUE (event_id, consumer_group)
+) STRICT;
+CREATE INDEX IF NOT EXISTS {due} ON {pending} (consumer_group, state, available_at);
+CREATE INDEX IF NOT EXISTS {list} ON {pending} (consumer_group, created_at, event_id);
+CREATE INDEX IF NOT EXISTS {by_key} ON {pending} (consumer_group, ordering_key, position)
+    WHERE state IN ('waiting', 'running');
+"
+    )
+}
+
+/// Creates the table of *heads*: the waiting and running messages that no earlier message blocks. With it, `take` never
+/// reads blocked messages. Triggers maintain it, so it is also right if a program for schema version 2 writes.
+fn heads(names: &Names) -> String {
+    let Names {
+        pending, heads, by_key, ..
+    } = names;
+    let due = names.of_pending("heads_due");
+    let [inserted, updated, deleted, replaced] = TRIGGERS.map(|suffix| names.of_pending(suffix));
+    let head_of = |row: &str| {
+        format!(
+            "CASE WHEN {row}.ordering_key IS NULL THEN {row}.position ELSE (
+        SELECT min(position) FROM {pending} INDEXED BY {by_key}
+        WHERE consumer_group = {row}.consumer_group AND ordering_key = {row}.ordering_key
+            AND state IN ('waiting', 'running')) END"
+        )
+    };
+    let [refresh_new, refresh_old] = ["NEW", "OLD"].map(|row| {
+        format!(
+            "DELETE FROM {heads} WHERE position = {row}.position;
+    DELETE FROM {heads} WHERE consumer_group = {row}.consumer_group AND ordering_key = {row}.ordering_key;
+    INSERT INTO {heads} SELECT position, consumer_group, ordering_key, state, available_at FROM {pending}
+    WHERE state IN ('waiting', 'running') AND position = {};",
+            head_of(row)
+        )
+    });
+    let head = head_of("message");
+    format!(
+        "CREATE TABLE IF NOT EXISTS {heads} ( -- the pending messages that no earlier message blocks
+    position       INTEGER PRIMARY KEY,
+    consumer_group TEXT NOT NULL,
+    ordering_key   TEXT,
+    state          TEXT NOT NULL,
+    available_at   INTEGER,
+    UNIQUE (ordering_key, consumer_group)
+) STRICT;
+CREATE INDEX IF NOT EXISTS {due} ON {heads} (consumer_group, state, available_at);
+CREATE TRIGGER IF NOT EXISTS {inserted} AFTER INSERT ON {pending} BEGIN
+    {refresh_new}
+END;
+CREATE TRIGGER IF NOT EXISTS {updated} AFTER UPDATE OF state, available_at ON {pending} BEGIN
+    {refresh_new}
+END;
+CREATE TRIGGER IF NOT EXISTS {deleted} AFTER DELETE ON {pending} BEGIN
+    {refresh_old}
+END;
+-- REPLACE would delete the previous row without running the trigger above.
+CREATE TRIGGER IF NOT EXISTS {replaced} BEFORE INSERT ON {pending} WHEN NEW.state <> 'leased' BEGIN
+    DELETE FROM {pending} WHERE event_id = NEW.event_id AND consumer_group = NEW.consumer_group;
+END;
+DELETE FROM {heads};
+INSERT INTO {heads} SELECT position, consumer_group, ordering_key, state, available_at FROM {pending} message
+    WHERE state IN ('waiting', 'running') AND position = {head};
+"
+    )
+}
+
+/// Moves at most `limit` dead letters of schema version 1 to the pending messages, or all of them.
+pub(crate) fn move_dead_letters(names: &Names, limit: Option<u32>) -> String {
+    let Names {
+        table,
+        pending,
+        dead_letters,
+        ..
+    } = names;
+    let limit = limit.map_or_else(String::new, |limit| format!(" LIMIT {limit}"));
+    let step = format!("SELECT rowid FROM {dead_letters} ORDER BY rowid{limit}");
+    format!(
+        "-- Schema version 1 kept dead letters in this table.
+CREATE TABLE IF NOT EXISTS {dead_letters} (
+    event_id, consumer_group, died_at, state, attempts, published_at, subject, origin, error, headers, payload);
+-- A dead letter was committed together with its record, and letters in other states have none. Any other record means
+-- that the message was processed after all, so it must not become a dead letter.
+INSERT INTO {pending} (event_id, consumer_group, message_id, state, available_at, attempts, error, created_at,
+    published_at, subject, origin, token, headers, payload)
+SELECT event_id, consumer_group,
+    printf('%.8s-%.4s-%.4s-%.4s-%s', id, substr(id, 9), substr(id, 13), substr(id, 17), substr(id, 21)),
+    iif(is_later, 'discarded', 'dead'), iif(is_later, {NOW}, NULL),
+    attempts, error, died_at, published_at, subject, origin, 0, headers, payload
+FROM (SELECT letter.*, lower(hex(event_id)) AS id, processed_at > died_at + 60000 AS is_later
+      FROM {dead_letters} letter LEFT JOIN {table} USING (event_id, consumer_group)
+      WHERE letter.rowid IN ({step}) AND (state = 'dead' OR processed_at IS NULL)) moved
+WHERE NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = moved.event_id AND consumer_group = moved.consumer_group);
+-- Without a record, both a redelivery and a retry would process the message.
+INSERT INTO {table} (event_id, consumer_group, processed_at)
+SELECT event_id, consumer_group, died_at
+FROM {dead_letters} letter JOIN {pending} message USING (event_id, consumer_group)
+WHERE letter.rowid IN ({step}) AND message.state = 'dead'
+ON CONFLICT (event_id, consumer_group) DO NOTHING;
+DELETE FROM {dead_letters} WHERE rowid IN ({step});
+"
+    )
+}
+
+/// Ends the migration, after all dead letters were moved.
+pub(crate) fn finish(names: &Names) -> String {
+    let Names {
+        dead_letters, versions, ..
+    } = names;
+    let current = SchemaVersion::CURRENT.get();
+    format!(
+        "DROP TABLE IF EXISTS {dead_letters};
+CREATE TABLE IF NOT EXISTS {versions} (version INTEGER PRIMARY KEY) STRICT; -- the greatest one applies
+INSERT INTO {versions} VALUES ({current}) ON CONFLICT DO NOTHING;
+"
+    )
+}
