@@ -18,6 +18,19 @@ pub(crate) struct Consumer {
     isolation: Option<String>,
 }
 
+impl Context {
+    /// Opens a new store, sets it up, and returns a consumer that uses it.
+    pub(crate) async fn consumer(&self, group: &str) -> Check<Consumer> {
+        let consumer = self.consumer_of(self.fixture().connect().await?, group);
+        consumer.store.setup().await?;
+        Ok(consumer)
+    }
+
+    pub(crate) fn consumer_of(&self, store: Store, group: &str) -> Consumer {
+        Consumer::new(self.clone(), store, group_named(group))
+    }
+}
+
 /// Methods without a doc comment log a step, and then call the store's method of the same name.
 impl Consumer {
     pub(crate) const fn new(cx: Context, store: Store, group: ConsumerGroup) -> Self {

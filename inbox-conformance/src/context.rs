@@ -9,8 +9,7 @@ use std::time::Duration;
 use inbox_core::{ConsumerGroup, Error, MessageId};
 use tokio::task::{JoinError, JoinSet};
 
-use crate::consumer::Consumer;
-use crate::erased::{AnyFixture, Store};
+use crate::erased::AnyFixture;
 
 /// The result of a law, or of a part of a law.
 pub(crate) type Check<T = ()> = Result<T, Problem>;
@@ -146,17 +145,6 @@ impl Context {
         let mut ids: Vec<MessageId> = (0..count).map(|_| self.new_id()).collect();
         ids.sort_unstable();
         ids
-    }
-
-    /// Opens a new store, sets it up, and returns a consumer that uses it.
-    pub(crate) async fn consumer(&self, group: &str) -> Check<Consumer> {
-        let consumer = self.consumer_of(self.fixture().connect().await?, group);
-        consumer.store.setup().await?;
-        Ok(consumer)
-    }
-
-    pub(crate) fn consumer_of(&self, store: Store, group: &str) -> Consumer {
-        Consumer::new(self.clone(), store, group_named(group))
     }
 
     /// Repeats `call` as long as it fails with a retryable error. The time limit of the law ends this.

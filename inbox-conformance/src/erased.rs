@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, Pending, PendingCounts,
-    PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, Transactions, Upkeep,
+    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, Lease, Pending, PendingCounts,
+    PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, Take, Transactions,
+    Upkeep,
 };
 
 use crate::{Fixture, Law};
@@ -176,6 +177,10 @@ impl<F: Fixture> Transactions for Erased<F> {
         self.store.rollback(tx.take::<F>()).await
     }
 
+    async fn ready(&self) -> Result<()> {
+        self.store.ready().await
+    }
+
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         self.store.classify(error)
     }
@@ -197,6 +202,10 @@ impl<F: Fixture> Transactions for Erased<F> {
 impl<F: Fixture> Upkeep for Erased<F> {
     async fn setup(&self) -> Result<()> {
         self.store.setup().await
+    }
+
+    async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
+        self.store.schema_version().await
     }
 
     async fn check(&self) -> Result<Health> {
@@ -293,5 +302,30 @@ impl<F: Fixture> Pending for Erased<F> {
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
         self.inner()?.count_pending(group).await
+    }
+
+    async fn park_batch(&self, tx: &mut Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        self.inner()?.park_batch(tx.get::<F>(), messages).await
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.inner()?.take_batch(group, take).await
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        self.inner()?.settle_batch(tx.get::<F>(), group, leases).await
+    }
+
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        self.inner()?.renew_batch(group, leases, duration).await
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.inner()?.release_batch(group, leases).await
     }
 }

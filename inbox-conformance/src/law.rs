@@ -40,6 +40,10 @@ macro_rules! __each_law {
             Leases leases "A message that the broker still has is leased to one consumer at a time.";
             Retention retention "The record of a pending message is neither purged nor forgotten, unless the \
                                  message was discarded.";
+            TakeBatch take_batch "Messages of one ordering key are taken from its first one, in order and \
+                                  without a gap.";
+            PendingBatches pending_batches "Parking, settling, renewing and releasing a batch does the same as \
+                                            one call per message.";
         }
     };
 }

@@ -57,6 +57,7 @@
 
 mod consumer;
 mod context;
+mod deprecated;
 mod erased;
 mod fixture;
 mod law;

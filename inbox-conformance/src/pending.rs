@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::{Acquired, Lease, Message, MessageId, Pending, PendingMessage, PendingState};
+use inbox_core::{Acquired, Lease, Message, MessageId, Pending, PendingMessage, PendingState, Take};
 
 use crate::consumer::Consumer;
 use crate::context::{Check, Problem, expect};
@@ -78,6 +78,51 @@ impl Consumer {
     pub(crate) async fn take(&self, limit: u32, lease: Duration) -> Check<Vec<PendingMessage>> {
         let store = self.pending()?;
         self.cx.retry(|| store.take(&self.group, limit, lease)).await
+    }
+
+    pub(crate) async fn take_batch(&self, take: Take) -> Check<Vec<PendingMessage>> {
+        let store = self.pending()?;
+        self.cx.retry(|| store.take_batch(&self.group, take)).await
+    }
+
+    /// Claims messages and parks them with one call, and checks the answers.
+    pub(crate) async fn park_batch(
+        &self,
+        tx: &mut Tx,
+        messages: &[(&PendingMessage, Duration)],
+        answers: &[bool],
+    ) -> Check {
+        let mut ids: Vec<MessageId> = messages.iter().map(|(parked, _)| parked.message.id).collect();
+        ids.sort_unstable();
+        self.claim_batch(tx, &ids).await?;
+        self.cx.step("parked them with park_batch");
+        expect_same(&self.pending()?.park_batch(tx, messages).await?, answers)
+    }
+
+    /// Settles messages with one call, and checks the answers.
+    pub(crate) async fn settle_batch(&self, tx: &mut Tx, leases: &[Lease], answers: &[Option<PendingState>]) -> Check {
+        self.cx.step(format!("settled a batch of {} messages", leases.len()));
+        expect_same(&self.pending()?.settle_batch(tx, &self.group, leases).await?, answers)
+    }
+
+    /// Renews leases with one call, and checks the answers.
+    pub(crate) async fn renew_batch(&self, leases: &[Lease], answers: &[bool]) -> Check {
+        let store = self.pending()?;
+        self.cx.step(format!("renewed a batch of {} leases", leases.len()));
+        expect_same(
+            &self.cx.retry(|| store.renew_batch(&self.group, leases, LONG)).await?,
+            answers,
+        )
+    }
+
+    /// Releases leases with one call, and checks the answers.
+    pub(crate) async fn release_batch(&self, leases: &[Lease], answers: &[bool]) -> Check {
+        let store = self.pending()?;
+        self.cx.step(format!("released a batch of {} leases", leases.len()));
+        expect_same(
+            &self.cx.retry(|| store.release_batch(&self.group, leases)).await?,
+            answers,
+        )
     }
 
     /// Takes up to 10 messages, and checks that they are those in `ids`, in any order. Returns their leases in the
@@ -177,7 +222,11 @@ impl Consumer {
     }
 }
 
-fn list(ids: &[MessageId]) -> String {
+pub(crate) fn list(ids: &[MessageId]) -> String {
     let ids: Vec<String> = ids.iter().map(MessageId::to_string).collect();
     format!("[{}]", ids.join(", "))
+}
+
+fn expect_same<T: PartialEq + fmt::Debug>(got: &[T], expected: &[T]) -> Check {
+    expect(got == expected, format!("{expected:?}"), format!("{got:?}"))
 }

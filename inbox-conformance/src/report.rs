@@ -98,6 +98,15 @@ pub struct Failure {
     pub got: String,
     /// The mistake that usually causes this.
     pub likely_cause: String,
+    /// The same as `steps`.
+    #[deprecated(note = "use `steps`")]
+    pub did: Vec<String>,
+    /// The same as `got`.
+    #[deprecated(note = "use `got`")]
+    pub saw: String,
+    /// The same as `likely_cause`.
+    #[deprecated(note = "use `likely_cause`")]
+    pub suspect: String,
 }
 
 impl fmt::Display for Failure {

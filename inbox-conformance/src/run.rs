@@ -78,16 +78,19 @@ async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Ou
             )
         }
     };
-    let mut log = cx.log();
+    let log = std::mem::take(&mut *cx.log());
+    let likely_cause = problem.likely_cause.unwrap_or(log.likely_cause);
+    #[allow(deprecated, reason = "older programs read these fields")]
     Outcome::Failed(Failure {
+        did: log.steps.clone(),
+        saw: problem.got.clone(),
+        suspect: likely_cause.clone(),
         law,
-        case: std::mem::take(&mut log.case),
-        steps: std::mem::take(&mut log.steps),
+        case: log.case,
+        steps: log.steps,
         expected: problem.expected,
         got: problem.got,
-        likely_cause: problem
-            .likely_cause
-            .unwrap_or_else(|| std::mem::take(&mut log.likely_cause)),
+        likely_cause,
     })
 }
 

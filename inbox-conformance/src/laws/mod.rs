@@ -17,6 +17,7 @@ mod leases;
 mod once;
 mod ordering_keys;
 mod park;
+mod pending_batches;
 mod purge;
 mod retention;
 mod rollback;
@@ -25,6 +26,7 @@ mod settle;
 mod setup;
 mod statistics;
 mod take;
+mod take_batch;
 mod together;
 mod upgrade;
 mod usable;
@@ -56,6 +58,8 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::OrderingKeys => ordering_keys::law(cx).await,
         Law::Leases => leases::law(cx).await,
         Law::Retention => retention::law(cx).await,
+        Law::TakeBatch => take_batch::law(cx).await,
+        Law::PendingBatches => pending_batches::law(cx).await,
     }
 }
 
@@ -71,10 +75,26 @@ pub(crate) async fn not_applicable(law: Law, cx: &Context) -> Option<String> {
     if law == Law::Answers {
         return answers::not_applicable(cx).await;
     }
-    let needs_pending = matches!(
-        law,
-        Law::Park | Law::Take | Law::Settle | Law::DeadLetters | Law::OrderingKeys | Law::Leases | Law::Retention
-    );
+    let is_about_batches = matches!(law, Law::TakeBatch | Law::PendingBatches);
+    if is_about_batches {
+        // What a store cannot do for one message, it cannot do for several.
+        let basics = [
+            Law::Park,
+            Law::Take,
+            Law::Settle,
+            Law::DeadLetters,
+            Law::OrderingKeys,
+            Law::Leases,
+        ];
+        if let Some(reason) = basics.into_iter().find_map(|basic| cx.fixture().cannot(basic)) {
+            return Some(reason);
+        }
+    }
+    let needs_pending = is_about_batches
+        || matches!(
+            law,
+            Law::Park | Law::Take | Law::Settle | Law::DeadLetters | Law::OrderingKeys | Law::Leases | Law::Retention
+        );
     let lacks_pending = needs_pending && cx.fixture().connect().await.ok()?.pending().is_none();
     lacks_pending.then(|| "`Transactions::pending` returns `None`".into())
 }

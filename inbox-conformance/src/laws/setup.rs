@@ -32,6 +32,8 @@ pub(super) async fn law(cx: &Context) -> Check {
     );
     consumer.store.setup().await?;
     consumer.expect_duplicate(id).await?;
+    cx.step("called ready and check");
+    cx.retry(|| consumer.store.ready()).await?;
     let health = consumer.store.check().await?;
     expect(health.is_healthy(), "a healthy store after setup", &health)
 }

@@ -66,6 +66,15 @@ broken_stores! {
     messages_out_of_order: OrderIsIgnored breaks OrderingKeys, "before an earlier one";
     acquire_that_looks_first: AcquireLooksFirst breaks Leases, "before it writes the lease";
     forgotten_pending_messages: ForgetIgnoresPending breaks Retention, "forget deletes the record";
+    batch_parked_by_id: ParksInOrderOfIds breaks TakeBatch, "in another order";
+    batch_taken_backwards: TakesBackwards breaks TakeBatch, "in another order";
+    batch_without_limit_per_key: IgnoresLimitPerKey breaks TakeBatch, "a limit is ignored";
+    batch_with_one_delay: ParksWithFirstDelay breaks TakeBatch, "are not due";
+    batch_settled_backwards: SettlesBackwards breaks PendingBatches, "answers in another order";
+    batch_with_stale_tokens: TokensAreNotCompared breaks PendingBatches, "each token";
+    batch_parked_over_a_lease: ParkIgnoresLeases breaks PendingBatches, "ignores a lease";
+    renewal_that_changes_nothing: RenewalDoesNotExtend breaks PendingBatches, "not every lease is changed";
+    release_that_counts: ReleaseCountsAttempt breaks PendingBatches, "not every lease is changed";
 }
 
 #[test]

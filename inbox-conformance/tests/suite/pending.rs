@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use inbox_conformance::async_trait;
 use inbox_core::{
-    Acquired, ConsumerGroup, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result, Transactions,
-    Upkeep,
+    Acquired, ConsumerGroup, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
+    Transactions, Upkeep,
 };
 
 use crate::store::{Mistake, Store, Tx};
@@ -82,6 +82,10 @@ impl Pending for Store {
     }
 
     async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
+        let lease = match self.mistake {
+            Mistake::RenewalDoesNotExtend => Duration::ZERO,
+            _ => lease,
+        };
         self.memory.renew(key, self.token(key, token).await?, lease).await
     }
 
@@ -92,6 +96,9 @@ impl Pending for Store {
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {
+        if self.mistake == Mistake::ReleaseCountsAttempt {
+            return self.memory.fail(key, token, "", Some(Duration::ZERO)).await;
+        }
         self.memory.release(key, self.token(key, token).await?).await
     }
 
@@ -134,5 +141,46 @@ impl Pending for Store {
             counts.oldest_waiting = waiting.await?.last().map(|newest| newest.created_at);
         }
         Ok(counts)
+    }
+
+    async fn park_batch(&self, tx: &mut Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        let mut messages = messages.to_vec();
+        if self.mistake == Mistake::ParksInOrderOfIds {
+            messages.sort_by_key(|(parked, _)| parked.message.id);
+        }
+        let mut parked = Vec::new();
+        for &(message, delay) in &messages {
+            let delay = match self.mistake {
+                Mistake::ParksWithFirstDelay => messages[0].1,
+                _ => delay,
+            };
+            parked.push(self.park(tx, message, delay).await?);
+        }
+        Ok(parked)
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        match self.mistake {
+            Mistake::TakesBackwards => Ok(self.memory.take_batch(group, take).await?.into_iter().rev().collect()),
+            Mistake::IgnoresLimitPerKey => self.memory.take_batch(group, take.per_key(take.limit)).await,
+            // Like the default implementation, which the laws must accept.
+            _ => self.take(group, take.limit, take.lease).await,
+        }
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        let mut settled = Vec::new();
+        for lease in leases {
+            settled.push(self.settle(tx, &Key::new(group.clone(), lease.id), lease.token).await?);
+        }
+        if self.mistake == Mistake::SettlesBackwards {
+            settled.reverse();
+        }
+        Ok(settled)
     }
 }

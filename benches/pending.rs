@@ -1,0 +1,197 @@
+//! Compares the time per message with 100,000 pending messages and with 1,000. The target is a ratio of at most 1.5.
+//!
+//! ```sh
+//! cargo bench --all-features --bench pending                       # all stores
+//! cargo bench --all-features --bench pending -- redis --large 20000
+//! ```
+
+use std::time::{Duration, Instant};
+
+use clap::{Parser, ValueEnum};
+use inbox::mysql::MySqlInbox;
+use inbox::postgres::PostgresInbox;
+use inbox::redis::RedisInbox;
+use inbox::sqlite::SqliteInbox;
+use inbox::{
+    BoxError, ConsumerGroup, Delivery, Lease, Message, MessageId, Pending, PendingMessage, PendingState, Take,
+    Transactions, Upkeep,
+};
+use inbox_test_servers::{mysql_url, postgres_url, redis_url, unique_name};
+
+type Result<T = ()> = std::result::Result<T, BoxError>;
+
+const SMALL: u32 = 1_000;
+const BATCH: u32 = 100;
+const ROUNDS: usize = 21;
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+#[derive(Parser)]
+struct Arguments {
+    #[arg(default_values = ["sqlite", "postgres", "mysql", "redis"])]
+    stores: Vec<Store>,
+    /// The size of the large backlog.
+    #[arg(long, default_value_t = 100_000)]
+    large: u32,
+    /// `cargo bench` passes this.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Store {
+    Sqlite,
+    Postgres,
+    Mysql,
+    Redis,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Shape {
+    OneKey,
+    ManyKeys,
+    /// Keys with ten messages, of which all but the first are due. Only the newest messages can run.
+    MostKeysBlocked,
+}
+
+#[tokio::main]
+async fn main() -> Result {
+    let Arguments { stores, large, .. } = Arguments::parse();
+    let folder = tempfile::tempdir()?;
+    for store in stores {
+        println!("{store:?}: time to take, settle and park a message, in batches of {BATCH}");
+        match store {
+            Store::Sqlite => compare(large, async |name| SqliteInbox::open(folder.path().join(name)).await).await?,
+            Store::Postgres => {
+                let pool = sqlx::PgPool::connect(&postgres_url()).await?;
+                compare(large, async |name| {
+                    PostgresInbox::builder(pool.clone()).table(name).build()
+                })
+                .await?;
+            }
+            Store::Mysql => {
+                let pool = sqlx::MySqlPool::connect(&mysql_url()).await?;
+                compare(large, async |name| {
+                    MySqlInbox::builder(pool.clone()).table(name).build()
+                })
+                .await?;
+            }
+            Store::Redis => {
+                compare(large, async |name| {
+                    RedisInbox::builder().prefix(name).connect(redis_url()).await
+                })
+                .await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Works on a small and a large backlog alternately, so that other load affects both. `open` opens an empty store.
+async fn compare<S: Transactions + Upkeep + Pending>(
+    size: u32,
+    open: impl AsyncFn(String) -> inbox::Result<S>,
+) -> Result {
+    for shape in [Shape::OneKey, Shape::ManyKeys, Shape::MostKeysBlocked] {
+        let mut small = Backlog::fill(open(unique_name()).await?, shape, SMALL).await?;
+        let mut large = Backlog::fill(open(unique_name()).await?, shape, size).await?;
+        let (mut small_times, mut large_times) = (Vec::new(), Vec::new());
+        for _ in 0..ROUNDS {
+            small_times.push(small.round().await?);
+            large_times.push(large.round().await?);
+        }
+        let [small, large] = [small_times, large_times].map(|mut times| {
+            times.sort();
+            times[ROUNDS / 2].as_secs_f64() * 1e6
+        });
+        println!(
+            "  {:<16} {SMALL} pending {small:>8.1} us   {size} pending {large:>8.1} us   ratio {:.2}",
+            format!("{shape:?}"),
+            large / small
+        );
+    }
+    Ok(())
+}
+
+/// A constant number of pending messages.
+struct Backlog<S> {
+    store: S,
+    group: ConsumerGroup,
+    shape: Shape,
+    size: u32,
+    parked: u32,
+}
+
+impl<S: Transactions + Upkeep + Pending> Backlog<S> {
+    async fn fill(store: S, shape: Shape, size: u32) -> Result<Self> {
+        store.setup().await?;
+        let mut backlog = Self {
+            store,
+            group: ConsumerGroup::new("bench")?,
+            shape,
+            size,
+            parked: 0,
+        };
+        while backlog.parked < size {
+            backlog.park((size - backlog.parked).min(500)).await?;
+        }
+        Ok(backlog)
+    }
+
+    /// Takes and settles a batch, and parks as many new messages. Returns the time per message.
+    async fn round(&mut self) -> Result<Duration> {
+        let start = Instant::now();
+        let taken = self
+            .store
+            .take_batch(&self.group, Take::new(BATCH, HOUR).per_key(BATCH))
+            .await?;
+        let leases: Vec<Lease> = taken.iter().map(|taken| taken.message.lease()).collect();
+        assert!(!leases.is_empty(), "messages are due, but the store returned none");
+        let mut tx = self.store.begin().await?;
+        assert!(
+            !self
+                .store
+                .settle_batch(&mut tx, &self.group, &leases)
+                .await?
+                .contains(&None)
+        );
+        self.store.commit(tx).await?;
+        let count = leases.len().try_into()?;
+        self.park(count).await?;
+        Ok(start.elapsed() / count)
+    }
+
+    /// Parks new messages, with the same calls as an ordered consumer.
+    async fn park(&mut self, count: u32) -> Result {
+        let numbers = self.parked..self.parked + count;
+        let messages: Vec<_> = numbers.map(|number| self.message(number)).collect::<Result<_>>()?;
+        self.parked += count;
+        let batch: Vec<_> = messages.iter().map(|(message, delay)| (message, *delay)).collect();
+        let mut deliveries: Vec<Delivery> = batch.iter().map(|(parked, _)| parked.message.id.into()).collect();
+        deliveries.sort_by_key(Delivery::id);
+        let mut keys: Vec<String> = batch
+            .iter()
+            .filter_map(|(parked, _)| parked.ordering_key.clone())
+            .collect();
+        keys.dedup();
+
+        let mut tx = self.store.begin().await?;
+        self.store.try_claim_batch(&mut tx, &self.group, &deliveries).await?;
+        self.store.blocked_keys(&mut tx, &self.group, &keys).await?;
+        assert!(!self.store.park_batch(&mut tx, &batch).await?.contains(&false));
+        Ok(self.store.commit(tx).await?)
+    }
+
+    /// Returns a message and its delay.
+    fn message(&self, number: u32) -> Result<(PendingMessage, Duration)> {
+        let (key, is_due) = match self.shape {
+            Shape::OneKey => (0, true),
+            // Half a batch can run, so the store also has to find out that there are no more.
+            Shape::MostKeysBlocked if number + BATCH / 2 < self.size => (number / 10, number % 10 != 0),
+            Shape::ManyKeys | Shape::MostKeysBlocked => (number, true),
+        };
+        let message = Message::new(MessageId::new(format!("message-{number}"))?, [0; 100]);
+        let mut message = PendingMessage::new(self.group.clone(), message, PendingState::Waiting);
+        message.ordering_key = Some(format!("key-{key}"));
+        Ok((message, if is_due { Duration::ZERO } else { HOUR }))
+    }
+}
