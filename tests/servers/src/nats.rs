@@ -44,6 +44,30 @@ impl Nats {
     ///
     /// Panics if nats-server is not installed or does not start within a minute.
     pub fn start_with(settings: &str) -> Self {
+        let server = Self::launch(settings);
+        server.wait_until_ready();
+        server
+    }
+
+    /// Starts three servers that form a cluster. Kill only one at a time, so that the others keep their quorum.
+    ///
+    /// Creating a stream with three replicas can fail for a moment longer, until the leader knows all servers.
+    ///
+    /// # Panics
+    ///
+    /// Panics if nats-server is not installed, or if the cluster has no leader within a minute.
+    pub fn cluster() -> [Self; 3] {
+        let ports = [(); 3].map(|()| free_port());
+        let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
+        let servers = ports.map(|port| {
+            let cluster = format!("name: test, listen: \"127.0.0.1:{port}\", routes: {routes:?}");
+            Self::launch(&format!("server_name: node{port}\ncluster {{ {cluster} }}"))
+        });
+        servers.iter().for_each(Self::wait_until_ready);
+        servers
+    }
+
+    fn launch(settings: &str) -> Self {
         let folder = Folder::new();
         let port = free_port();
         let file = folder.path().join("nats.conf");
@@ -59,7 +83,7 @@ impl Nats {
             shell: folder.into_shell(&server, "KILL"),
             port,
         };
-        server.start_again();
+        server.shell.send("start");
         server
     }
 
@@ -70,6 +94,10 @@ impl Nats {
     /// Panics if it does not start within a minute.
     pub fn start_again(&mut self) {
         self.shell.send("start");
+        self.wait_until_ready();
+    }
+
+    fn wait_until_ready(&self) {
         self.shell
             .wait_until("nats-server", || is_ready(self.port).unwrap_or(false));
     }
@@ -120,5 +148,12 @@ fn is_ready(port: u16) -> io::Result<bool> {
     }
     stream.write_all(b"CONNECT {\"verbose\":false}\r\nSUB ready 1\r\nPUB $JS.API.INFO ready 0\r\n\r\n")?;
     let reply = lines.next().unwrap_or(Ok(String::new()))?;
-    Ok(reply.starts_with("MSG ") || reply.starts_with("-ERR 'Permissions Violation"))
+    if reply.starts_with("MSG ") {
+        // A cluster without a leader answers with this error code.
+        return Ok(!lines
+            .next()
+            .unwrap_or(Ok(String::new()))?
+            .contains(r#""err_code":10008"#));
+    }
+    Ok(reply.starts_with("-ERR 'Permissions Violation"))
 }

@@ -1,10 +1,11 @@
-//! A proxy that counts round trips and cuts connections.
+//! A proxy that counts round trips and disturbs connections.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
+use std::time::{Duration, Instant};
 
 /// How the stores commit.
 const COMMIT: &[u8] = b"SAVEPOINT inbox; COMMIT";
@@ -15,6 +16,16 @@ pub struct Proxy {
     port: u16,
     round_trips: Arc<AtomicUsize>,
     cut_at_commit: Arc<AtomicBool>,
+    faults: Arc<Mutex<Faults>>,
+}
+
+#[derive(Debug, Default)]
+struct Faults {
+    /// Both ends of all connections.
+    sockets: Vec<Weak<TcpStream>>,
+    is_silent: bool,
+    /// The answer to the next request that contains these bytes is dropped.
+    drop_answer_to: Option<&'static [u8]>,
 }
 
 impl Proxy {
@@ -29,33 +40,74 @@ impl Proxy {
             port: listener.local_addr().map_or(0, |address| address.port()),
             round_trips: Arc::default(),
             cut_at_commit: Arc::default(),
+            faults: Arc::default(),
         };
         let (handle, server) = (proxy.clone(), (host.to_owned(), port));
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 if let Ok(server) = TcpStream::connect((server.0.as_str(), server.1)) {
-                    handle.connect(&client, &server);
+                    handle.connect(&Arc::new(client), &Arc::new(server));
                 }
             }
         });
         proxy
     }
 
-    fn connect(&self, client: &TcpStream, server: &TcpStream) {
+    fn connect(&self, client: &Arc<TcpStream>, server: &Arc<TcpStream>) {
+        self.faults().sockets.retain(|socket| socket.strong_count() > 0);
+        self.faults().sockets.extend([client, server].map(Arc::downgrade));
         let (is_asked, is_cut) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (proxy, asked, cut) = (self.clone(), Arc::clone(&is_asked), Arc::clone(&is_cut));
         forward(client, server, move |request| {
             asked.store(true, Ordering::SeqCst);
-            let commits = request.windows(COMMIT.len()).any(|part| part == COMMIT);
-            cut.fetch_or(commits && proxy.cut_at_commit.load(Ordering::SeqCst), Ordering::SeqCst);
+            proxy.wait_while_silent();
+            let contains = |text: &[u8]| request.windows(text.len()).any(|part| part == text);
+            let is_chosen = proxy.faults().drop_answer_to.take_if(|text| contains(text)).is_some();
+            if is_chosen || (proxy.cut_at_commit.load(Ordering::SeqCst) && contains(COMMIT)) {
+                cut.store(true, Ordering::SeqCst);
+            }
             true
         });
         let proxy = self.clone();
         forward(server, client, move |_reply| {
+            proxy.wait_while_silent();
             let asked = is_asked.swap(false, Ordering::SeqCst);
             proxy.round_trips.fetch_add(usize::from(asked), Ordering::SeqCst);
             !is_cut.load(Ordering::SeqCst)
         });
+    }
+
+    fn faults(&self) -> MutexGuard<'_, Faults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait_while_silent(&self) {
+        while self.faults().is_silent {
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Cuts all open connections. Data that the proxy is holding back is lost.
+    pub fn cut(&self) {
+        for socket in self.faults().sockets.iter().filter_map(Weak::upgrade) {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+
+    /// Sets whether to hold back all data, in both directions.
+    pub fn silence(&self, is_silent: bool) {
+        self.faults().is_silent = is_silent;
+    }
+
+    /// Forwards the next request that contains `text`, and cuts its connection when the server answers. Blocks for at
+    /// most `limit`, and returns whether there was such a request.
+    pub fn drop_answer_to(&self, text: &'static [u8], limit: Duration) -> bool {
+        self.faults().drop_answer_to = Some(text);
+        let start = Instant::now();
+        while self.faults().drop_answer_to.is_some() && start.elapsed() < limit {
+            thread::sleep(Duration::from_millis(10));
+        }
+        self.faults().drop_answer_to.take().is_none()
     }
 
     /// Returns the port to connect to, on `127.0.0.1`.
@@ -75,12 +127,11 @@ impl Proxy {
 }
 
 /// Forwards data in a thread. Cuts the connection if `look` returns `false`.
-fn forward(from: &TcpStream, to: &TcpStream, mut look: impl FnMut(&[u8]) -> bool + Send + 'static) {
-    let (Ok(mut from), Ok(mut to)) = (from.try_clone(), to.try_clone()) else {
-        return;
-    };
+fn forward(from: &Arc<TcpStream>, to: &Arc<TcpStream>, mut look: impl FnMut(&[u8]) -> bool + Send + 'static) {
+    let (from, to) = (Arc::clone(from), Arc::clone(to));
     let _ = to.set_nodelay(true);
     thread::spawn(move || {
+        let (mut from, mut to) = (&*from, &*to);
         let mut data = vec![0; 1 << 16];
         while let Ok(read @ 1..) = from.read(&mut data) {
             if !look(&data[..read]) || to.write_all(&data[..read]).is_err() {
