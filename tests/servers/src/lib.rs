@@ -24,6 +24,8 @@ mod postgres_replicated;
 mod programs;
 mod proxy;
 mod redis;
+mod redis_cluster;
+mod redis_sentinel;
 mod shell;
 
 pub use browser::Browser;
@@ -36,6 +38,8 @@ pub use postgres::{Postgres, Stop, postgres_url};
 pub use postgres_replicated::ReplicatedPostgres;
 pub use proxy::Proxy;
 pub use redis::{Redis, redis_url};
+pub use redis_cluster::RedisCluster;
+pub use redis_sentinel::RedisSentinel;
 pub use shell::free_port;
 
 /// Returns a unique name of letters, digits and underscores, at most 40 bytes long.

@@ -1,9 +1,14 @@
 //! A Redis server.
 
 use std::ffi::{OsStr, OsString};
+use std::fs::{self, Permissions};
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 use std::sync::OnceLock;
+use std::thread;
+use std::time::Duration;
 
 use crate::programs::find;
 use crate::shell::{Folder, Shell, free_port};
@@ -25,6 +30,8 @@ pub fn redis_url() -> String {
 pub struct Redis {
     shell: Shell,
     port: u16,
+    /// The port on which the nodes of a cluster talk to each other.
+    pub(crate) bus_port: u16,
 }
 
 impl Redis {
@@ -37,12 +44,36 @@ impl Redis {
     ///
     /// Panics if Redis is not installed or does not start within a minute.
     pub fn start(settings: &[&str]) -> Self {
+        Self::start_program("redis-server", settings)
+    }
+
+    /// Starts a Valkey server with these additional command-line settings.
+    ///
+    /// # Panics
+    ///
+    /// Panics if Valkey is not installed or does not start within a minute.
+    pub fn start_valkey(settings: &[&str]) -> Self {
+        Self::start_program("valkey-server", settings)
+    }
+
+    pub(crate) fn start_program(program: &str, settings: &[&str]) -> Self {
+        Self::start_with_file(program, "", settings)
+    }
+
+    /// Starts a server with a configuration file, in which it remembers its role across restarts.
+    pub(crate) fn start_with_file(program: &str, configuration: &str, settings: &[&str]) -> Self {
         let folder = Folder::new();
-        let port = free_port();
-        let mut server: Vec<OsString> = vec![find("redis-server", "redis-server").into()];
+        let file = folder.path().join("redis.conf");
+        // The server may run as another user.
+        fs::write(&file, configuration)
+            .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(0o666)))
+            .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        let (port, bus_port) = (free_port(), free_port());
+        let mut server: Vec<OsString> = vec![find(program, program).into(), file.into()];
         server.extend(["--port", &port.to_string(), "--bind", "127.0.0.1"].map(OsString::from));
         // The default is the port plus 10,000, which another program may use. Only clusters listen on it.
-        server.extend(["--cluster-port", &free_port().to_string()].map(OsString::from));
+        server.extend(["--cluster-port", &bus_port.to_string()].map(OsString::from));
+        server.extend(["--repl-diskless-sync-delay", "0"].map(OsString::from));
         server.extend(["--save", "", "--enable-debug-command", "yes", "--dir"].map(OsString::from));
         server.push(folder.path().into());
         server.extend(settings.iter().map(OsString::from));
@@ -50,9 +81,51 @@ impl Redis {
         let mut redis = Self {
             shell: folder.into_shell(&server, "KILL"),
             port,
+            bus_port,
         };
         redis.start_again();
         redis
+    }
+
+    /// Runs a command whose words are separated by spaces. Returns the reply, with one value per line, or nothing if the
+    /// server is not running.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `redis-cli` is not installed.
+    pub fn run(&self, command: &str) -> String {
+        self.run_words(command.split(' '))
+    }
+
+    pub(crate) fn run_words<'a>(&self, words: impl IntoIterator<Item = &'a str>) -> String {
+        let output = Command::new(find("redis-cli", "redis-tools"))
+            .args(["-h", "127.0.0.1", "-p", &self.port.to_string(), "--raw"])
+            .args(words)
+            .output()
+            .unwrap_or_else(|error| panic!("redis-cli: {error}"));
+        String::from_utf8_lossy(&output.stdout).trim().into()
+    }
+
+    pub(crate) fn is_primary(&self) -> bool {
+        self.run("ROLE").starts_with("master")
+    }
+
+    /// Returns whether this server is a replica that has received the data of `primary`.
+    pub(crate) fn follows(&self, primary: &Self) -> bool {
+        let role = format!("slave\n127.0.0.1\n{}\nconnected", primary.port);
+        self.run("ROLE").starts_with(&role) && primary.run("INFO replication").contains("state=online")
+    }
+
+    /// Waits until `is_done` returns true. After a minute, panics with the server's log.
+    pub(crate) fn wait_until(&self, what: &str, mut is_done: impl FnMut() -> bool) {
+        self.shell.wait_until(what, || {
+            let is_done = is_done();
+            if !is_done {
+                // Each look starts processes, so do not look too often.
+                thread::sleep(Duration::from_millis(90));
+            }
+            is_done
+        });
     }
 
     /// Starts a [killed](Self::kill) server again, with the same data and port.
@@ -92,4 +165,10 @@ fn is_ready(port: u16) -> std::io::Result<bool> {
     let mut reply = [0; 7];
     stream.read_exact(&mut reply)?;
     Ok(&reply == b"+PONG\r\n")
+}
+
+/// Returns the addresses of servers, separated by commas.
+pub(crate) fn addresses(servers: &[Redis]) -> String {
+    let addresses = servers.iter().map(|server| format!("127.0.0.1:{}", server.port));
+    addresses.collect::<Vec<_>>().join(",")
 }
