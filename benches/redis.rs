@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use inbox::redis::redis::aio::MultiplexedConnection;
 use inbox::redis::redis::{AsyncConnectionConfig, Client, Value, cmd, pipe};
 use inbox::redis::{RedisInbox, RedisTx};
-use inbox::{BoxError, Inbox, MessageId, Transactions};
+use inbox::{BoxError, Inbox, MessageId, Transactions, Upkeep};
 use inbox_test_servers::Redis;
 use support::{Ids, compare, timed};
 use tokio::runtime::Runtime;
@@ -40,6 +40,7 @@ fn main() {
 
 async fn connect(server: &Redis) -> (Inbox<RedisInbox>, MultiplexedConnection) {
     let store = RedisInbox::connect(server.url()).await.unwrap();
+    store.setup().await.unwrap();
     let client = Client::open(server.url()).unwrap();
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     let connection = client.get_multiplexed_async_connection_with_config(&config);

@@ -28,6 +28,7 @@ pages! {
     Migrating: "migrating.md",
     Stores: "stores.md",
     Sqlite: "stores/sqlite.md",
+    Redis: "stores/redis.md",
     Retention: "retention.md",
     Monitoring: "monitoring.md",
     OnCall: "on-call.md",

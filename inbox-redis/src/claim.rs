@@ -1,52 +1,22 @@
-//! Claims messages, and defines the keys and values of records.
+//! Claims messages, and stores their answers.
 
-use std::fmt::Write as _;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
-use inbox_core::uuid::Uuid;
-use inbox_core::{
-    Claim, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, InboxStore, Key, MessageId, Processed, Result,
-    async_trait,
-};
-use redis::{Cmd, Pipeline, Value as Reply, cmd};
+use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, InboxStore, Key, MessageId, Result, async_trait};
+use redis::{Cmd, Value as Reply, cmd};
 
+use crate::connection::pipeline;
+use crate::record;
 use crate::store::RedisInbox;
-use crate::tx::RedisTx;
+use crate::tx::{NewRecord, RedisTx};
 
 /// The maximum number of messages that a transaction can claim.
 ///
 /// The time that `WATCH` takes grows with the square of the number of keys, and blocks the whole server: 9 ms for 1,000
 /// keys, 230 ms for 5,000, 3.5 s for 20,000 (measured with Redis 7.0).
-const MAX_CLAIMS: usize = 1_000;
+pub(crate) const MAX_CLAIMS: usize = 1_000;
 
 impl RedisInbox {
-    /// Returns the key of a message's record. With the prefix `inbox`, this is `inbox:ID:GROUP`.
-    ///
-    /// The id comes before the group because its length is fixed. This ensures that different prefixes and groups never
-    /// share a key.
-    pub fn key(&self, group: &ConsumerGroup, id: MessageId) -> String {
-        let prefix = &self.shared.prefix;
-        let mut key = String::with_capacity(prefix.len() + group.as_str().len() + ":ID:".len() + 36);
-        let _ = write!(key, "{prefix}:{id}:{group}");
-        key
-    }
-
-    /// Returns the message and group of a record's key, or `None` if this is another key.
-    pub(crate) fn parse_key(&self, key: &[u8]) -> Option<Key> {
-        let key = std::str::from_utf8(key).ok()?;
-        let (id, group) = key
-            .strip_prefix(&self.shared.prefix)?
-            .strip_prefix(':')?
-            .split_once(':')?;
-        let id = MessageId::from_uuid(Uuid::try_parse(id).ok()?).ok()?;
-        Some(Key::new(ConsumerGroup::new(group).ok()?, id))
-    }
-
-    fn answer_key(&self, key: &Key) -> String {
-        self.shared.answer_key(&self.key(key.group(), key.id()))
-    }
-
     async fn claim(&self, tx: &mut RedisTx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         let earlier = tx.records.len();
         if earlier + deliveries.len() > MAX_CLAIMS {
@@ -59,26 +29,70 @@ impl RedisInbox {
         if deliveries.is_empty() {
             return Ok(Vec::new());
         }
-        let keys = deliveries.iter().map(|delivery| self.key(group, delivery.id()));
-        let keys: Vec<String> = keys.collect();
-        tx.finish_undo(&keys).await?;
-        let (now, values) = tx.watch_records(&keys).await?;
-        let now: Arc<str> = humantime::format_rfc3339_micros(now).to_string().into();
+        let shared = &self.shared;
+        let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
+        shared.finish_undos(group, &ids).await?;
+        let keys: Vec<String> = ids.iter().map(|id| shared.keys.record(group, *id)).collect();
+        let old_keys = match self.schema.old_keys(shared).await? {
+            Some(old) => ids.iter().map(|id| old.record(group, *id)).collect(),
+            None => Vec::new(),
+        };
+        let (now, values) = self.watch_records(tx, &keys, &old_keys).await?;
+        if values.iter().any(Option::is_some) {
+            shared.confirm(&mut tx.connection).await?;
+        }
+
+        let now = record::at(now);
+        let retention_millis = shared.retention_millis(group);
         let mut claims = Vec::with_capacity(keys.len());
         for ((key, value), delivery) in keys.into_iter().zip(values).zip(deliveries) {
             let own = tx.records[..earlier].iter().find(|record| record.key == key);
-            if let Some(value) = value.as_deref().or(own.map(|record| &*record.value)) {
-                claims.push(Claim::Duplicate(read(&key, value)?));
+            if let Some(value) = value.as_ref().or(own.map(|record| &record.value)) {
+                claims.push(Claim::Duplicate(record::read(&key, value)?));
                 continue;
             }
-            let value = match delivery.fingerprint() {
-                Some(fingerprint) => format!("{now} payload={fingerprint}").into(),
-                None => Arc::clone(&now),
-            };
-            tx.records.push(Record { key, value });
+            let value = record::with_fingerprint(&now, delivery.fingerprint());
+            tx.records.push(NewRecord {
+                key,
+                value,
+                retention_millis,
+            });
             claims.push(Claim::New);
         }
         Ok(claims)
+    }
+
+    /// Watches the keys of records, and returns the server's time and the values. This takes one round trip. If
+    /// `old_keys` is not empty, it has a second key for each record.
+    ///
+    /// The commands watch the keys before they read them. If another consumer writes a record after that, the commit
+    /// fails.
+    async fn watch_records(
+        &self,
+        tx: &mut RedisTx,
+        keys: &[String],
+        old_keys: &[String],
+    ) -> Result<(SystemTime, Vec<Option<String>>)> {
+        let with_keys = |name: &str| {
+            let mut command = Cmd::with_capacity(1 + keys.len(), name.len() + keys.len() * keys[0].len());
+            command.arg(name).arg(keys);
+            command
+        };
+        let (mut watch, mut read) = (with_keys("WATCH"), with_keys("MGET"));
+        read.arg(old_keys);
+        if self.shared.wait_for.is_some() || !self.shared.pool.is_single() {
+            // Before the commit, the server can become a replica, load a full copy with the record, and become the
+            // primary again. Redis reports this only to those who watch a key that already existed.
+            watch.arg(&self.shared.keys.schema);
+        }
+        let commands = pipeline([watch, read, cmd("TIME")]);
+        let (_, mut values, now): (Reply, Vec<Option<String>>, _) =
+            tx.connection.send(&commands, "look up the message's record").await?;
+        let old_values = values.split_off(keys.len());
+        for (value, old_value) in values.iter_mut().zip(old_values) {
+            *value = value.take().or(old_value);
+        }
+        Ok((record::time(now), values))
     }
 }
 
@@ -101,79 +115,19 @@ impl InboxStore for RedisInbox {
 
     async fn write_answer(&self, tx: &mut RedisTx, key: &Key, answer: &[u8]) -> Result<()> {
         let mut set = cmd("SET");
-        set.arg(self.answer_key(key)).arg(answer);
-        set.arg("PX").arg(self.shared.retention_millis());
-        tx.pending.push((set, None));
+        set.arg(self.shared.keys.answer(key)).arg(answer);
+        set.arg("PX").arg(self.shared.retention_millis(key.group()));
+        tx.changes.push(set.into());
         Ok(())
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        self.run(cmd("GET").arg(self.answer_key(key)), "look up an answer")
-            .await
-    }
-}
-
-/// A record that will be written by the commit.
-#[derive(Debug)]
-pub(crate) struct Record {
-    pub(crate) key: String,
-    /// The time of the claim and, if there is one, the fingerprint of the payload:
-    /// `2026-12-01T04:00:00.123456Z payload=FINGERPRINT`.
-    pub(crate) value: Arc<str>,
-}
-
-impl Record {
-    /// Returns the command that writes the record unless one exists, and sets its time to live.
-    pub(crate) fn set(&self, retention_millis: u64) -> Cmd {
-        let mut set = Cmd::with_capacity(6, self.key.len() + self.value.len() + 30);
-        set.arg("SET").arg(&self.key).arg(&*self.value);
-        set.arg("NX").arg("PX").arg(retention_millis);
-        set
-    }
-}
-
-/// Returns the value of a record with another time.
-pub(crate) fn with_time(value: &str, time: SystemTime) -> String {
-    let time = humantime::format_rfc3339_micros(time);
-    match value.split_once(' ') {
-        Some((_, fingerprint)) => format!("{time} {fingerprint}"),
-        None => time.to_string(),
-    }
-}
-
-/// Parses the value of a record.
-pub(crate) fn read(key: &str, value: &str) -> Result<Processed> {
-    let (time, fingerprint) = match value.split_once(" payload=") {
-        Some((time, fingerprint)) => (time, Some(Uuid::try_parse(fingerprint))),
-        None => (value, None),
-    };
-    match (humantime::parse_rfc3339(time), fingerprint.transpose()) {
-        (Ok(time), Ok(fingerprint)) => {
-            let fingerprint = fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes()));
-            Ok(Processed::new(Some(time), fingerprint))
+        let mut connection = self.shared.connection().await?;
+        let get = cmd("GET").arg(self.shared.keys.answer(key)).take();
+        let answer: Option<Vec<u8>> = connection.run(&get, "look up an answer").await?;
+        if answer.is_some() {
+            self.shared.confirm(&mut connection).await?;
         }
-        _ => Err(Error::new(
-            ErrorKind::Schema,
-            format!("the key {key} does not contain a record; use a prefix that no other program uses"),
-        )),
+        Ok(answer)
     }
-}
-
-impl RedisTx {
-    /// Watches the keys of records, and returns the server's time and the values. This takes one round trip.
-    ///
-    /// The commands watch the keys before they read them. If another consumer writes a record after that, the commit
-    /// fails.
-    async fn watch_records(&mut self, keys: &[String]) -> Result<(SystemTime, Vec<Option<String>>)> {
-        let mut commands = Pipeline::with_capacity(3);
-        commands.cmd("WATCH").arg(keys).cmd("MGET").arg(keys).cmd("TIME");
-        let (_, values, now): (Reply, Vec<Option<String>>, _) =
-            self.send(&commands, "look up the message's record").await?;
-        Ok((time(now), values))
-    }
-}
-
-/// Converts the reply to `TIME`.
-pub(crate) fn time((seconds, micros): (u64, u64)) -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_micros(micros)
 }

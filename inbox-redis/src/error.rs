@@ -1,32 +1,46 @@
 //! Converts driver errors to inbox errors, by their code.
 
 use inbox_core::{Error, ErrorKind};
-use redis::{RedisError, ServerErrorKind};
+use redis::{RedisError, ServerErrorKind, Value as Reply};
+
+pub(crate) const SAME_HASH_TAG: &str = "in a cluster, use the same hash tag in the inbox's prefix and in the keys of \
+                                        your effects; `RedisTx::tagged` adds it";
+
+/// Why a server does not serve the store for the moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// Another node of the cluster serves the hash slot now.
+    SlotMoved,
+    /// The keys of the hash slot are on their way to another node.
+    SlotMoving,
+    /// The server is a replica, or may have been replaced as the primary. A new connection can lead to another one.
+    NotPrimary,
+    /// No memory is left, the disk is failing, a script is running for too long, or the data is being loaded.
+    Overloaded,
+}
+
+impl Refusal {
+    pub(crate) fn of(error: &RedisError) -> Option<Self> {
+        Some(match error.code()? {
+            "MOVED" => Self::SlotMoved,
+            "ASK" | "TRYAGAIN" => Self::SlotMoving,
+            "READONLY" | "MASTERDOWN" | "CLUSTERDOWN" | "NOREPLICAS" | "UNBLOCKED" => Self::NotPrimary,
+            "OOM" | "MISCONF" | "BUSY" | "LOADING" => Self::Overloaded,
+            _ => return None,
+        })
+    }
+}
 
 pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
+    use redis::ErrorKind as Driver;
     match error.kind() {
-        redis::ErrorKind::Server(ServerErrorKind::NoPerm) | redis::ErrorKind::AuthenticationFailed => ErrorKind::Denied,
-        redis::ErrorKind::Server(ServerErrorKind::CrossSlot) | redis::ErrorKind::InvalidClientConfig => {
-            ErrorKind::InvalidInput
-        }
-        redis::ErrorKind::Server(ServerErrorKind::Moved | ServerErrorKind::Ask) => ErrorKind::Unsupported,
-        // A replica returns `READONLY`, also if it was the primary before. The next connection may lead to the new
-        // primary.
-        redis::ErrorKind::Io
-        | redis::ErrorKind::Server(
-            ServerErrorKind::ReadOnly
-            | ServerErrorKind::BusyLoading
-            | ServerErrorKind::MasterDown
-            | ServerErrorKind::ClusterDown
-            | ServerErrorKind::TryAgain,
-        ) => ErrorKind::Unavailable,
-        _ => match error.code() {
-            // In this order: no memory is left, there are too few replicas, the disk is failing, a script is running
-            // for too long.
-            Some("OOM" | "NOREPLICAS" | "MISCONF" | "BUSY") => ErrorKind::Unavailable,
-            Some("NOAUTH" | "WRONGPASS") => ErrorKind::Denied,
-            _ => ErrorKind::Store,
-        },
+        Driver::Server(ServerErrorKind::NoPerm) | Driver::AuthenticationFailed => ErrorKind::Denied,
+        Driver::Server(ServerErrorKind::CrossSlot) | Driver::InvalidClientConfig => ErrorKind::InvalidInput,
+        // During a failover, the sentinels name no primary.
+        Driver::Io | Driver::MasterNameNotFoundBySentinel => ErrorKind::Unavailable,
+        _ if Refusal::of(error).is_some() => ErrorKind::Unavailable,
+        _ if matches!(error.code(), Some("NOAUTH" | "WRONGPASS")) => ErrorKind::Denied,
+        _ => ErrorKind::Store,
     }
 }
 
@@ -34,13 +48,21 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
 pub(crate) fn of_command(what: &str, error: RedisError) -> Error {
     let kind = kind_of(&error);
     let remedy = match kind {
-        ErrorKind::Unavailable => "; nothing was written, try again",
-        ErrorKind::Denied => "; `Inbox::check` lists the commands that this user needs",
-        ErrorKind::InvalidInput if error.code() == Some("CROSSSLOT") => {
-            "; in a cluster, use the same hash tag in the inbox's prefix and in the keys of your effects"
-        }
-        ErrorKind::Unsupported => "; connect to the cluster node that serves the hash slot of the inbox's prefix",
-        _ => "",
+        ErrorKind::Unavailable => "nothing was written, try again",
+        ErrorKind::Denied => "`Inbox::check` lists the commands that this user needs",
+        ErrorKind::InvalidInput if error.code() == Some("CROSSSLOT") => SAME_HASH_TAG,
+        _ => return Error::new(kind, format!("could not {what}: {error}")).with_source(error),
     };
-    Error::new(kind, format!("could not {what}: {error}{remedy}")).with_source(error)
+    Error::new(kind, format!("could not {what}: {error}; {remedy}")).with_source(error)
+}
+
+pub(crate) fn server_error(reply: &Reply) -> Option<RedisError> {
+    match reply {
+        Reply::ServerError(error) => Some(error.clone().into()),
+        _ => None,
+    }
+}
+
+pub(crate) fn timed_out() -> RedisError {
+    std::io::Error::from(std::io::ErrorKind::TimedOut).into()
 }

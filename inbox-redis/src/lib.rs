@@ -49,30 +49,58 @@
 //! All times are in microseconds since 1970. To change messages, use [`Inbox::retry`](inbox_core::Inbox::retry) and
 //! [`Inbox::discard`](inbox_core::Inbox::discard).
 //!
+//! # Sentinel and Redis Cluster
+//!
+//! [`Builder::connect_to`] takes the [URL](Servers) of sentinels or of a cluster, and the store follows failovers and
+//! moved hash slots. [`Shards`] spread the records over the primaries of a cluster.
+//!
 //! # Limits
 //!
-//! - **A failover can lose the last commits**, because Redis replicates asynchronously. You may have acknowledged their
-//!   messages already. A crash can also lose commits, unless `appendonly` is `yes` and `appendfsync` is `always`.
-//!   [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings. If you cannot accept lost effects, use
-//!   another store.
+//! - **A failover can lose the last commits**, unless they [wait for the replicas](Builder::wait_for). You may have
+//!   acknowledged their messages already. A crash can also lose commits, unless `appendonly` is `yes` and `appendfsync`
+//!   is `always`. [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings.
 //! - Redis does not roll back. See [`RedisTx`].
 //! - A transaction can claim at most 1,000 messages. `process_batch` splits larger batches automatically.
 //! - On Redis Cluster, all keys of a transaction must map to the same hash slot. Use [`Builder::prefix`] to set a hash
-//!   tag.
+//!   tag, and [`RedisTx::tagged`] for your own keys.
 //!
 //! # Requirements
 //!
 //! Redis 7.0 or later, or Valkey (tested with Redis 7.0 and Valkey 9.1), and a tokio runtime.
 
+mod all_shards;
+mod builder;
+mod check;
 mod claim;
+mod commit;
+mod connection;
+mod deprecated;
+mod durability;
 mod error;
+mod keys;
+mod message;
 mod pending;
+mod record;
+mod retention;
+mod scan;
+mod schema;
+mod script;
+mod servers;
+mod shards;
+mod shared;
+mod statistics;
 mod store;
 mod tx;
 mod upkeep;
 
+pub use builder::Builder;
+#[allow(deprecated, reason = "old programs use it")]
+pub use deprecated::Flushed;
+pub use durability::WaitFor;
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]
 pub use redis;
-pub use store::{Builder, RedisInbox};
+pub use servers::Servers;
+pub use shards::Shards;
+pub use store::RedisInbox;
 pub use tx::RedisTx;

@@ -1,24 +1,18 @@
 //! [`RedisTx`], an open transaction of the store.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
-use inbox_core::{Error, ErrorKind, Result};
-use redis::aio::MultiplexedConnection;
-use redis::{Arg, Cmd, FromRedisValue, Pipeline, RedisError, ToRedisArgs, Value as Reply, cmd, from_redis_value};
+#[cfg(doc)]
+use inbox_core::ErrorKind;
+use inbox_core::{Error, Key, Result};
+use redis::{Arg, Cmd, FromRedisValue, Pipeline, ToRedisArgs, cmd};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::claim::Record;
-use crate::error;
-use crate::store::Shared;
-
-/// Keys: record, pending message, answer. Argument: value. Deletes the record and its answer, unless the message is
-/// pending or the record has another value.
-const UNDO: &str = "\
-if redis.call('EXISTS', KEYS[2]) == 1 or redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
-redis.call('DEL', KEYS[3])
-return redis.call('DEL', KEYS[1])";
+use crate::connection::Connection;
+use crate::script::Call;
+use crate::shared::Shared;
 
 /// An open transaction of a [`RedisInbox`](crate::RedisInbox), with its own connection.
 ///
@@ -49,37 +43,56 @@ return redis.call('DEL', KEYS[1])";
 /// pending again, so that they are processed again. Only if the process ends at this very moment, the records stay, and
 /// the messages count as processed.
 pub struct RedisTx {
-    /// `None` if the connection has broken.
-    connection: Option<MultiplexedConnection>,
-    /// Whether the connection may still watch keys or wait for a reply. If so, it is not used for another transaction.
-    pub(crate) in_use: bool,
-    shared: Arc<Shared>,
-    pub(crate) records: Vec<Record>,
-    effects: Pipeline,
-    /// The commands that write answers or change pending messages, each with the key of the message's record and the
-    /// command that undoes the change.
-    pub(crate) pending: Vec<(Cmd, Option<(String, Cmd)>)>,
+    pub(crate) connection: Connection,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) effects: Pipeline,
+    pub(crate) records: Vec<NewRecord>,
+    pub(crate) changes: Vec<Change>,
     /// The ordering keys of messages that were parked.
-    pub(crate) ordering_keys: Vec<String>,
-    _slot: Option<OwnedSemaphorePermit>,
+    pub(crate) ordering_keys: HashSet<String>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+/// A record that the commit writes.
+#[derive(Debug)]
+pub(crate) struct NewRecord {
+    pub(crate) key: String,
+    pub(crate) value: String,
+    pub(crate) retention_millis: u64,
+}
+
+/// A command with which the commit writes an answer or changes pending messages.
+pub(crate) struct Change {
+    pub(crate) command: Cmd,
+    /// What must be undone for each message if one of the handler's commands fails.
+    pub(crate) undos: Vec<(Key, Call)>,
+}
+
+impl From<Cmd> for Change {
+    fn from(command: Cmd) -> Self {
+        Self {
+            command,
+            undos: Vec::new(),
+        }
+    }
 }
 
 impl RedisTx {
-    pub(crate) fn new(
-        connection: MultiplexedConnection,
-        slot: Option<OwnedSemaphorePermit>,
-        shared: Arc<Shared>,
-    ) -> Self {
+    pub(crate) fn new(connection: Connection, permit: Option<OwnedSemaphorePermit>, shared: Arc<Shared>) -> Self {
         Self {
-            connection: Some(connection),
-            in_use: false,
+            connection,
             shared,
-            records: Vec::new(),
             effects: Pipeline::new(),
-            pending: Vec::new(),
-            ordering_keys: Vec::new(),
-            _slot: slot,
+            records: Vec::new(),
+            changes: Vec::new(),
+            ordering_keys: HashSet::new(),
+            _permit: permit,
         }
+    }
+
+    /// Returns a key that this transaction can use in a cluster. See [`RedisInbox::tagged`](crate::RedisInbox::tagged).
+    pub fn tagged(&self, name: &str) -> String {
+        self.shared.keys.tagged(name)
     }
 
     /// Returns the pipeline in which to queue commands, for example `tx.pipe().incr("invoices", 1)`. The commands run
@@ -96,7 +109,7 @@ impl RedisTx {
     /// Returns driver errors, and [`ErrorKind::InvalidInput`] for commands that would end the transaction.
     pub async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T> {
         check_allowed(command)?;
-        self.run(command, "run the handler's query").await
+        self.connection.run(command, "run the handler's query").await
     }
 
     /// Watches keys. If one of them changes before the commit, the commit fails with [`ErrorKind::Conflict`].
@@ -105,172 +118,24 @@ impl RedisTx {
     ///
     /// Returns driver errors.
     pub async fn watch(&mut self, keys: impl ToRedisArgs) -> Result<()> {
-        self.run(cmd("WATCH").arg(keys), "watch the handler's keys").await
-    }
-
-    pub(crate) async fn run<T: FromRedisValue>(&mut self, command: &Cmd, what: &str) -> Result<T> {
-        let mut commands = Pipeline::with_capacity(1);
-        commands.add_command(command.clone());
-        let (reply,) = self.send(&commands, what).await?;
-        Ok(reply)
-    }
-
-    /// Sends commands and returns their replies. The commands may be sent twice, so this must be safe.
-    pub(crate) async fn send<T: FromRedisValue>(&mut self, commands: &Pipeline, what: &str) -> Result<T> {
-        let failed = |error| error::of_command(what, error);
-        let replies = self.try_send(commands).await.map_err(failed)?;
-        if let Some(error) = replies.iter().find_map(server_error) {
-            return Err(failed(error));
-        }
-        from_redis_value(Reply::Array(replies)).map_err(|error| failed(error.into()))
-    }
-
-    /// Like [`send`](Self::send), but the replies can include errors of single commands.
-    ///
-    /// If the transaction has not used its connection yet, and the connection turns out to be broken, sends the
-    /// commands again on a new connection.
-    pub(crate) async fn try_send(&mut self, commands: &Pipeline) -> Result<Vec<Reply>, RedisError> {
-        let is_new = !self.in_use;
-        match self.exchange(commands).await {
-            Err(error) if is_new && error.is_io_error() => {
-                self.connection = Some(self.shared.connect().await?);
-                self.exchange(commands).await
-            }
-            replies => replies,
-        }
-    }
-
-    async fn exchange(&mut self, commands: &Pipeline) -> Result<Vec<Reply>, RedisError> {
-        // Set this before sending anything, because this future may be dropped.
-        self.in_use = true;
-        let Some(connection) = &mut self.connection else {
-            return Err((redis::ErrorKind::Io, "the transaction's connection broke earlier").into());
-        };
-        let replies = commands.len() + if commands.is_transaction() { 2 } else { 0 };
-        let replies = connection.send_packed_commands(commands, 0, replies).await;
-        let error = match &replies {
-            Ok(replies) => replies.iter().find_map(server_error),
-            Err(error) => {
-                self.connection = None;
-                Some(error.clone())
-            }
-        };
-        if error.is_some_and(|error| error::kind_of(&error) == ErrorKind::Unavailable) {
-            // The server is unavailable or has become a replica. The idle connections lead to the same server, so close
-            // them.
-            self.shared.idle().clear();
-        }
-        replies
-    }
-
-    /// Sends `MULTI`, the handler's commands, the records and `EXEC` in one round trip.
-    pub(crate) async fn commit(mut self) -> Result<()> {
-        if self.records.is_empty() && self.effects.is_empty() && self.pending.is_empty() {
-            return self.rollback().await;
-        }
-        let mut commands = std::mem::take(&mut self.effects);
-        commands.cmd_iter().try_for_each(check_allowed)?;
-        let effects = commands.len();
-        for record in &self.records {
-            commands.add_command(record.set(self.shared.retention_millis()));
-        }
-        // After the records, because the record of a pending message must not expire.
-        let (pending, undo): (Vec<Cmd>, Vec<_>) = self.pending.drain(..).unzip();
-        for change in pending {
-            commands.add_command(change);
-        }
-        commands.atomic();
-        let mut replies = self.exchange(&commands).await.map_err(|error| {
-            let message = format!(
-                "the connection broke during the commit, so the message may or may not be processed: {error}; \
-                 process it again, and do not undo anything: if the commit succeeded, it is a duplicate"
-            );
-            Error::new(ErrorKind::OutcomeUnknown, message).with_source(error)
-        })?;
-        match replies.pop() {
-            Some(Reply::Array(results)) => {
-                self.in_use = false;
-                if let Some(error) = first_failure(&commands, effects, &results, "the other commands ran") {
-                    let undo = undo.into_iter().zip(&results[effects + self.records.len()..]);
-                    let undo = undo.filter(|(_, reply)| **reply == Reply::Okay);
-                    return Err(self.undo(error, undo.filter_map(|(undo, _)| undo).collect()).await);
-                }
-                if results[effects..].iter().all(|reply| *reply == Reply::Okay) {
-                    return Ok(());
-                }
-                let message = "a record exists although its key was watched, so the handler's changes may have been \
-                               made twice; connect to Redis without a proxy that shares connections";
-                Err(Error::new(ErrorKind::Store, message))
-            }
-            Some(Reply::Nil) => {
-                self.in_use = false;
-                let message = "another client changed a key that this transaction watches; run the transaction again";
-                Err(Error::new(ErrorKind::Conflict, message))
-            }
-            exec => {
-                let queued = &replies[1..]; // after the reply to `MULTI`
-                let failure = first_failure(&commands, effects, queued, "no command ran");
-                Err(failure.unwrap_or_else(|| match exec.as_ref().and_then(server_error) {
-                    Some(error) => error::of_command("commit", error),
-                    None => Error::new(ErrorKind::Store, "could not commit: unexpected reply to EXEC"),
-                }))
-            }
-        }
-    }
-
-    /// Makes the messages of this transaction new or pending again after one of the handler's commands has failed.
-    ///
-    /// If this also fails, this store tries it again before its next call for the message. Until then, other processes
-    /// treat the message as a duplicate.
-    async fn undo(&mut self, failure: Error, mut undo: HashMap<String, Cmd>) -> Error {
-        for record in self.records.drain(..) {
-            let forget = self.shared.undo(&record.key, &record.value);
-            undo.insert(record.key, forget);
-        }
-        let keys: Vec<String> = undo.keys().cloned().collect();
-        self.shared.failed().extend(undo);
-        match self.finish_undo(&keys).await {
-            Ok(()) => failure,
-            Err(error) => {
-                let message = format!("{failure}; the inbox could not undo its own changes: {error}");
-                Error::new(error.kind(), message).with_source(failure)
-            }
-        }
-    }
-
-    /// Undoes what an earlier [`undo`](Self::undo) of these records could not undo.
-    pub(crate) async fn finish_undo(&mut self, records: &[String]) -> Result<()> {
-        let mut commands = Pipeline::new();
-        {
-            let failed = self.shared.failed();
-            for undo in records.iter().filter_map(|record| failed.get(record)) {
-                commands.add_command(undo.clone());
-            }
-        }
-        if !commands.is_empty() {
-            let _: Vec<Reply> = self.send(&commands, "undo a failed attempt").await?;
-            self.shared.failed().retain(|record, _| !records.contains(record));
-        }
-        Ok(())
+        self.connection
+            .run(cmd("WATCH").arg(keys), "watch the handler's keys")
+            .await
     }
 
     /// Stops watching keys, so that another transaction can use the connection.
     pub(crate) async fn rollback(mut self) -> Result<()> {
-        if self.in_use && self.connection.is_some() {
-            let () = self.run(&cmd("UNWATCH"), "roll back").await?;
-            self.in_use = false;
+        if self.connection.is_bound() {
+            let () = self.connection.run(&cmd("UNWATCH"), "roll back").await?;
+            self.connection.unbind();
         }
         Ok(())
     }
 }
 
-/// Keeps the connection for another transaction if it is idle and watches no keys. Otherwise, closes it.
+/// Rolls back. Nothing has been written, so it is enough that the connection closes if it still watches keys.
 impl Drop for RedisTx {
-    fn drop(&mut self) {
-        if let Some(connection) = self.connection.take().filter(|_| !self.in_use) {
-            self.shared.idle().push(connection);
-        }
-    }
+    fn drop(&mut self) {}
 }
 
 impl fmt::Debug for RedisTx {
@@ -282,22 +147,8 @@ impl fmt::Debug for RedisTx {
     }
 }
 
-impl Shared {
-    /// Returns the command that deletes a record with this value, unless its message is pending.
-    fn undo(&self, record: &str, value: &str) -> Cmd {
-        let mut undo = cmd("EVAL");
-        undo.arg(UNDO)
-            .arg(3)
-            .arg(record)
-            .arg(self.pending_key(record))
-            .arg(self.answer_key(record))
-            .arg(value);
-        undo
-    }
-}
-
 /// Returns an error for commands that end the transaction or switch to another database.
-fn check_allowed(command: &Cmd) -> Result<()> {
+pub(crate) fn check_allowed(command: &Cmd) -> Result<()> {
     const FORBIDDEN: [&str; 7] = ["MULTI", "EXEC", "DISCARD", "UNWATCH", "RESET", "SELECT", "QUIT"];
     let Some(Arg::Simple(name)) = command.args_iter().next() else {
         return Ok(());
@@ -308,29 +159,4 @@ fn check_allowed(command: &Cmd) -> Result<()> {
         return Err(Error::invalid("command", &String::from_utf8_lossy(name), why));
     }
     Ok(())
-}
-
-pub(crate) fn server_error(reply: &Reply) -> Option<RedisError> {
-    match reply {
-        Reply::ServerError(error) => Some(error.clone().into()),
-        _ => None,
-    }
-}
-
-/// Returns the error of the first command that failed. The first `effects` commands are those of the handler.
-fn first_failure(commands: &Pipeline, effects: usize, replies: &[Reply], consequence: &str) -> Option<Error> {
-    let mut replies = commands.cmd_iter().zip(replies).enumerate();
-    let (index, command, error) =
-        replies.find_map(|(index, (command, reply))| Some((index, command, server_error(reply)?)))?;
-    let kind = match error::kind_of(&error) {
-        kind if index >= effects || kind.is_retryable() => kind,
-        _ => ErrorKind::Handler,
-    };
-    // The command's name and key.
-    let words = command.args_iter().take(2).map(|argument| match argument {
-        Arg::Simple(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        _ => String::new(),
-    });
-    let command = words.collect::<Vec<_>>().join(" ");
-    Some(Error::new(kind, format!("`{command}` failed: {error}; {consequence}")).with_source(error))
 }

@@ -13,7 +13,8 @@ use tokio::net::TcpListener;
 use crate::proxy::{Fault, Proxy};
 use crate::{Database, id};
 
-const IMPATIENT: Duration = Duration::from_millis(100);
+/// Shorter than the default timeout, but long enough for a reply on a busy machine.
+const IMPATIENT: Duration = Duration::from_secs(2);
 
 /// Opens `count` connections and leaves them idle.
 async fn open_connections(store: &RedisInbox, count: usize) {

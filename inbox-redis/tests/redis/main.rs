@@ -5,13 +5,16 @@
 mod commit;
 mod conformance;
 mod connection;
+mod outages;
 mod pending;
 mod proxy;
+mod schema;
+mod shards;
 mod upkeep;
 
 use inbox_core::{BoxError, Inbox, MessageId, Outcome, Result};
 use inbox_redis::redis::aio::MultiplexedConnection;
-use inbox_redis::redis::{Client, Cmd, FromRedisValue, Value, cmd};
+use inbox_redis::redis::{AsyncConnectionConfig, Client, Cmd, FromRedisValue, Value, cmd};
 use inbox_redis::{Builder, RedisInbox};
 use inbox_test_servers::{redis_url, unique_name};
 
@@ -33,11 +36,17 @@ impl Database {
         let prefix = unique_name();
         let store = RedisInbox::builder().prefix(&prefix).connect(url).await.unwrap();
         let client = Client::open(url).unwrap();
+        let patient = AsyncConnectionConfig::new()
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
         Self {
             url: url.into(),
             prefix,
             inbox: Inbox::new(store, "group").unwrap(),
-            connection: client.get_multiplexed_async_connection().await.unwrap(),
+            connection: client
+                .get_multiplexed_async_connection_with_config(&patient)
+                .await
+                .unwrap(),
         }
     }
 

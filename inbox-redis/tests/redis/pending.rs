@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, BoxError, Delivery, ErrorKind, Fingerprint, Lease, Message, Outcome, Pending, PendingMessage,
-    PendingState, Transactions,
+    Acquired, BoxError, Delivery, ErrorKind, Fingerprint, InboxStore, Lease, Message, Outcome, Pending, PendingMessage,
+    PendingState, Purge, Take, Transactions, Upkeep,
 };
-use inbox_redis::redis::cmd;
+use inbox_redis::redis::{InfoDict, cmd};
 use inbox_redis::{RedisInbox, RedisTx};
+use inbox_test_servers::Redis;
 
 use crate::{Database, id};
 
@@ -170,4 +171,124 @@ async fn deleted_hash_does_not_block_other_messages() {
     assert_eq!(database.inbox.list_pending(None, None, 10).await.unwrap().len(), 2);
     park(&database, "d", Some("customer")).await;
     assert_eq!(take(&database).await.message.id, id("b"));
+}
+
+#[tokio::test]
+async fn longer_retention_applies_to_existing_and_new_records() {
+    const MONTH: Duration = Duration::from_secs(30 * 86_400);
+    let database = Database::new().await;
+    let (inbox, store) = (&database.inbox, database.inbox.store());
+    let seconds_left = async |kind: &str, message: &str| {
+        let key = format!("{}:{kind}{}:group", database.prefix, id(message));
+        database.run::<i64>(cmd("TTL").arg(key)).await
+    };
+    let lasts_a_month = async |kind, message| seconds_left(kind, message).await.abs_diff(30 * 86_400) < 600;
+    let mut tx = store.begin().await.unwrap();
+    assert!(inbox.try_claim(&mut tx, id("old")).await.unwrap().is_new());
+    store
+        .write_answer(&mut tx, &inbox.key(id("old")), b"answer")
+        .await
+        .unwrap();
+    store.commit(tx).await.unwrap();
+    park(&database, "waiting", None).await;
+    park(&database, "discarded", None).await;
+    assert!(inbox.discard(id("discarded")).await.unwrap());
+
+    store.keep_records_for(inbox.group(), MONTH).await.unwrap();
+    store.keep_records_for(inbox.group(), MINUTE).await.unwrap();
+    assert!(database.process(inbox, "new").await.is_ok());
+    for (kind, message) in [
+        ("", "old"),
+        ("answer:", "old"),
+        ("", "discarded"),
+        ("pending:", "discarded"),
+        ("", "new"),
+    ] {
+        assert!(lasts_a_month(kind, message).await, "{kind}{message}");
+    }
+    assert_eq!(seconds_left("", "waiting").await, -1);
+
+    let other_process = database.inbox_with(RedisInbox::builder(), &database.url).await;
+    assert!(database.process(&other_process, "other").await.is_ok());
+    // On a very busy machine, the first pass counts as slow, and would not be repeated yet.
+    database
+        .run_words(&format!("DEL {}:extended:group", database.prefix))
+        .await;
+    store.purge(&Purge::older_than(MONTH)).await.unwrap();
+    assert!(lasts_a_month("", "other").await);
+}
+
+/// Counts the commands that the server runs, including those in scripts.
+#[tokio::test]
+async fn work_per_message_does_not_grow_with_the_backlog() {
+    let server = Redis::start(&[]);
+    for per_key in [1, 5_000] {
+        let mut work = Vec::new();
+        for backlog in [50, 1_000] {
+            let database = Database::on(&server.url()).await;
+            let (store, group) = (database.inbox.store(), database.inbox.group());
+            let commands = async || -> u64 {
+                database
+                    .run::<InfoDict>(&cmd("INFO"))
+                    .await
+                    .get("total_commands_processed")
+                    .unwrap()
+            };
+            let message = |number: u32| {
+                let message = Message::new(id(&number.to_string()), "");
+                let mut pending = PendingMessage::new(group.clone(), message, PendingState::Waiting);
+                pending.ordering_key = Some((number / per_key).to_string());
+                pending
+            };
+            let messages: Vec<_> = (0..backlog).map(message).collect();
+            let batch: Vec<_> = messages.iter().map(|pending| (pending, Duration::ZERO)).collect();
+            let mut tx = store.begin().await.unwrap();
+            assert!(!store.park_batch(&mut tx, &batch).await.unwrap().contains(&false));
+            store.commit(tx).await.unwrap();
+
+            // The store must load its scripts again.
+            database.run_words("SCRIPT FLUSH").await;
+            let before = commands().await;
+            let taken = store
+                .take_batch(group, Take::new(20, MINUTE).per_key(20))
+                .await
+                .unwrap();
+            let leases: Vec<_> = taken
+                .iter()
+                .map(|PendingMessage { message, .. }| Lease {
+                    id: message.id,
+                    token: message.token,
+                    attempt: 1,
+                })
+                .collect();
+            assert_eq!(store.renew_batch(group, &leases, MINUTE).await.unwrap(), [true; 20]);
+            assert_eq!(store.release_batch(group, &leases[10..]).await.unwrap(), [true; 10]);
+            let mut tx = store.begin().await.unwrap();
+            let settled = store.settle_batch(&mut tx, group, &leases).await.unwrap();
+            assert_eq!(settled, [[Some(PendingState::Running); 10], [None; 10]].concat());
+            store.commit(tx).await.unwrap();
+            work.push(commands().await - before);
+        }
+        assert_eq!(work[0], work[1]);
+    }
+}
+
+#[tokio::test]
+async fn payload_above_the_servers_limit_is_invalid_input() {
+    let server = Redis::start(&["--proto-max-bulk-len", "2mb"]);
+    let database = Database::on(&server.url()).await;
+    let store = database.inbox.store();
+    for (megabytes, expected) in [(3, Err(ErrorKind::InvalidInput)), (1, Ok(true))] {
+        let message = Message::new(id("large"), vec![0; megabytes << 20]);
+        let pending = PendingMessage::new(database.inbox.group().clone(), message, PendingState::Dead);
+        let mut tx = store.begin().await.unwrap();
+        assert_eq!(
+            store
+                .park(&mut tx, &pending, MINUTE)
+                .await
+                .map_err(|error| error.kind()),
+            expected
+        );
+        store.commit(tx).await.unwrap();
+    }
 }

@@ -120,3 +120,45 @@ async fn statistics_of_a_large_database_are_estimates() {
     );
     assert_eq!(counts.per_minute, [0; 60]);
 }
+
+#[tokio::test]
+async fn check_reads_disk_settings_with_both_protocols_or_says_that_it_cannot() {
+    let server = Redis::start(&Redis::DURABLE);
+    for protocol in ["resp2", "resp3"] {
+        let database = Database::on(&format!("{}?protocol={protocol}", server.url())).await;
+        for (name, risky, safe) in [
+            ("appendfsync", "everysec", "always"),
+            ("no-appendfsync-on-rewrite", "yes", "no"),
+        ] {
+            server.run(&format!("CONFIG SET {name} {risky}"));
+            let health = database.inbox.check().await.unwrap();
+            assert!(!health.is_healthy() && health.to_string().contains(name), "{health}");
+            server.run(&format!("CONFIG SET {name} {safe}"));
+            assert_eq!(database.inbox.check().await.unwrap().to_string(), "healthy");
+        }
+    }
+    let managed = Redis::start(&["--appendonly", "yes", "--rename-command", "CONFIG", ""]);
+    let health = Database::on(&managed.url()).await.inbox.check().await.unwrap();
+    assert!(health.to_string().contains("could not be checked"), "{health}");
+}
+
+#[tokio::test]
+async fn user_needs_no_keys_outside_the_prefix_and_no_optional_commands() {
+    let server = Redis::start(&Redis::DURABLE);
+    server.run("ACL SETUSER user on >secret ~{billing}:inbox:* +@all -scan -evalsha");
+    let database = Database {
+        prefix: "{billing}:inbox".into(),
+        ..Database::on(&server.url()).await
+    };
+    let inbox = database
+        .inbox_with(RedisInbox::builder(), &server.url().replace("//", "//user:secret@"))
+        .await;
+    inbox.setup().await.unwrap();
+    inbox.probe().await.unwrap();
+    assert!(matches!(
+        database.process(&inbox, "a").await,
+        Ok(Outcome::Processed(()))
+    ));
+    let health = inbox.check().await.unwrap();
+    assert!(health.is_healthy() && health.to_string().contains("SCAN"), "{health}");
+}

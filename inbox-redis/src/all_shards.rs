@@ -1,0 +1,255 @@
+//! [`Shards`] as one store, for operators.
+
+use std::collections::BTreeSet;
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use inbox_core::{
+    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, Pending, PendingCounts,
+    PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, SetupProgress, Severity,
+    Transactions, Upkeep, async_trait,
+};
+
+use crate::record::MICROSECOND;
+use crate::shards::Shards;
+use crate::store::RedisInbox;
+use crate::tx::RedisTx;
+
+impl Shards {
+    /// Returns the store for work that belongs to one shard.
+    fn only(&self) -> Result<&RedisInbox> {
+        if let [store] = self.stores() {
+            return Ok(store);
+        }
+        let message = "this inbox has several shards, and only the application knows the shard of a new message; use \
+                       `Shards::store_of`, or another prefix";
+        Err(Error::new(ErrorKind::Unsupported, message))
+    }
+
+    /// Asks one shard after the other.
+    async fn each<'a, T, F: Future<Output = Result<T>>>(&'a self, ask: impl Fn(&'a RedisInbox) -> F) -> Result<Vec<T>> {
+        let mut answers = Vec::with_capacity(self.stores().len());
+        for store in self.stores() {
+            answers.push(ask(store).await?);
+        }
+        Ok(answers)
+    }
+}
+
+#[async_trait]
+impl InboxStore for Shards {
+    type Tx = RedisTx;
+
+    async fn try_claim(&self, tx: &mut RedisTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        self.only()?.try_claim(tx, group, delivery).await
+    }
+
+    async fn write_answer(&self, tx: &mut RedisTx, key: &Key, answer: &[u8]) -> Result<()> {
+        self.only()?.write_answer(tx, key, answer).await
+    }
+
+    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
+        Ok(self
+            .each(|store| store.find_answer(key))
+            .await?
+            .into_iter()
+            .flatten()
+            .next())
+    }
+}
+
+#[async_trait]
+impl Transactions for Shards {
+    async fn begin(&self) -> Result<RedisTx> {
+        self.only()?.begin().await
+    }
+
+    async fn commit(&self, tx: RedisTx) -> Result<()> {
+        self.only()?.commit(tx).await
+    }
+
+    async fn rollback(&self, tx: RedisTx) -> Result<()> {
+        self.only()?.rollback(tx).await
+    }
+
+    async fn ready(&self) -> Result<()> {
+        self.each(RedisInbox::ready).await.map(drop)
+    }
+
+    fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+        self.stores()[0].classify(error)
+    }
+
+    fn longest_wait(&self) -> Duration {
+        self.stores()[0].longest_wait()
+    }
+
+    fn retention(&self) -> Option<Duration> {
+        self.stores()[0].retention()
+    }
+
+    fn pending(&self) -> Option<&dyn Pending<Tx = RedisTx>> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl Upkeep for Shards {
+    async fn setup(&self) -> Result<()> {
+        self.setup_with_progress(&|_| {}).await
+    }
+
+    async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
+        self.each(|store| store.setup_with_progress(progress)).await.map(drop)
+    }
+
+    /// Returns the lowest version of a shard.
+    async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
+        Ok(self.each(RedisInbox::schema_version).await?.into_iter().min().flatten())
+    }
+
+    async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+        self.each(|store| store.keep_records_for(group, retention))
+            .await
+            .map(drop)
+    }
+
+    async fn check(&self) -> Result<Health> {
+        let mut health = Health::new();
+        for finding in self.each(RedisInbox::check).await?.iter().flat_map(Health::findings) {
+            match finding.severity {
+                _ if health.findings().contains(finding) => {}
+                Severity::Warning => health.warning(&finding.problem, &finding.remedy),
+                Severity::Fault => health.fault(&finding.problem, &finding.remedy),
+            }
+        }
+        Ok(health)
+    }
+
+    async fn find(&self, key: &Key) -> Result<Option<Record>> {
+        Ok(self.each(|store| store.find(key)).await?.into_iter().flatten().next())
+    }
+
+    async fn forget(&self, key: &Key) -> Result<bool> {
+        Ok(self.each(|store| store.forget(key)).await?.contains(&true))
+    }
+
+    async fn purge(&self, purge: &Purge) -> Result<Purged> {
+        self.each(|store| store.purge(purge)).await?;
+        Ok(Purged::default())
+    }
+
+    async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
+        Ok(self
+            .each(|store| store.count_old(group, older_than))
+            .await?
+            .iter()
+            .sum())
+    }
+
+    async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
+        let groups: BTreeSet<_> = self.each(RedisInbox::groups).await?.into_iter().flatten().collect();
+        Ok(groups.into_iter().collect())
+    }
+
+    async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
+        let mut sum = RecordCounts::default();
+        for counts in self.each(|store| store.count_records(group)).await? {
+            sum.total += counts.total;
+            sum.oldest = sum.oldest.into_iter().chain(counts.oldest).min();
+            sum.is_estimate |= counts.is_estimate;
+            for (age, records) in (0..).zip(counts.per_minute) {
+                sum.add_minute(age, records);
+            }
+        }
+        Ok(sum)
+    }
+}
+
+#[async_trait]
+impl Pending for Shards {
+    async fn park(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<bool> {
+        self.only()?.park(tx, message, delay).await
+    }
+
+    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
+        self.only()?.take(group, limit, lease).await
+    }
+
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        self.only()?.acquire(key, lease).await
+    }
+
+    async fn settle(&self, tx: &mut RedisTx, key: &Key, token: i64) -> Result<Option<PendingState>> {
+        self.only()?.settle(tx, key, token).await
+    }
+
+    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
+        self.only()?.renew(key, token, lease).await
+    }
+
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        self.only()?.fail(key, token, error, retry_after).await
+    }
+
+    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
+        self.only()?.release(key, token).await
+    }
+
+    async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+        self.only()?.blocked_keys(tx, group, keys).await
+    }
+
+    async fn retry(&self, key: &Key) -> Result<bool> {
+        Ok(self.each(|store| store.retry(key)).await?.contains(&true))
+    }
+
+    async fn discard(&self, key: &Key) -> Result<bool> {
+        Ok(self.each(|store| store.discard(key)).await?.contains(&true))
+    }
+
+    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        Ok(self
+            .each(|store| store.find_pending(key))
+            .await?
+            .into_iter()
+            .flatten()
+            .next())
+    }
+
+    async fn list_pending(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        // A time is unique only within a shard. So ask for the time of `after` too, which adds one message at most.
+        let mut start = after.cloned();
+        if let Some(start) = &mut start {
+            start.created_at -= MICROSECOND;
+        }
+        let pages = self.each(|store| store.list_pending(group, state, start.as_ref(), limit.saturating_add(1)));
+        let mut page = pages.await?.concat();
+        let position = |pending: &PendingMessage| (pending.created_at, pending.message.id);
+        page.retain(|pending| Some(position(pending)) > after.map(position));
+        page.sort_by_key(position);
+        page.truncate(limit as usize);
+        Ok(page)
+    }
+
+    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        let mut sum = PendingCounts::default();
+        for counts in self.each(|store| store.count_pending(group)).await? {
+            sum.waiting += counts.waiting;
+            sum.running += counts.running;
+            sum.dead += counts.dead;
+            sum.discarded += counts.discarded;
+            sum.leased += counts.leased;
+            sum.oldest_waiting = sum.oldest_waiting.into_iter().chain(counts.oldest_waiting).min();
+            sum.oldest_running = sum.oldest_running.into_iter().chain(counts.oldest_running).min();
+            sum.oldest_dead = sum.oldest_dead.into_iter().chain(counts.oldest_dead).min();
+        }
+        Ok(sum)
+    }
+}

@@ -1,0 +1,183 @@
+//! [`Builder`], the options of a store.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+#[cfg(doc)]
+use inbox_core::ErrorKind;
+use inbox_core::{Error, Result, check_name};
+use parking_lot::{Mutex, RwLock};
+use redis::IntoConnectionInfo;
+use tokio::sync::Semaphore;
+
+use crate::check::Fsync;
+use crate::connection::Pool;
+use crate::durability::WaitFor;
+use crate::keys::{Keys, split_at_tag};
+use crate::retention::MAX_RETENTION;
+use crate::schema::Schema;
+use crate::servers::{Servers, Topology};
+use crate::shared::Shared;
+use crate::store::RedisInbox;
+
+impl RedisInbox {
+    /// Connects to a URL of the form `redis://[user:password@]host[:port][/database]`. For TLS, use `rediss` and the
+    /// feature `tls`. For Sentinel, Redis Cluster and the parameter `replicas`, use [`Builder::connect_to`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, [`ErrorKind::Unavailable`] if the server does not
+    /// answer, and [`ErrorKind::Denied`] if it rejects the credentials.
+    pub async fn connect(url: impl IntoConnectionInfo) -> Result<Self> {
+        Self::builder().connect(url).await
+    }
+
+    /// Returns a builder, with which you can set the key prefix, the retention, and other options.
+    pub fn builder() -> Builder {
+        Builder::default()
+    }
+}
+
+/// Builds a [`RedisInbox`]. Call [`RedisInbox::builder`] to get one.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Builder {
+    prefix: String,
+    /// A hash tag that goes before the prefix.
+    pub(crate) tag: Option<String>,
+    retention: Duration,
+    max_transactions: NonZeroUsize,
+    pub(crate) timeout: Duration,
+    pub(crate) permit_timeout: Duration,
+    wait_for: Option<WaitFor>,
+    pub(crate) required_fsync: Fsync,
+}
+
+impl Default for Builder {
+    fn default() -> Self {
+        Self {
+            prefix: "inbox".into(),
+            tag: None,
+            retention: Duration::from_secs(7 * 24 * 60 * 60),
+            max_transactions: const { NonZeroUsize::new(16).unwrap() },
+            timeout: Duration::from_secs(5),
+            permit_timeout: Duration::from_secs(5),
+            wait_for: None,
+            required_fsync: Fsync::Always,
+        }
+    }
+}
+
+impl Builder {
+    /// Sets the prefix of every key that the store uses. The default is `inbox`.
+    ///
+    /// On Redis Cluster, all keys of a transaction must map to the same hash slot. Start the prefix with a hash tag,
+    /// such as `{billing}:inbox`, and use the same tag in your own keys, such as `{billing}:invoices`.
+    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.prefix = prefix.into();
+        self
+    }
+
+    /// Sets how long Redis keeps a record. The default is 7 days. For [pending messages](inbox_core::Pending), this
+    /// time begins when they are processed or discarded. A consumer with a longer retention raises it for its group.
+    ///
+    /// **Keep records for longer than the broker can redeliver a message**, including replays and dead letters. If a
+    /// message's record is deleted, the next delivery is processed again.
+    pub const fn retention(mut self, retention: Duration) -> Self {
+        self.retention = retention;
+        self
+    }
+
+    /// Sets the maximum number of open transactions. Each uses its own connection. The default is 16.
+    pub const fn max_transactions(mut self, transactions: NonZeroUsize) -> Self {
+        self.max_transactions = transactions;
+        self
+    }
+
+    /// Sets how long to wait for a reply, for a new connection, or for another transaction to free its connection. The
+    /// default is 5 seconds.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self.permit_timeout = timeout;
+        self
+    }
+
+    /// Makes each commit wait for replicas, so that a failover does not lose acknowledged messages. By default, the
+    /// store does not wait. This setting replaces the parameter `replicas` of a [URL](Servers).
+    ///
+    /// Duplicates, stored answers and new leases wait too, because the primary shows a record before a replica has it.
+    /// If the time passes, a commit returns [`ErrorKind::OutcomeUnknown`], and the others [`ErrorKind::Unavailable`].
+    ///
+    /// **Wait for every replica that can become the primary.** Otherwise, Redis can promote one that lacks a commit.
+    pub const fn wait_for(mut self, wait_for: WaitFor) -> Self {
+        self.wait_for = Some(wait_for);
+        self
+    }
+
+    /// Connects to a server. See [`RedisInbox::connect`] for the URL.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`RedisInbox::connect`]. Also returns [`ErrorKind::InvalidInput`] if the prefix is
+    /// empty, longer than 255 bytes, or contains a control character, or if the retention is not between 1 millisecond
+    /// and 100 years.
+    pub async fn connect(self, url: impl IntoConnectionInfo) -> Result<RedisInbox> {
+        self.connect_to(&Servers::single(url)?).await
+    }
+
+    /// Connects to a server, to the primary that sentinels name, or to a cluster. The store follows failovers and moved
+    /// hash slots. To spread the records over a cluster, use [`connect_shards`](Self::connect_shards).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`connect`](Self::connect). Also returns [`ErrorKind::InvalidInput`] for a cluster if
+    /// the [prefix](Self::prefix) has no hash tag.
+    pub async fn connect_to(self, servers: &Servers) -> Result<RedisInbox> {
+        let prefix = match &self.tag {
+            Some(tag) => format!("{{{tag}}}:{}", self.prefix),
+            None => self.prefix.clone(),
+        };
+        check_name("prefix", &prefix, 255)?;
+        if matches!(servers.topology, Topology::Cluster) && split_at_tag(&prefix).is_none() {
+            return Err(no_hash_tag(&prefix));
+        }
+        if self.retention < Duration::from_millis(1) || self.retention > MAX_RETENTION {
+            let why = "it must be between 1 millisecond and 100 years";
+            return Err(Error::invalid("retention", &format!("{:?}", self.retention), why));
+        }
+        let store = self.build(servers, prefix);
+        store.shared.connection().await?;
+        Ok(store)
+    }
+
+    /// Creates a store that connects when it is first used.
+    pub(crate) fn build(&self, servers: &Servers, prefix: String) -> RedisInbox {
+        let keys = Keys::new(prefix);
+        let wait_of_url = (servers.replicas > 0).then_some(WaitFor::Replicas {
+            count: servers.replicas,
+            within: Duration::from_secs(2),
+        });
+        RedisInbox {
+            schema: Arc::new(Schema::new(&keys.prefix)),
+            shared: Arc::new(Shared {
+                pool: Arc::new(Pool::new(servers, keys.slot(), self.timeout)),
+                keys,
+                wait_for: self.wait_for.or(wait_of_url),
+                retention: self.retention,
+                group_retentions: RwLock::default(),
+                undos: Mutex::default(),
+            }),
+            last_estimates: Arc::default(),
+            required_fsync: self.required_fsync,
+            max_transactions: self.max_transactions,
+            permits: Arc::new(Semaphore::new(self.max_transactions.get().min(Semaphore::MAX_PERMITS))),
+            permit_timeout: self.permit_timeout,
+        }
+    }
+}
+
+pub(crate) fn no_hash_tag(prefix: &str) -> Error {
+    let why = "a cluster and shards need a prefix with a hash tag, such as `{billing}:inbox`";
+    Error::invalid("prefix", prefix, why)
+}

@@ -1,0 +1,196 @@
+//! Finds privileges, settings and data with which the store fails or can lose commits.
+
+use std::collections::HashMap;
+
+use inbox_core::{ErrorKind, Health, Result};
+use redis::{Cmd, InfoDict, Pipeline, cmd};
+
+use crate::connection::{Connection, Purpose, pipeline};
+use crate::durability::WaitFor;
+use crate::error::{self, server_error};
+use crate::schema::{SAMPLE, Schema};
+use crate::shared::Shared;
+
+/// When the server writes a commit to its disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fsync {
+    Never,
+    EverySecond,
+    Always,
+}
+
+pub(crate) async fn check(shared: &Shared, schema: &Schema, required: Fsync) -> Result<Health> {
+    let mut health = Health::new();
+    check_commands(shared, &mut health).await?;
+    if health.is_healthy() {
+        match check_schema(shared, schema, &mut health).await {
+            Err(error) if !error.is_retryable() => {
+                health.fault(error.to_string(), "consumers do not start until this is fixed");
+            }
+            checked => checked?,
+        }
+    }
+    match shared.run(&cmd("INFO"), "read the server's settings").await {
+        Ok(info) => {
+            check_memory(&info, &mut health);
+            check_disk(shared, &info, required, &mut health).await?;
+            check_topology(shared, &info, &mut health);
+        }
+        Err(error) if error.is_retryable() => return Err(error),
+        Err(_) => health.warning(
+            "the server rejects INFO, so its settings are unknown",
+            "allow this user to run it",
+        ),
+    }
+    if let Some(wait_for) = shared.wait_for {
+        check_waiting(shared, wait_for, &mut health).await?;
+    }
+    Ok(health)
+}
+
+/// Returns those of the settings that the server reveals. Managed services often reject `CONFIG`.
+pub(crate) async fn read_settings(shared: &Shared, names: &[&str]) -> Result<HashMap<String, String>> {
+    match shared.run(cmd("CONFIG").arg("GET").arg(names), "read settings").await {
+        Err(error) if !error.is_retryable() => Ok(HashMap::new()),
+        settings => settings,
+    }
+}
+
+/// Reports necessary commands that the server rejects. Changes nothing, because it discards the transaction.
+async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
+    const COMMANDS: &str = "WATCH KEY;MGET KEY;GET KEY;TIME;UNWATCH;MULTI;EXEC;\
+        MULTI;SET KEY 0 NX PX 1;EVAL 0 1 KEY;HSET KEY f 0;HGET KEY f;HMGET KEY f;HINCRBY KEY f 0;ZADD KEY 0 m;\
+        ZSCORE KEY m;ZCARD KEY;ZRANGE KEY 0 0;ZRANGEBYSCORE KEY 0 0;ZREM KEY m;EXISTS KEY;PERSIST KEY;\
+        PEXPIRE KEY 1;SADD KEY m;SREM KEY m;DEL KEY;DISCARD";
+    let prefix = &shared.keys.prefix;
+    let key = format!("{prefix}:check");
+    let mut commands = Pipeline::new();
+    for command in COMMANDS.split(';') {
+        let words = command.split(' ').map(|word| if word == "KEY" { &key } else { word });
+        commands.add_command(words.fold(Cmd::new(), |mut command, word| command.arg(word).take()));
+    }
+    let replies = Connection::open(&shared.pool, Purpose::Transaction)
+        .await?
+        .try_send(&commands)
+        .await;
+    let replies = replies.map_err(|error| error::of_command("check the server", error))?;
+    let results = COMMANDS.split(';').zip(&replies);
+    let rejected = results.filter_map(|(command, reply)| Some((command.split(' ').next()?, server_error(reply)?)));
+    let (rejected, mut errors): (Vec<&str>, Vec<_>) = rejected.unzip();
+    if let Some(error) = errors.pop() {
+        let remedy = match error::kind_of(&error) {
+            ErrorKind::Denied => format!("allow this user to run them on keys that start with `{prefix}`"),
+            _ => format!("connect to the primary that serves keys with the prefix `{prefix}`"),
+        };
+        health.fault(format!("the server rejects {}: {error}", rejected.join(", ")), remedy);
+    }
+    Ok(())
+}
+
+async fn check_schema(shared: &Shared, schema: &Schema, health: &mut Health) -> Result<()> {
+    let survey = schema.survey(shared, SAMPLE).await?;
+    if survey.is_denied {
+        let problem = "the server rejects SCAN, so records cannot be migrated, extended or counted";
+        health.warning(problem, "allow this user to run it");
+    }
+    for prefix in survey.other_prefixes {
+        health.warning(
+            "there are records of schema version 1 with another hash tag, which this store does not see",
+            format!("if they belong to this inbox, use the prefix `{prefix}` and run setup"),
+        );
+    }
+    schema.require_usable(shared).await
+}
+
+fn check_memory(info: &InfoDict, health: &mut Health) {
+    let policy: String = info.get("maxmemory_policy").unwrap_or_default();
+    if policy != "noeviction" && info.get("maxmemory") != Some(0_u64) {
+        let problem = format!("maxmemory-policy is {policy}: Redis deletes records when its memory is full");
+        health.fault(problem, "set it to noeviction");
+    }
+}
+
+async fn check_disk(shared: &Shared, info: &InfoDict, required: Fsync, health: &mut Health) -> Result<()> {
+    if required == Fsync::Never {
+        return Ok(());
+    }
+    if info.get("aof_enabled") == Some(0_u8) {
+        let problem = "appendonly is off: a restart loses records and effects";
+        health.fault(problem, "set it to yes");
+    }
+    let settings = read_settings(shared, &["appendfsync", "no-appendfsync-on-rewrite"]).await?;
+    let fsync = match settings.get("appendfsync").map(String::as_str) {
+        Some("always") => Fsync::Always,
+        Some("everysec") => Fsync::EverySecond,
+        Some(_) => Fsync::Never,
+        None => {
+            health.warning(
+                "the server rejects CONFIG GET, so appendfsync could not be checked",
+                "make sure that it is always, and that no-appendfsync-on-rewrite is no",
+            );
+            return Ok(());
+        }
+    };
+    // `WAITAOF` waits for the next fsync, however often that happens.
+    if matches!(shared.wait_for, Some(WaitFor::Disk { .. })) && fsync != Fsync::Never {
+        return Ok(());
+    }
+    if fsync < required {
+        let problem = "appendfsync is not always: a power failure loses the effects of the last second";
+        health.fault(problem, "set it to always");
+    }
+    if settings
+        .get("no-appendfsync-on-rewrite")
+        .is_some_and(|value| value == "yes")
+    {
+        let problem = "no-appendfsync-on-rewrite is yes: a power failure during a rewrite loses records and effects";
+        health.fault(problem, "set it to no");
+    }
+    Ok(())
+}
+
+fn check_topology(shared: &Shared, info: &InfoDict, health: &mut Health) {
+    if info.get("cluster_enabled") == Some(1_u8) && shared.keys.tag().is_none() {
+        health.fault(
+            "the server is a cluster, and the inbox's prefix has no hash tag",
+            "start the prefix with a hash tag, as described for `Builder::prefix`",
+        );
+    }
+    if info.get::<String>("role").is_some_and(|role| role != "master") {
+        health.fault(
+            "the server is a replica: it loses whatever is written to it",
+            "connect to the primary",
+        );
+        return;
+    }
+    let connected: u32 = info.get("connected_slaves").unwrap_or(0);
+    let awaited = shared.wait_for.map_or(0, WaitFor::replicas);
+    if connected < awaited {
+        health.fault(
+            format!(
+                "commits wait for more replicas ({awaited}) than are connected ({connected}), so none is confirmed"
+            ),
+            "start the missing replicas",
+        );
+    } else if awaited < connected {
+        health.warning(
+            format!("commits wait for {awaited} of {connected} replicas: a failover can lose acknowledged messages"),
+            "wait for every replica that can become the primary, with `Builder::wait_for`",
+        );
+    }
+}
+
+async fn check_waiting(shared: &Shared, wait_for: WaitFor, health: &mut Health) -> Result<()> {
+    let mut connection = shared.connection().await?;
+    let replies = connection
+        .exchange(&pipeline([wait_for.command()]), wait_for.within())
+        .await;
+    let replies = replies.map_err(|error| error::of_command("check the server", error))?;
+    if let Some(error) = replies.iter().find_map(server_error) {
+        health.fault(
+            format!("commits cannot wait for replicas or disks: {error}"),
+            "allow this user to run WAIT or WAITAOF; the latter needs Redis 7.2 and appendonly",
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! Commits a transaction, and undoes the inbox's part of it if one of the handler's commands fails.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Key, Result};
+use redis::{Arg, Cmd, Pipeline, Value as Reply};
+
+use crate::error;
+use crate::script;
+use crate::tx::{NewRecord, RedisTx, check_allowed};
+
+/// Sends `MULTI`, the handler's commands, the records and `EXEC` in one round trip.
+pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
+    if tx.records.is_empty() && tx.effects.is_empty() && tx.changes.is_empty() {
+        return Box::pin(tx.rollback()).await;
+    }
+    let mut commands = std::mem::take(&mut tx.effects);
+    commands.cmd_iter().try_for_each(check_allowed)?;
+    let effects = commands.len();
+    for record in &tx.records {
+        commands.add_command(set(record));
+    }
+    // After the records, because the record of a pending message must not expire.
+    for change in &mut tx.changes {
+        commands.add_command(change.command.take());
+    }
+    let mut replies = match tx.connection.exchange(commands.atomic(), Duration::ZERO).await {
+        Ok(replies) => replies,
+        Err(error) => return Err(outcome_unknown("the connection broke during the commit", error)),
+    };
+    let results = match replies.pop().unwrap_or(Reply::Nil) {
+        Reply::Array(results) => results,
+        exec => return Err(refused(&mut tx, &commands, effects, &replies, &exec)),
+    };
+    tx.connection.unbind();
+    if let Some(failure) = first_failure(&tx, &commands, effects, &results, "the other commands ran") {
+        let changes = &results[effects + tx.records.len()..];
+        return Err(Box::pin(undo(tx, changes, failure)).await);
+    }
+    if results[effects..].iter().any(|reply| *reply != Reply::Okay) {
+        let message = "a record exists although its key was watched, so the handler's changes may have been made \
+                       twice; connect to Redis without a proxy that shares connections";
+        return Err(Error::new(ErrorKind::Store, message));
+    }
+    // In a round trip of its own, so that slow replicas cannot delay an undo.
+    if let Some(wait_for) = tx.shared.wait_for {
+        let waited = Box::pin(wait_for.wait(&mut tx.connection, None)).await;
+        tx.connection.unbind();
+        waited.map_err(|error| outcome_unknown("a failover could still lose the commit", error))?;
+    }
+    Ok(())
+}
+
+/// Returns the command that writes a record unless one exists, and sets its time to live.
+fn set(record: &NewRecord) -> Cmd {
+    let mut set = Cmd::with_capacity(6, record.key.len() + record.value.len() + 30);
+    set.arg(("SET", &record.key, &record.value, "NX", "PX", record.retention_millis));
+    set
+}
+
+fn outcome_unknown(why: &str, cause: impl std::error::Error + Send + Sync + 'static) -> Error {
+    let message = format!(
+        "{why}, so the message may or may not be processed: {cause}; process it again, and do not undo anything: if \
+         the commit succeeded, it is a duplicate"
+    );
+    Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause)
+}
+
+/// Explains why `EXEC` ran no command. `replies` are those to `MULTI` and to the queued commands.
+fn refused(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Reply], exec: &Reply) -> Error {
+    let error = tx.connection.error_in(exec);
+    let is_aborted = error.as_ref().is_some_and(|error| error.code() == Some("EXECABORT"));
+    if is_aborted || *exec == Reply::Nil {
+        tx.connection.unbind();
+    }
+    if let Some(failure) = first_failure(tx, commands, effects, &replies[1..], "no command ran") {
+        return failure;
+    }
+    match error {
+        // The server accepted each command, and then ran out of memory or became a replica.
+        Some(error) if is_aborted => {
+            let message = format!("could not commit: {error}; nothing was written, try again");
+            Error::new(ErrorKind::Unavailable, message).with_source(error)
+        }
+        Some(error) if error.code() == Some("CROSSSLOT") => {
+            let message = format!("could not commit: {error}; no command ran; {}", error::SAME_HASH_TAG);
+            Error::new(ErrorKind::Handler, message).with_source(error)
+        }
+        Some(error) => error::of_command("commit", error),
+        None if *exec == Reply::Nil => {
+            let message = "another client changed a key that this transaction watches; run the transaction again";
+            Error::new(ErrorKind::Conflict, message)
+        }
+        None => Error::new(ErrorKind::Store, "could not commit: unexpected reply to EXEC"),
+    }
+}
+
+/// Makes the messages of a transaction new or pending again after one of the handler's commands has failed.
+///
+/// If this also fails, this store tries it again before its next call for the message. Until then, other processes
+/// treat the message as a duplicate.
+async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply], failure: Error) -> Error {
+    let shared = tx.shared.clone();
+    let changes = tx.changes.drain(..).zip(replies_to_changes);
+    let made = changes.filter(|(_, reply)| **reply == Reply::Okay);
+    let mut undos: HashMap<_, _> = made.flat_map(|(change, _)| change.undos).collect();
+    undos.extend(tx.records.iter().filter_map(|record| {
+        let key = shared.keys.parse_record(&record.key)?;
+        let undo = shared.script_for(&script::UNDO_CLAIM, &key).arg(&record.value);
+        Some((key, undo))
+    }));
+    let keys: Vec<Key> = undos.keys().cloned().collect();
+    shared.undos.lock().extend(undos);
+    // This frees the connection, so that the undo needs no new one.
+    drop(tx);
+    match shared.undo(&keys).await {
+        Ok(()) => failure,
+        Err(error) => {
+            let message = format!("{failure}; the inbox could not undo its own changes: {error}");
+            Error::new(error.kind(), message).with_source(failure)
+        }
+    }
+}
+
+/// Returns the error of the first command that failed. The first `effects` commands are those of the handler.
+fn first_failure(
+    tx: &RedisTx,
+    commands: &Pipeline,
+    effects: usize,
+    replies: &[Reply],
+    consequence: &str,
+) -> Option<Error> {
+    let mut replies = commands.cmd_iter().zip(replies).enumerate();
+    let (index, command, error) =
+        replies.find_map(|(index, (command, reply))| Some((index, command, tx.connection.error_in(reply)?)))?;
+    let kind = match error::kind_of(&error) {
+        kind if index >= effects || kind.is_retryable() => kind,
+        _ => ErrorKind::Handler,
+    };
+    // The command's name and key.
+    let words = command.args_iter().take(2).map(|argument| match argument {
+        Arg::Simple(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        _ => String::new(),
+    });
+    let command = words.collect::<Vec<_>>().join(" ");
+    let mut message = format!("`{command}` failed: {error}; {consequence}");
+    if error.code() == Some("CROSSSLOT") {
+        message = format!("{message}; {}", error::SAME_HASH_TAG);
+    }
+    Some(Error::new(kind, message).with_source(error))
+}

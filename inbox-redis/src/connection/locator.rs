@@ -1,0 +1,158 @@
+//! [`Locator`], which connects to the primary that serves the store.
+//!
+//! The driver's own cluster connection is shared between tasks, and reconnects by itself. Both would end a `WATCH`
+//! unnoticed. So the store only asks where its primary is, and opens ordinary connections to it.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redis::aio::MultiplexedConnection;
+use redis::cluster_routing::Slot;
+use redis::sentinel::{Sentinel, SentinelNodeConnectionInfo};
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError, RedisResult,
+    ServerErrorKind, TlsMode, Value as Reply, cmd, from_redis_value_ref,
+};
+use tokio::time::timeout;
+
+use crate::error::timed_out;
+use crate::keys::is_among;
+use crate::servers::{Servers, Topology};
+
+pub(super) struct Locator {
+    servers: Servers,
+    pub(super) slot: Slot,
+    /// Also set if the URL names a single server that turns out to be the node of a cluster.
+    is_cluster: AtomicBool,
+    /// The sentinels or nodes to ask. They take turns, because one that is cut off keeps naming an old primary.
+    known: Mutex<VecDeque<ConnectionInfo>>,
+    timeout: Duration,
+}
+
+impl Locator {
+    pub(super) fn new(servers: &Servers, slot: Slot, timeout: Duration) -> Self {
+        Self {
+            servers: servers.clone(),
+            slot,
+            is_cluster: matches!(servers.topology, Topology::Cluster).into(),
+            known: Mutex::new(servers.addresses.clone().into()),
+            timeout,
+        }
+    }
+
+    pub(super) fn note_cluster(&self) {
+        self.is_cluster.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_single(&self) -> bool {
+        matches!(self.servers.topology, Topology::Single) && !self.is_cluster.load(Ordering::Relaxed)
+    }
+
+    pub(super) async fn connect(&self) -> RedisResult<MultiplexedConnection> {
+        let connect = async {
+            let primary = match &self.servers.topology {
+                Topology::Sentinel { name, primary } => self.ask_sentinels(name, primary).await?,
+                _ if self.is_single() => self.servers.addresses[0].clone(),
+                _ => self.ask_nodes().await?,
+            };
+            open(primary).await
+        };
+        timeout(self.timeout, connect).await.map_err(|_| timed_out())?
+    }
+
+    fn next_turn(&self) -> Vec<ConnectionInfo> {
+        let mut known = self.known.lock();
+        known.rotate_left(1);
+        known.iter().cloned().collect()
+    }
+
+    async fn ask_sentinels(&self, name: &str, login: &RedisConnectionInfo) -> RedisResult<ConnectionInfo> {
+        let mut settings = SentinelNodeConnectionInfo::default().set_redis_connection_info(login.clone());
+        if let ConnectionAddr::TcpTls { insecure, .. } = self.servers.addresses[0].addr() {
+            settings = settings.set_tls_mode(if *insecure { TlsMode::Insecure } else { TlsMode::Secure });
+        }
+        let mut sentinels = Sentinel::build(self.next_turn())?;
+        loop {
+            match sentinels.async_master_for(name, Some(&settings)).await {
+                // The driver waits only half a second for an answer. The caller has the real time limit.
+                Err(error) if error.is_timeout() => {}
+                primary => return Ok(primary?.get_connection_info().clone()),
+            }
+        }
+    }
+
+    async fn ask_nodes(&self) -> RedisResult<ConnectionInfo> {
+        let mut last_error = timed_out();
+        for node in self.next_turn() {
+            // A silent node must leave time to ask others.
+            match timeout(self.timeout / 4, self.ask_node(&node)).await {
+                Ok(Ok(primary)) => return Ok(primary),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => {}
+            }
+        }
+        Err(last_error)
+    }
+
+    async fn ask_node(&self, node: &ConnectionInfo) -> RedisResult<ConnectionInfo> {
+        let mut connection = open(node.clone()).await?;
+        let ranges: Vec<Vec<Reply>> = cmd("CLUSTER").arg("SLOTS").query_async(&mut connection).await?;
+        let mut primary = None;
+        let mut members = self.servers.addresses.clone();
+        for range in &ranges {
+            let [first, last, owners @ ..] = &range[..] else {
+                continue;
+            };
+            if is_among(self.slot, from_redis_value_ref(first)?..=from_redis_value_ref(last)?) {
+                primary = owners.first().and_then(|owner| address(owner, node));
+            }
+            members.extend(owners.iter().filter_map(|owner| address(owner, node)));
+        }
+        let cluster_down = redis::ErrorKind::Server(ServerErrorKind::ClusterDown);
+        let primary =
+            primary.ok_or_else(|| RedisError::from((cluster_down, "no node serves the inbox's hash slot")))?;
+        self.remember(members);
+        Ok(primary)
+    }
+
+    /// Replaces the known nodes, and keeps their turns.
+    fn remember(&self, members: Vec<ConnectionInfo>) {
+        let mut known = self.known.lock();
+        known.retain(|node| members.iter().any(|member| member.addr() == node.addr()));
+        for member in members {
+            if known.iter().all(|node| node.addr() != member.addr()) {
+                known.push_back(member);
+            }
+        }
+    }
+}
+
+/// Opens a connection without time limits of its own.
+async fn open(address: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    Client::open(address)?
+        .get_multiplexed_async_connection_with_config(&config)
+        .await
+}
+
+/// Reads a node in the reply to `CLUSTER SLOTS`. It gets the credentials and TLS settings of the node that was asked.
+fn address(member: &Reply, asked: &ConnectionInfo) -> Option<ConnectionInfo> {
+    let [member_host, member_port, ..] = member.as_sequence()? else {
+        return None;
+    };
+    let mut address = asked.addr().clone();
+    let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) = &mut address else {
+        return None;
+    };
+    *port = from_redis_value_ref(member_port).ok()?;
+    // Without a host, the member has the same one as the node that was asked.
+    let member_host: Option<String> = from_redis_value_ref(member_host).ok()?;
+    if let Some(member_host) = member_host.filter(|host| !host.is_empty()) {
+        *host = member_host;
+    }
+    Some(asked.clone().set_addr(address))
+}

@@ -1,0 +1,211 @@
+//! [`Connection`], on which one task talks to the primary.
+
+mod locator;
+mod pool;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::Result;
+use redis::aio::MultiplexedConnection;
+use redis::cluster_routing::Slot;
+use redis::{
+    Cmd, FromRedisValue, Pipeline, RedisError, RedisResult, ServerErrorKind, Value as Reply, from_redis_value,
+};
+
+pub(crate) use self::pool::Pool;
+use self::pool::Socket;
+use crate::error::{self, Refusal, server_error};
+use crate::script::Call;
+
+/// How often to ask whether a hash slot has arrived at its new node.
+const SLOT_POLL: Duration = Duration::from_millis(20);
+
+/// A connection that follows failovers and moved slots **only until its first reply**. After that, it stays with its
+/// socket or fails, because watched keys, the cursor of a scan and `WAIT` mean nothing on another one.
+pub(crate) struct Connection {
+    /// `None` if it has broken, or led to the wrong server.
+    socket: Option<Socket>,
+    state: State,
+    purpose: Purpose,
+    pool: Arc<Pool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// Nothing depends on the socket, so it can be replaced.
+    Free,
+    /// Later commands depend on earlier ones.
+    Bound,
+    /// The future of a command was dropped, and the command may still be running.
+    Interrupted,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Commands that watch no keys.
+    Commands,
+    Transaction,
+    /// A transaction on the application's own socket, which never enters the pool.
+    Borrowed,
+}
+
+impl Connection {
+    pub(crate) async fn open(pool: &Arc<Pool>, purpose: Purpose) -> Result<Self> {
+        let idle = pool.idle.lock().pop();
+        let socket = match idle {
+            Some(socket) => socket,
+            None => pool
+                .connect()
+                .await
+                .map_err(|error| error::of_command("connect", error))?,
+        };
+        Ok(Self {
+            socket: Some(socket),
+            state: State::Free,
+            purpose,
+            pool: Arc::clone(pool),
+        })
+    }
+
+    pub(crate) fn borrowed(pool: &Arc<Pool>, driver: MultiplexedConnection) -> Self {
+        Self {
+            socket: Some(Socket::new(driver)),
+            state: State::Bound,
+            purpose: Purpose::Borrowed,
+            pool: Arc::clone(pool),
+        }
+    }
+
+    /// Returns whether the socket may watch keys, and would answer at once.
+    pub(crate) fn is_bound(&self) -> bool {
+        self.state == State::Bound && self.socket.is_some()
+    }
+
+    /// Notes that the socket watches no keys any more.
+    pub(crate) const fn unbind(&mut self) {
+        self.state = State::Free;
+    }
+
+    /// Closes the socket, and the idle ones, which lead to the same server.
+    pub(crate) fn leave_server(&mut self) {
+        self.socket = None;
+        self.pool.idle.lock().clear();
+    }
+
+    /// Runs one command. `what` completes the message "could not ..".
+    pub(crate) async fn run<T: FromRedisValue>(&mut self, command: &Cmd, what: &str) -> Result<T> {
+        let (reply,) = self.send(&pipeline([command.clone()]), what).await?;
+        Ok(reply)
+    }
+
+    /// Runs a script. The command `before` travels in the same round trip.
+    pub(crate) async fn call<T: FromRedisValue>(&mut self, before: Option<Cmd>, call: &Call, what: &str) -> Result<T> {
+        let commands = |script| pipeline(before.clone().into_iter().chain([script]));
+        let mut replies = self.send::<Vec<Reply>>(&commands(call.by_hash()), what).await;
+        let code = replies
+            .as_ref()
+            .err()
+            .and_then(|error| error.downcast_ref::<RedisError>()?.code());
+        // A server forgets its scripts when it restarts, and a user may be allowed to run only `EVAL`.
+        if matches!(code, Some("NOSCRIPT" | "NOPERM")) {
+            replies = self.send(&commands(call.with_text()), what).await;
+        }
+        from_redis_value(replies?.pop().unwrap_or(Reply::Nil)).map_err(|error| error::of_command(what, error.into()))
+    }
+
+    /// Sends commands and returns their replies. The commands may be sent more than once, so this must be safe.
+    pub(crate) async fn send<T: FromRedisValue>(&mut self, commands: &Pipeline, what: &str) -> Result<T> {
+        let failed = |error| error::of_command(what, error);
+        let replies = self.try_send(commands).await.map_err(failed)?;
+        if let Some(error) = replies.iter().find_map(|reply| self.error_in(reply)) {
+            return Err(failed(error));
+        }
+        from_redis_value(Reply::Array(replies)).map_err(|error| failed(error.into()))
+    }
+
+    /// Like [`send`](Self::send), but the replies can include errors of single commands.
+    pub(crate) async fn try_send(&mut self, commands: &Pipeline) -> RedisResult<Vec<Reply>> {
+        let is_free = self.state == State::Free;
+        let mut is_new_socket = false;
+        let mut first_redirect = None;
+        loop {
+            let replies = self.exchange(commands, Duration::ZERO).await;
+            match replies.as_deref().map(|replies| self.refusal(replies)) {
+                // An idle socket may have broken long ago.
+                Err(error) if is_free && !is_new_socket && error.is_io_error() => {}
+                // Following `ASK` is of no use: a transaction needs all keys of the slot on one node.
+                Ok(Some(Refusal::SlotMoved | Refusal::SlotMoving)) if is_free => {
+                    if first_redirect.get_or_insert_with(Instant::now).elapsed() > self.pool.timeout {
+                        return replies;
+                    }
+                    tokio::time::sleep(SLOT_POLL).await;
+                }
+                _ => return replies,
+            }
+            if self.socket.is_none() {
+                self.socket = Some(self.pool.connect().await?);
+                is_new_socket = true;
+            }
+        }
+    }
+
+    /// Sends commands exactly once. The server may block for `extra_time` before the usual timeout starts.
+    pub(crate) async fn exchange(&mut self, commands: &Pipeline, extra_time: Duration) -> RedisResult<Vec<Reply>> {
+        let Some(socket) = &mut self.socket else {
+            return Err((redis::ErrorKind::Io, "the connection broke earlier").into());
+        };
+        self.state = State::Interrupted;
+        let replies = socket
+            .request(commands, self.pool.timeout.saturating_add(extra_time))
+            .await;
+        self.state = State::Bound;
+        match replies.as_deref().map(|replies| self.refusal(replies)) {
+            Ok(None | Some(Refusal::SlotMoving | Refusal::Overloaded)) => return replies,
+            Ok(Some(Refusal::SlotMoved)) => self.pool.locator.note_cluster(),
+            Ok(Some(Refusal::NotPrimary)) => self.pool.pause(),
+            Err(_) => {}
+        }
+        self.leave_server();
+        replies
+    }
+
+    /// Returns the error in a reply. A redirect for another hash slot than the store's is the caller's mistake.
+    pub(crate) fn error_in(&self, reply: &Reply) -> Option<RedisError> {
+        let error = server_error(reply)?;
+        match error.redirect_node() {
+            Some((_, slot)) if Slot::new(slot) != Some(self.pool.locator.slot) => {
+                let kind = redis::ErrorKind::Server(ServerErrorKind::CrossSlot);
+                Some((kind, "a key is in another hash slot than the inbox's records").into())
+            }
+            _ => Some(error),
+        }
+    }
+
+    fn refusal(&self, replies: &[Reply]) -> Option<Refusal> {
+        replies.iter().find_map(|reply| Refusal::of(&self.error_in(reply)?))
+    }
+}
+
+/// Keeps the socket if it is idle and watches no keys. Otherwise, closes it, which also ends a blocking command.
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let is_reusable = match self.purpose {
+            Purpose::Commands => self.state != State::Interrupted,
+            Purpose::Transaction => self.state == State::Free,
+            Purpose::Borrowed => false,
+        };
+        if is_reusable {
+            self.pool.idle.lock().extend(self.socket.take());
+        }
+    }
+}
+
+pub(crate) fn pipeline(commands: impl IntoIterator<Item = Cmd>) -> Pipeline {
+    let commands = commands.into_iter();
+    let mut pipeline = Pipeline::with_capacity(commands.size_hint().0);
+    for command in commands {
+        pipeline.add_command(command);
+    }
+    pipeline
+}

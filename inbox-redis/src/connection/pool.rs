@@ -1,0 +1,84 @@
+//! [`Pool`], the idle sockets of a store.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::Poll;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redis::aio::MultiplexedConnection;
+use redis::cluster_routing::Slot;
+use redis::{Pipeline, RedisResult, Value as Reply};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+
+use super::locator::Locator;
+use crate::error::timed_out;
+use crate::servers::Servers;
+
+/// The pause before a new connection if the last one led to a server that is not the primary.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+
+/// The pool has no limit, so that leases can be renewed while handlers use all transactions.
+pub(crate) struct Pool {
+    pub(super) locator: Locator,
+    pub(crate) timeout: Duration,
+    /// These watch no keys.
+    pub(super) idle: Mutex<Vec<Socket>>,
+    connect_after: Mutex<Instant>,
+}
+
+impl Pool {
+    pub(crate) fn new(servers: &Servers, slot: Slot, timeout: Duration) -> Self {
+        Self {
+            locator: Locator::new(servers, slot, timeout),
+            timeout,
+            idle: Mutex::default(),
+            connect_after: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Returns whether the store always connects to the same address.
+    pub(crate) fn is_single(&self) -> bool {
+        self.locator.is_single()
+    }
+
+    pub(super) async fn connect(&self) -> RedisResult<Socket> {
+        let after = *self.connect_after.lock();
+        if after > Instant::now() {
+            sleep_until(after).await;
+        }
+        // This future is large and rare. Without the box, every transaction would copy it.
+        Box::pin(self.locator.connect()).await.map(Socket::new)
+    }
+
+    pub(super) fn pause(&self) {
+        *self.connect_after.lock() = Instant::now() + RECONNECT_PAUSE;
+    }
+}
+
+/// A connection of the driver. It does **not** reconnect by itself, because a new connection would watch no keys.
+pub(super) struct Socket {
+    driver: MultiplexedConnection,
+    /// One timer for all requests. Postponing it is nearly free, but starting a new one costs a system call.
+    timer: Pin<Box<Sleep>>,
+}
+
+impl Socket {
+    pub(super) fn new(driver: MultiplexedConnection) -> Self {
+        let timer = Box::pin(sleep(Duration::ZERO));
+        Self { driver, timer }
+    }
+
+    /// Sends commands in one round trip, and returns all replies.
+    pub(super) async fn request(&mut self, commands: &Pipeline, timeout: Duration) -> RedisResult<Vec<Reply>> {
+        const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+        let count = commands.len() + if commands.is_transaction() { 2 } else { 0 };
+        let mut replies = pin!(self.driver.send_packed_commands(commands, 0, count));
+        self.timer.as_mut().reset(Instant::now() + timeout.min(YEAR));
+        poll_fn(|context| match replies.as_mut().poll(context) {
+            Poll::Pending => self.timer.as_mut().poll(context).map(|()| Err(timed_out())),
+            ready @ Poll::Ready(_) => ready,
+        })
+        .await
+    }
+}

@@ -1,0 +1,103 @@
+//! Items of earlier versions, as thin wrappers.
+
+#![allow(deprecated, reason = "these items use each other")]
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Claim, ConsumerGroup, Delivery, ErrorKind, Inbox, Result, Transactions};
+use redis::aio::MultiplexedConnection;
+
+use crate::builder::Builder;
+use crate::check::Fsync;
+use crate::connection::Connection;
+use crate::store::RedisInbox;
+use crate::tx::RedisTx;
+
+/// How soon the server must write a commit to its disk to pass the check.
+#[deprecated(note = "set `appendfsync always`, or filter `Health::findings`")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Flushed {
+    /// At any time: a restart may lose everything.
+    Never,
+    /// Within a second (`appendfsync everysec`).
+    EverySecond,
+    /// Before it replies (`appendfsync always`).
+    Always,
+}
+
+impl Builder {
+    /// Puts a hash tag before the prefix, which becomes `{TAG}:PREFIX`.
+    #[deprecated(note = "use `prefix(\"{TAG}:inbox\")`")]
+    pub fn tag(mut self, tag: impl Into<String>) -> Self {
+        self.tag = Some(tag.into());
+        self
+    }
+
+    /// Sets the maximum number of open transactions.
+    #[deprecated(note = "use `max_transactions`")]
+    pub const fn pool_size(self, size: NonZeroUsize) -> Self {
+        self.max_transactions(size)
+    }
+
+    /// Sets how long to wait for another transaction to free its connection.
+    #[deprecated(note = "use `timeout`")]
+    pub const fn pool_timeout(mut self, timeout: Duration) -> Self {
+        self.permit_timeout = timeout;
+        self
+    }
+
+    /// Sets how long to wait for a reply or for a new connection.
+    #[deprecated(note = "use `timeout`")]
+    pub const fn response_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Sets which disk settings pass the check.
+    #[deprecated(note = "set `appendfsync always`, or filter `Health::findings`")]
+    pub const fn flushed(mut self, flushed: Flushed) -> Self {
+        self.required_fsync = match flushed {
+            Flushed::Never => Fsync::Never,
+            Flushed::EverySecond => Fsync::EverySecond,
+            Flushed::Always => Fsync::Always,
+        };
+        self
+    }
+}
+
+impl RedisInbox {
+    /// Begins a transaction on your own connection. Nobody else may use the connection or a clone of it until the
+    /// transaction has been committed or rolled back, because any `EXEC` ends all its watches.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Schema`] if the data is too new, and driver errors.
+    #[deprecated(note = "use `Transactions::begin`")]
+    pub async fn begin_on(&self, connection: MultiplexedConnection) -> Result<RedisTx> {
+        self.schema.old_keys(&self.shared).await?;
+        let connection = Connection::borrowed(&self.shared.pool, connection);
+        Ok(RedisTx::new(connection, None, Arc::clone(&self.shared)))
+    }
+
+    /// Claims a message and commits at once. **The message is lost if the process ends before it has done the work.**
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of a claim and of a commit.
+    #[deprecated(note = "use `Inbox::process`, or a lease for effects outside of Redis")]
+    pub async fn claim_now(&self, group: &ConsumerGroup, delivery: impl Into<Delivery>) -> Result<Claim> {
+        let delivery = delivery.into();
+        let inbox = Inbox::new(self.clone(), group.as_str())?;
+        loop {
+            let mut tx = self.begin().await?;
+            let claim = inbox.try_claim(&mut tx, delivery).await?;
+            // After any other error, the next attempt could take this call's own record for a duplicate.
+            match self.commit(tx).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                committed => return committed.map(|()| claim),
+            }
+        }
+    }
+}

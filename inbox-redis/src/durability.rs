@@ -1,0 +1,88 @@
+//! [`WaitFor`]: waits until writes have reached replicas or disks.
+
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use redis::{Cmd, Value as Reply, cmd, from_redis_value_ref};
+
+use crate::connection::{Connection, pipeline};
+use crate::error::{self, server_error};
+
+/// Where a commit must be before a message is acknowledged. See [`Builder::wait_for`](crate::Builder::wait_for).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum WaitFor {
+    /// In the memory of replicas (`WAIT`).
+    Replicas {
+        /// The number of replicas.
+        count: u32,
+        /// How long to wait, at least 1 millisecond.
+        within: Duration,
+    },
+    /// On the disks of the primary and of replicas (`WAITAOF`). Requires Redis 7.2 or Valkey, and `appendonly yes`.
+    Disk {
+        /// The number of replicas, which can be 0.
+        replicas: u32,
+        /// How long to wait, at least 1 millisecond.
+        within: Duration,
+    },
+}
+
+impl WaitFor {
+    pub(crate) const fn replicas(self) -> u32 {
+        let (Self::Replicas { count: replicas, .. } | Self::Disk { replicas, .. }) = self;
+        replicas
+    }
+
+    pub(crate) const fn within(self) -> Duration {
+        let (Self::Replicas { within, .. } | Self::Disk { within, .. }) = self;
+        within
+    }
+
+    pub(crate) fn command(self) -> Cmd {
+        // With 0, the server would wait forever.
+        let millis = u32::try_from(self.within().as_millis()).unwrap_or(u32::MAX).max(1);
+        match self {
+            Self::Replicas { count, .. } => cmd("WAIT").arg(count).arg(millis).take(),
+            Self::Disk { replicas, .. } => cmd("WAITAOF").arg(1).arg(replicas).arg(millis).take(),
+        }
+    }
+
+    fn is_reached(self, reply: &Reply) -> bool {
+        match self {
+            Self::Replicas { count, .. } => from_redis_value_ref(reply).is_ok_and(|reached: u32| reached >= count),
+            Self::Disk { replicas, .. } => {
+                from_redis_value_ref(reply).is_ok_and(|(local, reached): (u32, u32)| local == 1 && reached >= replicas)
+            }
+        }
+    }
+
+    /// Waits for the connection's last write, and so for everything that the server wrote before it. The command
+    /// `write` travels in the same round trip.
+    pub(crate) async fn wait(self, connection: &mut Connection, write: Option<Cmd>) -> Result<()> {
+        let failed = |error| {
+            let message = format!("could not wait for the replicas: {error}");
+            // A primary that has just become a replica refuses `WAIT` without a code.
+            let kind = match error::kind_of(&error) {
+                ErrorKind::Store => ErrorKind::Unavailable,
+                kind => kind,
+            };
+            Error::new(kind, message).with_source(error)
+        };
+        let commands = pipeline(write.into_iter().chain([self.command()]));
+        let replies = connection.exchange(&commands, self.within()).await.map_err(failed)?;
+        if let Some(error) = replies.iter().find_map(server_error) {
+            return Err(failed(error));
+        }
+        if replies.last().is_some_and(|reply| self.is_reached(reply)) {
+            return Ok(());
+        }
+        // A replica that does not answer may have become the primary.
+        connection.leave_server();
+        let message = format!(
+            "the latest writes did not reach the required replicas ({}) or disks within {:?}; check the replication",
+            self.replicas(),
+            self.within()
+        );
+        Err(Error::new(ErrorKind::Unavailable, message))
+    }
+}

@@ -1,0 +1,124 @@
+-- The beginning of each script. The first arguments are the key prefix, the group and the retention.
+local call, time = redis.call, redis.call('TIME')
+local now = time[1] * 1000000 + time[2]
+local prefix, group, retention, id = unpack(ARGV, 1, 4)
+
+local function key(name) return prefix .. ':' .. name .. ':' .. group end
+local function hash(id) return key('pending:' .. id) end
+local function get(id, field) return call('HGET', hash(id), field) end
+local function order(ordering_key) return 'order:' .. #ordering_key .. ':' .. ordering_key end
+
+-- Returns the time when a message is due, or when its lease ends.
+local function available_at(id) return math.abs(call('ZSCORE', key(get(id, 'state')), id)) end
+
+-- Returns a token that is greater than all earlier tokens of the message, even if it was deleted in between.
+local function next_token(id) return math.max(now, (get(id, 'token') or 0) + 1) end
+
+-- Returns the state of a message if this is the token of its lease.
+local function leased(id, token)
+  local state = get(id, 'state')
+  return (state == 'running' or state == 'leased') and get(id, 'token') == token and state
+end
+
+-- Returns the first messages in a part of a sorted set. Removes those whose hash has expired or was deleted by hand.
+local function range(name, from, to, limit)
+  local ids, found = {}, call('ZRANGEBYSCORE', key(name), from, to, 'LIMIT', 0, limit)
+  for _, id in ipairs(found) do
+    if get(id, 'state') then ids[#ids + 1] = id else call('ZREM', key(name), id) end
+  end
+  if #ids == 0 and #found > 0 then return range(name, from, to, limit) end
+  return ids
+end
+
+-- Removes a message from the set of all messages. If it was the last one, also removes the group from the set of groups.
+local function unlist(id)
+  call('ZREM', key('created'), id)
+  if call('EXISTS', key('created')) == 0 then call('SREM', prefix .. ':groups', group) end
+end
+
+-- Removes discarded messages whose hash has expired from the sorted sets.
+local function remove_expired()
+  for _, id in ipairs(call('ZRANGEBYSCORE', key('discarded'), 0, now - retention * 1000, 'LIMIT', 0, 1000)) do
+    local state = get(id, 'state')
+    if state ~= 'discarded' then
+      call('ZREM', key('discarded'), id)
+      call('ZREM', key('created-discarded'), id)
+    end
+    if not state then unlist(id) end
+  end
+end
+
+-- Changes the state of a message and the time when it is available. Without a state, deletes the message.
+local function move(id, state, at)
+  local old, created_at, ordering_key = get(id, 'state'), get(id, 'created_at'), get(id, 'ordering_key')
+  if old and old ~= state then
+    call('ZREM', key(old), id)
+    call('ZREM', key('created-' .. old), id)
+  end
+  if not state then
+    call('DEL', hash(id))
+    unlist(id)
+    call('PEXPIRE', key(id), retention)
+  else
+    if not created_at then
+      -- This time must be unique in the group, because it defines the order of the messages.
+      local last = call('ZRANGE', key('created'), -1, -1, 'WITHSCORES')[2] or 0
+      created_at = math.max(now, last + 1)
+      call('HSET', hash(id), 'created_at', created_at)
+    end
+    if old ~= state then call('HSET', hash(id), 'state', state) end
+    call('SADD', prefix .. ':groups', group)
+    call('ZADD', key('created'), created_at, id)
+    call('ZADD', key('created-' .. state), created_at, id)
+    call('ZADD', key(state), state == 'dead' and created_at or at, id)
+  end
+  if not ordering_key then return end
+  if state == 'waiting' or state == 'running' then
+    call('ZADD', key(state), -at, id)
+    call('ZADD', key(order(ordering_key)), created_at, id)
+  else
+    call('ZREM', key(order(ordering_key)), id)
+  end
+  -- Only the first message can be due, so the second gets a negative time. All others already have one.
+  for position, id in ipairs(range(order(ordering_key), 0, '+inf', 2)) do
+    local at = available_at(id)
+    call('ZADD', key(get(id, 'state')), position == 1 and at or -at, id)
+  end
+end
+
+local function lease(id, state, duration)
+  call('HINCRBY', hash(id), 'attempts', 1)
+  call('HSET', hash(id), 'token', next_token(id))
+  move(id, state, now + duration)
+end
+
+local FIELDS = {'state', 'created_at', 'attempts', 'token', 'message_id', 'subject', 'origin', 'published_at',
+                'ordering_key', 'error', 'headers', 'payload'}
+-- Returns the first fields of a message, with their names.
+local function read(id, count)
+  local fields = {'id', id, 'available_at', string.format('%.0f', available_at(id))}
+  for i, value in ipairs(call('HMGET', hash(id), unpack(FIELDS, 1, count))) do
+    if value then fields[#fields + 1], fields[#fields + 2] = FIELDS[i], value end
+  end
+  return fields
+end
+
+-- Stores the message whose arguments start at `first`: id, state, delay, number of fields, fields and their values.
+-- Returns where the next message starts. Deletes the answer, because the transaction that wrote it may have failed.
+local function park(first)
+  local id, state, delay, fields = unpack(ARGV, first, first + 3)
+  local last = first + 3 + 2 * fields
+  call('DEL', key('answer:' .. id))
+  if get(id, 'state') then move(id) end
+  call('HSET', hash(id), unpack(ARGV, first + 4, last))
+  move(id, state, now + delay)
+  call('PERSIST', key(id))
+  return last + 1
+end
+
+-- Calls a function for each pair of arguments from `first` on, and returns its results.
+local function map_pairs(first, f)
+  local results = {}
+  for i = first, #ARGV, 2 do results[#results + 1] = f(ARGV[i], ARGV[i + 1]) end
+  return results
+end

@@ -1,0 +1,9 @@
+-- Arguments: states. Returns for each the number of messages, and when the oldest was parked.
+remove_expired()
+local counts = {}
+for i = 4, #ARGV do
+  local created = key('created-' .. ARGV[i])
+  local oldest = call('ZRANGE', created, 0, 0, 'WITHSCORES')[2]
+  counts[i - 3] = {call('ZCARD', created), oldest and string.format('%.0f', oldest) or false}
+end
+return counts

@@ -1,0 +1,2 @@
+-- Argument: id.
+return get(id, 'state') and read(id) or {}

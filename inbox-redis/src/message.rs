@@ -1,0 +1,86 @@
+//! Converts a pending message to and from the fields of its hash.
+
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{
+    ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, duration_to_ticks, from_ticks,
+    to_ticks,
+};
+
+use crate::record::MICROSECOND;
+use crate::script::Call;
+
+/// The fields of a message's hash, its id, and when it is available.
+pub(crate) type Fields = HashMap<String, Vec<u8>>;
+
+/// Returns a duration in microseconds, at most 100 years, so that it can be added to a time.
+pub(crate) fn micros(duration: Duration) -> i64 {
+    duration_to_ticks(duration, MICROSECOND)
+}
+
+/// Adds the arguments of the Lua function `park`. Without `created_at`, the message goes behind all others.
+pub(crate) fn write(call: Call, pending: &PendingMessage, delay: Duration, created_at: Option<SystemTime>) -> Call {
+    let message = &pending.message;
+    let headers = message.headers.to_json();
+    let mut texts = vec![
+        ("message_id", message.original_id.as_bytes()),
+        ("subject", message.subject.as_bytes()),
+        ("origin", message.origin.as_bytes()),
+        ("error", pending.error.as_bytes()),
+        ("headers", headers.as_bytes()),
+        ("payload", message.payload.as_slice()),
+    ];
+    texts.extend(
+        pending
+            .ordering_key
+            .as_ref()
+            .map(|key| ("ordering_key", key.as_bytes())),
+    );
+    let mut numbers = vec![("attempts", message.attempt.into()), ("token", message.token)];
+    numbers.extend(
+        message
+            .published_at
+            .map(|at| ("published_at", to_ticks(at, MICROSECOND))),
+    );
+    numbers.extend(created_at.map(|at| ("created_at", to_ticks(at, MICROSECOND))));
+    call.arg((message.id.to_string(), pending.state.as_str(), micros(delay)))
+        .arg(texts.len() + numbers.len())
+        .args(texts)
+        .args(numbers)
+}
+
+pub(crate) fn read_all(group: &ConsumerGroup, messages: &[Fields]) -> Result<Vec<PendingMessage>> {
+    messages
+        .iter()
+        .filter_map(|fields| read(group, fields).transpose())
+        .collect()
+}
+
+pub(crate) fn read(group: &ConsumerGroup, fields: &Fields) -> Result<Option<PendingMessage>> {
+    if fields.is_empty() {
+        return Ok(None);
+    }
+    let bytes = |name| fields.get(name).map_or(&[][..], Vec::as_slice);
+    let text = |name| String::from_utf8_lossy(bytes(name)).into_owned();
+    let time = |name| from_ticks(text(name).parse().ok()?, MICROSECOND);
+    let id = MessageId::from_uuid(Uuid::try_parse_ascii(bytes("id")).unwrap_or_default())?;
+    let mut message = Message::new(id, bytes("payload"));
+    message.attempt = text("attempts").parse().unwrap_or_default();
+    message.token = text("token").parse().unwrap_or_default();
+    message.original_id = text("message_id");
+    message.subject = text("subject");
+    message.origin = text("origin");
+    message.published_at = time("published_at");
+    if fields.contains_key("headers") {
+        message.headers = Headers::from_json(&text("headers"))?;
+    }
+    let state = PendingState::from_name(&text("state")).unwrap_or(PendingState::Dead);
+    let mut pending = PendingMessage::new(group.clone(), message, state);
+    pending.ordering_key = fields.contains_key("ordering_key").then(|| text("ordering_key"));
+    pending.error = text("error");
+    pending.created_at = time("created_at").unwrap_or(UNIX_EPOCH);
+    pending.available_at = time("available_at").filter(|_| state != PendingState::Dead);
+    Ok(Some(pending))
+}

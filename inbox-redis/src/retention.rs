@@ -1,0 +1,75 @@
+//! Makes the records of a group last longer than the builder's retention.
+
+use std::time::{Duration, Instant};
+
+use inbox_core::{ConsumerGroup, ErrorKind, Purge, Result, to_ticks};
+use redis::cmd;
+
+use crate::record::MICROSECOND;
+use crate::scan::Scan;
+use crate::script;
+use crate::shared::Shared;
+
+pub(crate) const MAX_RETENTION: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
+
+/// If a pass over the records takes longer than this, no process repeats it for a while.
+const SLOW: Duration = Duration::from_secs(5);
+
+/// Raises the retention of a group's new and existing records.
+pub(crate) async fn raise(shared: &Shared, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+    let retention = retention.clamp(shared.retention, MAX_RETENTION);
+    shared
+        .group_retentions
+        .write()
+        .entry(group.clone())
+        .and_modify(|current| *current = retention.max(*current))
+        .or_insert(retention);
+    match extend(shared, group).await {
+        // A user who may not scan can still set the same retention in the builder.
+        Err(error) if error.kind() == ErrorKind::Denied && retention == shared.retention => Ok(()),
+        extended => extended,
+    }
+}
+
+/// Extends the records that processes with a shorter retention have written meanwhile, as in a rolling deployment.
+pub(crate) async fn repeat(shared: &Shared, purge: &Purge) -> Result<()> {
+    let retentions = shared.group_retentions.read().clone();
+    for (group, retention) in retentions {
+        if purge.is_of(group.as_str()) {
+            raise(shared, &group, retention).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn extend(shared: &Shared, group: &ConsumerGroup) -> Result<()> {
+    const EXTEND: &str = "extend the retention of existing records";
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    let retention = shared.retention_millis(group);
+    let note = format!("{}:extended:{group}", shared.keys.prefix);
+    let extended: Option<u64> = shared.run(cmd("GET").arg(&note), EXTEND).await?;
+    if extended >= Some(retention) {
+        return Ok(());
+    }
+    let start = Instant::now();
+    let mut scan = Scan::starting_with(shared, &shared.keys.prefix).await?;
+    while let Some(mut keys) = scan.next().await? {
+        keys.retain(|key| shared.keys.parse_record(key).is_some_and(|key| key.group() == group));
+        let records = scan.records(&keys).await?;
+        if !records.is_empty() {
+            let times = records
+                .iter()
+                .map(|(key, at)| (key.id().to_string(), to_ticks(*at, MICROSECOND)));
+            let extend = shared.script(&script::EXTEND, group).args(times);
+            let () = scan.connection.call(None, &extend, EXTEND).await?;
+        }
+    }
+    if start.elapsed() > SLOW {
+        let pause = DAY.min(shared.retention / 4).as_secs().max(1);
+        let () = scan
+            .connection
+            .run(cmd("SET").arg((&note, retention, "EX", pause)), EXTEND)
+            .await?;
+    }
+    Ok(())
+}

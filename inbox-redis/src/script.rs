@@ -1,0 +1,77 @@
+//! The Lua scripts, and calls of them. Each file in the folder `lua` describes its arguments.
+
+use std::sync::OnceLock;
+
+use redis::{Cmd, ToRedisArgs, cmd};
+
+pub(crate) struct Script {
+    text: &'static str,
+    hashed: OnceLock<redis::Script>,
+}
+
+macro_rules! script {
+    ($file:literal) => {
+        Script {
+            text: concat!(include_str!("lua/common.lua"), include_str!($file)),
+            hashed: OnceLock::new(),
+        }
+    };
+}
+
+pub(crate) static ACQUIRE: Script = script!("lua/acquire.lua");
+pub(crate) static BLOCKED_KEYS: Script = script!("lua/blocked_keys.lua");
+pub(crate) static COUNT: Script = script!("lua/count.lua");
+pub(crate) static DISCARD: Script = script!("lua/discard.lua");
+pub(crate) static EXTEND: Script = script!("lua/extend.lua");
+pub(crate) static FAIL: Script = script!("lua/fail.lua");
+pub(crate) static FIND: Script = script!("lua/find.lua");
+pub(crate) static FIND_LEASED: Script = script!("lua/find_leased.lua");
+pub(crate) static FORGET: Script = script!("lua/forget.lua");
+pub(crate) static IS_TAKEN: Script = script!("lua/is_taken.lua");
+pub(crate) static LIST: Script = script!("lua/list.lua");
+pub(crate) static MIGRATE: Script = script!("lua/migrate.lua");
+pub(crate) static PARK: Script = script!("lua/park.lua");
+pub(crate) static RELEASE: Script = script!("lua/release.lua");
+pub(crate) static RENEW: Script = script!("lua/renew.lua");
+pub(crate) static RETRY: Script = script!("lua/retry.lua");
+pub(crate) static SETTLE: Script = script!("lua/settle.lua");
+pub(crate) static TAKE: Script = script!("lua/take.lua");
+pub(crate) static UNDO_CLAIM: Script = script!("lua/undo_claim.lua");
+pub(crate) static UNDO_SETTLE: Script = script!("lua/undo_settle.lua");
+
+/// A script with its arguments.
+#[derive(Clone)]
+#[must_use]
+pub(crate) struct Call {
+    script: &'static Script,
+    /// The one key that the call declares, and then the arguments.
+    words: Vec<Vec<u8>>,
+}
+
+impl Call {
+    pub(crate) fn new(script: &'static Script, key: &str) -> Self {
+        let words = vec![key.into()];
+        Self { script, words }
+    }
+
+    pub(crate) fn arg(mut self, argument: impl ToRedisArgs) -> Self {
+        argument.write_redis_args(&mut self.words);
+        self
+    }
+
+    pub(crate) fn args(self, arguments: impl IntoIterator<Item: ToRedisArgs>) -> Self {
+        arguments.into_iter().fold(self, Self::arg)
+    }
+
+    /// Returns a command that fails if the server has not cached the script.
+    pub(crate) fn by_hash(&self) -> Cmd {
+        let script = self.script.hashed.get_or_init(|| redis::Script::new(self.script.text));
+        cmd("EVALSHA").arg(script.get_hash()).arg(1).arg(&self.words).take()
+    }
+
+    /// Returns a command that contains the script. A commit needs this form, because its other commands would run even
+    /// if the server did not know the hash.
+    pub(crate) fn with_text(&self) -> Cmd {
+        cmd("EVAL").arg(self.script.text).arg(1).arg(&self.words).take()
+    }
+}

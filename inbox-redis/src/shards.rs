@@ -1,0 +1,159 @@
+//! [`Shards`], which spread an inbox over the primaries of a cluster.
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{Error, Result};
+#[cfg(doc)]
+use inbox_core::{ErrorKind, Pending, Upkeep};
+use redis::cluster_routing::Slot;
+use redis::{Pipeline, Value as Reply};
+
+use crate::builder::{Builder, no_hash_tag};
+use crate::keys::{SLOTS, is_among, split_at_tag};
+use crate::schema::{Stored, has_records, require_shards};
+use crate::servers::Servers;
+use crate::store::RedisInbox;
+
+const MAX_SHARDS: u16 = 256;
+
+/// Several stores with different hash tags, which spread one inbox over the primaries of a cluster.
+///
+/// A transaction can only use the keys of one hash slot. So choose a message's shard by the business key whose data it
+/// changes. The message's record, its pending entry and its effects then have the hash tag of that shard.
+///
+/// ```no_run
+/// # use inbox_core::{BoxError, Inbox, MessageId, Upkeep};
+/// # async fn f(id: MessageId, customer: &str) -> Result<(), BoxError> {
+/// let servers = "redis+cluster://a,b,c?replicas=1".parse()?;
+/// let shards = inbox_redis::RedisInbox::builder().prefix("{billing}:inbox").connect_shards(&servers, 12).await?;
+/// shards.setup().await?;
+///
+/// let inbox = Inbox::new(shards.store_of(customer).clone(), "billing")?;
+/// inbox.process(id, async |tx| {
+///     let balance = tx.tagged(&format!("balance:{customer}"));
+///     tx.pipe().incr(balance, 250);
+///     Ok::<_, BoxError>(())
+/// }).await?;
+/// # Ok(()) }
+/// ```
+///
+/// **All deliveries of a message must have the same business key.** Another shard does not have its record.
+///
+/// For operators, `Shards` is itself a store: [`Upkeep`] and [`Pending`] find, count, retry and discard the messages of
+/// all shards. Claims and leases need the store of one shard, and return [`ErrorKind::Unsupported`] if there are several.
+#[derive(Debug, Clone)]
+pub struct Shards {
+    /// At least one.
+    stores: Vec<RedisInbox>,
+}
+
+impl Shards {
+    /// Returns the store of each shard.
+    pub fn stores(&self) -> &[RedisInbox] {
+        &self.stores
+    }
+
+    /// Returns the position in [`stores`](Self::stores) of the shard for a business key, such as a customer's id.
+    ///
+    /// The result is the same in every version. It is the last two bytes of the key's version 5 UUID in the nil
+    /// namespace, as a big-endian number, modulo the number of shards.
+    pub fn index_of(&self, business_key: impl AsRef<[u8]>) -> usize {
+        let [.., high, low] = Uuid::new_v5(&Uuid::nil(), business_key.as_ref()).into_bytes();
+        usize::from(u16::from_be_bytes([high, low])) % self.stores.len()
+    }
+
+    /// Returns the store of the shard for a business key.
+    pub fn store_of(&self, business_key: impl AsRef<[u8]>) -> &RedisInbox {
+        &self.stores[self.index_of(business_key)]
+    }
+}
+
+impl Builder {
+    /// Connects to an inbox with 1 to 256 [shards](Shards). The options apply to each of them. One shard has the same
+    /// keys as a store without shards.
+    ///
+    /// The first call stores the number, and **it cannot change later**. Choose a multiple of the number of primaries
+    /// that the cluster may grow to.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`connect_to`](Self::connect_to). Also returns [`ErrorKind::InvalidInput`] if `count`
+    /// is out of range or several shards have a prefix without a hash tag, and [`ErrorKind::Schema`] if the inbox has
+    /// another number of shards.
+    pub async fn connect_shards(self, servers: &Servers, count: usize) -> Result<Shards> {
+        let Ok(count @ 1..=MAX_SHARDS) = u16::try_from(count) else {
+            let why = format!("it must be between 1 and {MAX_SHARDS}");
+            return Err(Error::invalid("number of shards", &count.to_string(), why));
+        };
+        let root = self.clone().connect_to(servers).await?;
+        let shards = self.shards(servers, &root, count)?;
+        let stored = match Stored::read(&root.shared).await?.shards {
+            Some(stored) => stored,
+            None if count == 1 || is_in_use(&root).await? => 1,
+            None => store_count(&root, count).await?,
+        };
+        require_shards(&root.shared, stored, count)?;
+        Ok(shards)
+    }
+
+    /// Connects to an inbox with as many shards as it has, which is what tools for operators need. Writes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`connect_to`](Self::connect_to).
+    pub async fn find_shards(self, servers: &Servers) -> Result<Shards> {
+        let root = self.clone().connect_to(servers).await?;
+        let count = match Stored::read(&root.shared).await {
+            // The store reads the number again before it is used, and its check can explain what is wrong.
+            Err(error) if !error.is_retryable() => None,
+            stored => stored?.shards,
+        };
+        self.shards(servers, &root, count.unwrap_or(1).clamp(1, MAX_SHARDS))
+    }
+
+    fn shards(&self, servers: &Servers, root: &RedisInbox, count: u16) -> Result<Shards> {
+        if count == 1 {
+            return Ok(Shards {
+                stores: vec![root.clone()],
+            });
+        }
+        let prefix = &root.shared.keys.prefix;
+        let (before, tag, after) = split_at_tag(prefix).ok_or_else(|| no_hash_tag(prefix))?;
+        let tags = (0..count).map(|index| shard_tag(tag, index, count));
+        let stores = tags.map(|tag| self.build(servers, format!("{before}{{{tag}}}{after}")));
+        Ok(Shards {
+            stores: stores.collect(),
+        })
+    }
+}
+
+/// Returns whether the inbox has records that were written without shards.
+async fn is_in_use(root: &RedisInbox) -> Result<bool> {
+    Ok(root.schema.survey(&root.shared, u64::MAX).await?.has_old_keys || has_records(&root.shared, u64::MAX).await?)
+}
+
+/// Stores the number of shards, unless another process was faster. Returns the stored number.
+async fn store_count(root: &RedisInbox, count: u16) -> Result<u16> {
+    let field = (&root.shared.keys.schema, "shards");
+    let mut commands = Pipeline::new();
+    commands.cmd("HSETNX").arg(field).arg(count).cmd("HGET").arg(field);
+    let mut connection = root.shared.connection().await?;
+    let (_, stored): (Reply, u16) = connection.send(&commands, "store the number of shards").await?;
+    root.shared.confirm(&mut connection).await?;
+    Ok(stored)
+}
+
+/// Returns `TAG.INDEX.N`, with the lowest `N` that puts the shard in its own equal part of the hash slots. With random
+/// slots, a few shards would often leave a primary empty.
+///
+/// The result is part of the stored keys, and must never change.
+fn shard_tag(tag: &str, index: u16, count: u16) -> String {
+    let width = SLOTS / count;
+    let mut number = 0;
+    loop {
+        let candidate = format!("{tag}.{index}.{number}");
+        if is_among(Slot::for_key(&candidate), index * width..(index + 1) * width) {
+            return candidate;
+        }
+        number += 1;
+    }
+}

@@ -1,0 +1,53 @@
+//! Tests with Sentinel, Redis Cluster and Valkey.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod cluster;
+mod conformance;
+mod load;
+#[allow(dead_code, reason = "these tests only redirect it")]
+#[path = "../redis/proxy.rs"]
+mod proxy;
+mod sentinel;
+mod waiting;
+
+use std::time::Duration;
+
+use inbox_core::{MessageId, Result, Transactions, Upkeep};
+use inbox_redis::redis::{Cmd, FromRedisValue};
+use inbox_redis::{RedisInbox, Shards};
+use inbox_test_servers::unique_name;
+
+/// Sets up an inbox that only one test uses.
+async fn connect(url: &str, shards: usize) -> Shards {
+    let builder = RedisInbox::builder().prefix(format!("{{{}}}:inbox", unique_name()));
+    let servers = url.parse().unwrap();
+    let shards = patiently(|| builder.clone().connect_shards(&servers, shards)).await;
+    patiently(|| shards.setup()).await;
+    shards
+}
+
+async fn query<T: FromRedisValue>(store: &RedisInbox, command: &Cmd) -> T {
+    let query = async || {
+        let mut tx = store.begin().await?;
+        let reply = tx.query(command).await?;
+        store.rollback(tx).await.map(|()| reply)
+    };
+    patiently(query).await
+}
+
+/// Repeats a call while its errors are temporary, as a consumer does.
+async fn patiently<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> T {
+    let start = std::time::Instant::now();
+    loop {
+        match call().await {
+            Ok(value) => return value,
+            Err(error) => assert!(error.is_retryable() && start.elapsed().as_secs() < 120, "{error:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+fn id(message: &str) -> MessageId {
+    MessageId::new(message).unwrap()
+}
