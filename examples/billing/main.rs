@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Parser;
 use inbox::{BoxError, Inbox, InboxStore, MessageId, Outcome, Pending, Transactions, Upkeep};
@@ -37,6 +37,9 @@ mod sqlite;
 
 type Result<T, E = BoxError> = std::result::Result<T, E>;
 
+/// How long a delivery from a file is tried again after temporary errors, such as conflicts or a failover.
+const PATIENCE: Duration = Duration::from_secs(60);
+
 /// Writes one invoice for each created order, however often its event is delivered.
 #[derive(Parser)]
 #[command(after_help = r#"Each line of the input is a delivery in JSON:
@@ -50,9 +53,14 @@ struct Args {
     input: Option<PathBuf>,
 
     /// The database for the inbox and the invoices: `sqlite:PATH`, `postgres://USER@HOST/DATABASE`,
-    /// `mysql://USER@HOST/DATABASE` or `redis://HOST:PORT` [default: billing.db in cargo's target folder]
+    /// `mysql://USER@HOST/DATABASE`, `redis://HOST:PORT`, `redis+sentinel://HOST,HOST/NAME` or
+    /// `redis+cluster://HOST,HOST` [default: billing.db in cargo's target folder]
     #[arg(long, value_name = "STORE")]
     store: Option<String>,
+
+    /// With Redis: spreads the customers over this many shards. The number cannot change later
+    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "nats")]
+    shards: usize,
 
     /// The consumer group. Each group processes every event once
     #[arg(long, value_name = "NAME", default_value = "billing")]
@@ -138,6 +146,11 @@ async fn run(args: Args) -> Result<()> {
     }
     let store = args.store.clone().map_or_else(default_store, Ok)?;
     match store.split_once(':') {
+        #[cfg(feature = "redis")]
+        Some((scheme, _)) if scheme.starts_with("redis") || scheme.starts_with("valkey") => {
+            bill(redis::RedisLedger::connect(&store, args.shards).await?, &args).await
+        }
+        _ if args.shards != 1 => Err("--shards needs a Redis store".into()),
         Some(("sqlite", ":memory:")) => Err("cannot use a database in memory; use a file: `sqlite:PATH`".into()),
         Some(("sqlite", path)) if !path.is_empty() => {
             bill(sqlite::SqliteLedger::open(Path::new(path)).await?, &args).await
@@ -146,8 +159,6 @@ async fn run(args: Args) -> Result<()> {
         Some(("postgres" | "postgresql", _)) => bill(postgres::PostgresLedger::connect(&store).await?, &args).await,
         #[cfg(feature = "mysql")]
         Some(("mysql" | "mariadb", _)) => bill(mysql::MySqlLedger::connect(&store).await?, &args).await,
-        #[cfg(feature = "redis")]
-        Some(("redis" | "rediss", _)) => bill(redis::RedisLedger::connect(&store).await?, &args).await,
         _ => Err(format!(
             "unknown store {store:?}; use sqlite:PATH, or build with --features postgres,mysql,redis and use \
              postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE or redis://HOST:PORT"
@@ -165,13 +176,17 @@ fn default_store() -> Result<String> {
 
 /// Processes the deliveries, and prints the result.
 async fn bill<L: Ledger>(ledger: L, args: &Args) -> Result<()> {
-    let inbox = Inbox::new(ledger.inbox(), args.group.as_str())?;
-    inbox.setup().await?;
+    let mut inboxes = Vec::new();
+    for store in ledger.shards() {
+        let inbox = Inbox::new(store, args.group.as_str())?;
+        inbox.setup().await?;
+        inboxes.push(inbox);
+    }
     ledger.set_up().await?;
     match &args.nats {
-        None => bill_from_file::<L>(&inbox, args).await?,
+        None => bill_from_file(&ledger, &inboxes, args).await?,
         #[cfg(feature = "nats")]
-        Some(url) => live::bill::<L>(&inbox, url, args).await?,
+        Some(url) => live::bill::<L>(&inboxes[0], url, args).await?,
         #[cfg(not(feature = "nats"))]
         Some(_) => return Err("this program was built without NATS; build it with --features nats".into()),
     }
@@ -183,25 +198,31 @@ async fn bill<L: Ledger>(ledger: L, args: &Args) -> Result<()> {
     books.check()
 }
 
-async fn bill_from_file<L: Ledger>(inbox: &Inbox<L::Inbox>, args: &Args) -> Result<()> {
+async fn bill_from_file<L: Ledger>(ledger: &L, inboxes: &[Inbox<L::Inbox>], args: &Args) -> Result<()> {
     let mut counts = Counts::default();
     // Process the deliveries before an invalid line, and then report that line.
     let mut invalid = None;
-    let mut batch = Vec::new();
+    let shard_of = ledger.shard_of();
+    let mut batches: Vec<Vec<Delivery>> = inboxes.iter().map(|_| Vec::new()).collect();
     for delivery in deliveries(args.input.as_deref())? {
-        match delivery {
-            Ok(delivery) => batch.push(delivery),
+        let delivery = match delivery {
+            Ok(delivery) => delivery,
             Err(error) => {
                 invalid = Some(error);
                 break;
             }
-        }
+        };
+        let shard = shard_of(&delivery.order.customer_id);
+        let batch = &mut batches[shard];
+        batch.push(delivery);
         if batch.len() == args.batch.map_or(1, NonZeroUsize::get) {
-            handle::<L>(inbox, &batch, args, &mut counts).await?;
+            handle::<L>(&inboxes[shard], batch, args, &mut counts).await?;
             batch.clear();
         }
     }
-    handle::<L>(inbox, &batch, args, &mut counts).await?;
+    for (inbox, batch) in inboxes.iter().zip(&batches) {
+        handle::<L>(inbox, batch, args, &mut counts).await?;
+    }
     if let Some(at) = args.crash_at.filter(|at| at.get() > counts.deliveries) {
         eprintln!(
             "billing: there are only {} deliveries, so it did not crash at {at}",
@@ -236,6 +257,7 @@ async fn handle<L: Ledger>(
         Ok::<_, BoxError>(())
     };
     let mut waiting: Vec<&Delivery> = batch.iter().collect();
+    let start = Instant::now();
     while !waiting.is_empty() {
         let outcomes = if args.batch.is_some() {
             inbox
@@ -256,6 +278,10 @@ async fn handle<L: Ledger>(
         };
         let mut again = Vec::new();
         for (delivery, outcome) in waiting.into_iter().zip(outcomes) {
+            if outcome.as_ref().is_err_and(inbox::Error::is_retryable) && start.elapsed() < PATIENCE {
+                again.push(delivery);
+                continue;
+            }
             match outcome.map_err(|error| format!("delivery {}: {error:#}", delivery.number))? {
                 Outcome::Processed(()) => counts.invoices += usize::from(delivery.is_order()),
                 Outcome::Duplicate(_) => {
@@ -406,12 +432,24 @@ impl fmt::Display for Money {
 /// An open transaction of a ledger's inbox.
 type Tx<L> = <<L as Ledger>::Inbox as InboxStore>::Tx;
 
+type ShardOf = Box<dyn Fn(&str) -> usize + Send + Sync>;
+
 /// The invoices, in the same database as the inbox.
 trait Ledger {
     type Inbox: Transactions + Upkeep + Pending;
 
     /// Returns the store for the inbox.
     fn inbox(&self) -> Self::Inbox;
+
+    /// Returns the store of each shard. Only Redis can have several.
+    fn shards(&self) -> Vec<Self::Inbox> {
+        vec![self.inbox()]
+    }
+
+    /// Returns a function that finds the shard of a customer.
+    fn shard_of(&self) -> ShardOf {
+        Box::new(|_| 0)
+    }
 
     /// Creates the table for invoices.
     async fn set_up(&self) -> Result<()>;

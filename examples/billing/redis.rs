@@ -1,29 +1,28 @@
-//! Invoices in a Redis list.
+//! Invoices in Redis lists, one for each shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use inbox::redis::redis::{AsyncCommands, AsyncIter, Client};
-use inbox::redis::{RedisInbox, RedisTx};
-use inbox::{ConsumerGroup, MessageId};
+use inbox::redis::redis::cmd;
+use inbox::redis::{RedisInbox, RedisTx, Shards};
+use inbox::{ConsumerGroup, MessageId, Transactions};
 
-use crate::{Books, Delivery, Ledger, Result};
+use crate::{Books, Delivery, Ledger, Result, ShardOf};
 
-/// The key of the list. It has the same hash tag as the records, because Redis Cluster requires that.
-const INVOICES: &str = "{billing}:invoices";
+/// The name of the list. Its key also has the hash tag of the records, because Redis Cluster requires that.
+const INVOICES: &str = "invoices";
 
-/// Matches the keys of records, but not those of pending messages.
-const RECORDS: &str = "{billing}:inbox:????????-????-????-????-????????????:*";
+/// Matches the keys of records after their hash tag, but not those of pending messages.
+const RECORDS: &str = "inbox:????????-????-????-????-????????????:*";
 
 pub(crate) struct RedisLedger {
-    store: RedisInbox,
-    client: Client,
+    shards: Shards,
 }
 
 impl RedisLedger {
-    pub(crate) async fn connect(url: &str) -> Result<Self> {
-        let store = RedisInbox::builder().prefix("{billing}:inbox").connect(url).await?;
-        let client = Client::open(url)?;
-        Ok(Self { store, client })
+    pub(crate) async fn connect(url: &str, shards: usize) -> Result<Self> {
+        let builder = RedisInbox::builder().prefix("{billing}:inbox");
+        let shards = builder.connect_shards(&url.parse()?, shards).await?;
+        Ok(Self { shards })
     }
 }
 
@@ -31,7 +30,16 @@ impl Ledger for RedisLedger {
     type Inbox = RedisInbox;
 
     fn inbox(&self) -> RedisInbox {
-        self.store.clone()
+        self.shards.stores()[0].clone()
+    }
+
+    fn shards(&self) -> Vec<RedisInbox> {
+        self.shards.stores().to_vec()
+    }
+
+    fn shard_of(&self) -> ShardOf {
+        let shards = self.shards.clone();
+        Box::new(move |customer| shards.index_of(customer))
     }
 
     async fn set_up(&self) -> Result<()> {
@@ -47,36 +55,53 @@ impl Ledger for RedisLedger {
             &order.order_id,
             &order.customer_id,
         );
-        tx.pipe().rpush(INVOICES, serde_json::to_string(&invoice)?);
+        let invoices = tx.tagged(INVOICES);
+        tx.pipe().rpush(invoices, serde_json::to_string(&invoice)?);
         Ok(())
     }
 
     async fn books(&self) -> Result<Books> {
-        let mut connection = self.client.get_multiplexed_async_connection().await?;
-        let lines: Vec<String> = connection.lrange(INVOICES, 0, -1).await?;
-        let mut totals = BTreeMap::new();
+        let mut books = Books {
+            invoices: 0,
+            invoiced_events: 0,
+            unrecorded: 0,
+            recorded_events: 0,
+            totals: BTreeMap::new(),
+        };
         let mut events = BTreeSet::new();
-        let mut unrecorded = 0;
-        for line in &lines {
-            let (id, group, currency, cents, _, _): (String, String, String, i64, String, String) =
-                serde_json::from_str(line)?;
-            let record = self.store.key(&ConsumerGroup::new(&group)?, MessageId::new(&id)?);
-            let recorded: bool = connection.exists(record).await?;
-            unrecorded += i64::from(!recorded);
-            *totals.entry(currency).or_default() += cents;
-            events.insert((group, id));
+        for store in self.shards.stores() {
+            // A transaction is connected to the primary that has the shard.
+            let mut tx = store.begin().await?;
+            let lines: Vec<String> = tx.query(cmd("LRANGE").arg((store.tagged(INVOICES), 0, -1))).await?;
+            let records = records(&mut tx).await?;
+            books.recorded_events += i64::try_from(records.len())?;
+            for line in &lines {
+                let (id, group, currency, cents, _, _): (String, String, String, i64, String, String) =
+                    serde_json::from_str(line)?;
+                let record = store.key(&ConsumerGroup::new(&group)?, MessageId::new(&id)?);
+                books.invoices += 1;
+                books.invoiced_events += i64::from(events.insert((group, id)));
+                books.unrecorded += i64::from(!records.contains(&record));
+                *books.totals.entry(currency).or_default() += cents;
+            }
         }
-        let mut records: AsyncIter<'_, String> = connection.scan_match(RECORDS).await?;
-        let mut recorded = BTreeSet::new();
-        while let Some(record) = records.next_item().await {
-            recorded.insert(record?);
+        Ok(books)
+    }
+}
+
+/// Returns the keys of a shard's records.
+async fn records(tx: &mut RedisTx) -> Result<BTreeSet<String>> {
+    let mut records = BTreeSet::new();
+    let mut cursor = 0;
+    loop {
+        let scan = cmd("SCAN")
+            .arg((cursor, "MATCH", tx.tagged(RECORDS), "COUNT", 1_000))
+            .take();
+        let (next, keys): (u64, Vec<String>) = tx.query(&scan).await?;
+        records.extend(keys);
+        if next == 0 {
+            return Ok(records);
         }
-        Ok(Books {
-            invoices: i64::try_from(lines.len())?,
-            invoiced_events: i64::try_from(events.len())?,
-            unrecorded,
-            recorded_events: i64::try_from(recorded.len())?,
-            totals,
-        })
+        cursor = next;
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox::mysql::MySqlInbox;
 use inbox::postgres::PostgresInbox;
-use inbox::redis::{RedisInbox, redis};
+use inbox::redis::{RedisInbox, Servers, Shards, redis};
 use inbox::sqlite::{SqliteInbox, SqliteTable};
 use inbox::{Error, ErrorKind};
 use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlPool, MySqlPoolOptions};
@@ -26,7 +26,7 @@ pub(crate) enum Location {
     Postgres(Box<PgConnectOptions>),
     MySql(Box<MySqlConnectOptions>),
     Sqlite(PathBuf),
-    Redis(Url),
+    Redis(Box<Servers>),
 }
 
 impl Location {
@@ -51,6 +51,25 @@ impl Location {
             };
         }
         let invalid = |why: &dyn Display| Failure::usage(format!("the URL of the store is invalid: {why}; {EXAMPLES}"));
+        match url
+            .split([':', '+'])
+            .next()
+            .unwrap_or_default()
+            .trim()
+            .to_lowercase()
+            .as_str()
+        {
+            "redis" | "rediss" | "valkey" | "valkeys" => {
+                return Ok(Self::Redis(Box::new(url.parse().map_err(|error| invalid(&error))?)));
+            }
+            "postgres" | "postgresql" | "mysql" | "mariadb" if has_several_hosts(url) => {
+                return Err(Failure::usage(
+                    "the URL names several hosts, but this command connects to one; give the address of the primary, \
+                     or of a proxy that follows it, such as HAProxy",
+                ));
+            }
+            _ => {}
+        }
         let url = Url::parse(url).map_err(|error| invalid(&error))?;
         match url.scheme() {
             "postgres" | "postgresql" => {
@@ -61,7 +80,6 @@ impl Location {
                 let options = MySqlConnectOptions::from_url(&url).map_err(|error| invalid(&error))?;
                 Ok(Self::MySql(Box::new(options)))
             }
-            "redis" | "rediss" => Ok(Self::Redis(url)),
             _ => Err(invalid(&"this kind of store is unknown")),
         }
     }
@@ -77,6 +95,15 @@ impl Location {
             Self::Redis(_) => "-- Redis has no tables.\n".into(),
         })
     }
+}
+
+/// Recognizes `SCHEME://A,B/DATABASE` and `?host=A,B`.
+fn has_several_hosts(url: &str) -> bool {
+    let (address, query) = url.split_once('?').unwrap_or((url, ""));
+    let authority = address.split('/').nth(2).unwrap_or_default();
+    let hosts = authority.rsplit('@').take(1);
+    let parameters = query.split('&').filter_map(|parameter| parameter.strip_prefix("host="));
+    hosts.chain(parameters).any(|hosts| hosts.contains(','))
 }
 
 pub(crate) async fn open_postgres(options: PgConnectOptions, table: Option<&str>) -> Result<PostgresInbox> {
@@ -148,17 +175,18 @@ pub(crate) async fn open_sqlite(path: &Path, table: Option<&str>, create: bool) 
     Ok(store.open(path).await?)
 }
 
-pub(crate) async fn open_redis(url: Url, prefix: Option<&str>) -> Result<RedisInbox> {
+/// Opens all shards of an inbox on Redis. Most have one.
+pub(crate) async fn open_redis(servers: Box<Servers>, prefix: Option<&str>) -> Result<Shards> {
     /// Redis keeps the records of discarded messages and of `inbox exec` for this long. The application's own retention
     /// is unknown, and a record that is deleted too early would let a message run twice.
     const RETENTION: Duration = Duration::from_hours(365 * 24);
-    let address = format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(6379));
+    let address = servers.to_string();
     let mut store = RedisInbox::builder().retention(RETENTION).timeout(PATIENCE);
     if let Some(prefix) = prefix {
         store = store.prefix(prefix);
     }
     store
-        .connect(url)
+        .find_shards(&servers)
         .await
         .map_err(|error: Error| match error.downcast_ref::<redis::RedisError>() {
             Some(cause) if error.kind() != ErrorKind::InvalidInput => unreachable("Redis", &address, cause),
@@ -171,4 +199,30 @@ fn unreachable(what: &str, address: &str, cause: &dyn Display) -> Failure {
         code::FAILED,
         format!("could not connect to {what} at {address}: {cause}; check the URL, and that the server is running"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn several_hosts_are_accepted_or_explained() {
+        for url in [
+            "postgres://127.0.0.1:1,127.0.0.1:2/db",
+            "postgresql:///db?host=a,b",
+            "mysql://u:p@a,b/db",
+        ] {
+            assert!(
+                Location::parse(Some(url)).is_err_and(|failure| failure.message.contains("proxy")),
+                "{url}"
+            );
+        }
+        for url in [
+            "postgres://u:p,q@a/db,1",
+            "redis+cluster://a:1,b:2",
+            "valkey+sentinel://a,b/main",
+        ] {
+            assert!(Location::parse(Some(url)).is_ok(), "{url}");
+        }
+    }
 }
