@@ -9,7 +9,8 @@ use redis::{Pipeline, Value as Reply};
 
 use crate::builder::{Builder, no_hash_tag};
 use crate::keys::{SLOTS, is_among, split_at_tag};
-use crate::schema::{Stored, has_records, require_shards};
+use crate::scan::Scan;
+use crate::schema::{Stored, require_shards};
 use crate::servers::Servers;
 use crate::store::RedisInbox;
 
@@ -128,7 +129,14 @@ impl Builder {
 
 /// Returns whether the inbox has records that were written without shards.
 async fn is_in_use(root: &RedisInbox) -> Result<bool> {
-    Ok(root.schema.survey(&root.shared, u64::MAX).await?.has_old_keys || has_records(&root.shared, u64::MAX).await?)
+    let keys = &root.shared.keys;
+    let mut scan = Scan::starting_with(&root.shared, &keys.prefix).await?;
+    while let Some(names) = scan.next().await? {
+        if names.iter().any(|name| keys.parse_record(name).is_some()) {
+            return Ok(true);
+        }
+    }
+    Ok(root.schema.survey(&root.shared, u64::MAX).await?.has_old_keys)
 }
 
 /// Stores the number of shards, unless another process was faster. Returns the stored number.

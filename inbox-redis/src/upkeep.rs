@@ -28,7 +28,8 @@ impl Upkeep for RedisInbox {
         self.schema.migrate(&self.shared, progress).await
     }
 
-    /// Versions 1 and 2 are recognized by their keys, of which this method searches about 20,000.
+    /// Recognizes version 1 by its keys, of which this method searches about 20,000. Returns `None` for version 2, which
+    /// has the same keys as a current store that is used without `setup`.
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
         self.schema.version(&self.shared).await
     }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use redis::cmd;
 
 pub(crate) use self::v1::OldKeys;
-use crate::scan::{self, Scan};
+use crate::scan;
 use crate::shared::Shared;
 
 /// The number of keys that a quick survey looks at.
@@ -143,9 +143,6 @@ impl Schema {
         if stored <= Some(SchemaVersion::CURRENT) && self.survey(shared, SAMPLE).await?.has_old_keys {
             return Ok(Some(SchemaVersion::V1));
         }
-        if stored.is_none() && has_records(shared, SAMPLE).await? {
-            return Ok(Some(SchemaVersion::V2));
-        }
         Ok(stored)
     }
 
@@ -222,16 +219,4 @@ pub(crate) fn require_shards(shared: &Shared, stored: u16, wanted: u16) -> Resul
         shared.keys.prefix
     );
     Err(Error::new(ErrorKind::Schema, message))
-}
-
-/// Searches about `limit` keys for a record of version 2 or later.
-pub(crate) async fn has_records(shared: &Shared, limit: u64) -> Result<bool> {
-    let mut scan = Scan::starting_with(shared, &shared.keys.prefix).await?;
-    for _ in 0..limit / scan::STEP {
-        let Some(names) = scan.next().await? else { break };
-        if names.iter().any(|name| shared.keys.parse_record(name).is_some()) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -194,7 +194,7 @@ async fn interrupted_migration_is_finished_by_several_processes() {
 async fn version_2_opens_whole() {
     let (server, _) = restore(include_str!("../fixtures/v2.txt")).await;
     let inbox = open(&server, "inbox", GROUP).await;
-    assert_eq!(inbox.store().schema_version().await.unwrap(), Some(SchemaVersion::V2));
+    assert_eq!(inbox.store().schema_version().await.unwrap(), None);
     inbox.probe().await.unwrap();
     inbox.setup().await.unwrap();
     assert_eq!(
