@@ -27,6 +27,7 @@ pages! {
     Testing: "testing.md",
     Migrating: "migrating.md",
     Stores: "stores.md",
+    Postgres: "stores/postgres.md",
     Sqlite: "stores/sqlite.md",
     Redis: "stores/redis.md",
     Retention: "retention.md",

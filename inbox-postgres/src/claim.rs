@@ -4,93 +4,100 @@ use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, InFlight, InboxStore, Key, Processed,
-    Result, Transactions, async_trait, from_ticks,
+    Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, InFlight, InboxStore, Key, Result, Transactions,
+    async_trait,
 };
 
+use crate::connection::{one, rows};
 use crate::driver::{Connection, Pool, Transaction};
 use crate::error;
-use crate::store::{PostgresInbox, rows};
+use crate::identity::Identity;
+use crate::sql::fingerprint;
+use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
-
-// The statement names the conflict target, so that a violation of another unique index is an error and not a duplicate.
-const CLAIM: &str = "\
-INSERT INTO {table} (event_id, consumer_group) VALUES ($1, $2)
-ON CONFLICT (event_id, consumer_group) DO NOTHING";
-
-const CLAIM_WITH_FINGERPRINT: &str = "\
-INSERT INTO {table} (event_id, consumer_group, fingerprint) VALUES ($1, $2, $3)
-ON CONFLICT (event_id, consumer_group) DO NOTHING";
-
-// Inserts the records in the order of the array, so that overlapping batches cannot deadlock.
-const CLAIM_BATCH: &str = "\
-INSERT INTO {table} (event_id, consumer_group)
-SELECT a.event_id, $2 FROM unnest($1::uuid[]) AS a (event_id)
-ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id";
-
-const CLAIM_BATCH_WITH_FINGERPRINTS: &str = "\
-INSERT INTO {table} (event_id, consumer_group, fingerprint)
-SELECT a.event_id, $2, nullif(a.fingerprint, '00000000-0000-0000-0000-000000000000') FROM unnest($1::uuid[], $3::uuid[]) AS a (event_id, fingerprint)
-ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id";
-
-// The table of nats-outbox has no column `fingerprint`. There, this name means the column of `missing`.
-const FIND: &str = "\
-SELECT t.event_id, (extract(epoch FROM t.processed_at) * 1000000)::bigint,
-       (SELECT fingerprint FROM (SELECT t.*) AS record)
-FROM {table} t CROSS JOIN (SELECT NULL::uuid AS fingerprint) AS missing
-WHERE t.event_id = ANY ($1::uuid[]) AND t.consumer_group = $2";
-
-const WRITE_ANSWER: &str = "UPDATE {table} SET answer = $3 WHERE event_id = $1 AND consumer_group = $2";
-
-const FIND_ANSWER: &str = "SELECT answer FROM {table} WHERE event_id = $1 AND consumer_group = $2";
 
 /// The maximum number of attempts per claim. An attempt fails if a purge deletes the existing record before the claim
 /// can read it.
 const ATTEMPTS: usize = 3;
 
-impl<P: Pool> PostgresInbox<P> {
-    async fn claim<C: Connection>(&self, conn: &mut C, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let id = delivery.id().as_uuid();
+/// Who began the transaction in which messages are claimed.
+enum Owner<'a> {
+    Application,
+    /// The store, which needs the transaction's identity to end it.
+    Store(&'a mut Option<Identity>),
+}
+
+/// Claims messages of one group in one transaction.
+struct Claimer<'a, P, C> {
+    store: &'a PostgresInbox<P>,
+    conn: &'a mut C,
+    owner: Owner<'a>,
+    group: &'a ConsumerGroup,
+}
+
+impl<'a, P: Pool> Claimer<'a, P, P::Connection> {
+    fn of_store(store: &'a PostgresInbox<P>, tx: &'a mut PostgresTx<P>, group: &'a ConsumerGroup) -> Self {
+        let (conn, identity) = tx.parts();
+        Self {
+            store,
+            conn,
+            owner: Owner::Store(identity),
+            group,
+        }
+    }
+}
+
+impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
+    const fn of_application(store: &'a PostgresInbox<P>, conn: &'a mut C, group: &'a ConsumerGroup) -> Self {
+        Self {
+            store,
+            conn,
+            owner: Owner::Application,
+            group,
+        }
+    }
+
+    async fn claim(&mut self, delivery: Delivery) -> Result<Claim> {
         for _ in 0..ATTEMPTS {
-            let insert = match fingerprint(delivery) {
-                None => self.query(CLAIM).bind(id).bind(group.as_str()),
-                Some(fingerprint) => {
-                    let insert = self.query(CLAIM_WITH_FINGERPRINT).bind(id).bind(group.as_str());
-                    insert.bind(fingerprint)
-                }
-            };
-            let inserted = conn.execute(insert).await.map_err(error::of_statement::<C>)?;
-            if inserted == 1 {
+            if self.insert(delivery).await? {
                 return Ok(Claim::New);
             }
-            if let Some((_, processed)) = self.find_records(conn, group, vec![id]).await?.pop() {
-                return Ok(Claim::Duplicate(processed));
+            let ids = vec![delivery.id().as_uuid()];
+            if let Some(found) = self.store.find_durable(self.conn, self.group, ids).await?.pop() {
+                return Ok(Claim::Duplicate(found.processed));
             }
         }
         Err(self.record_missing())
     }
 
-    /// Returns the claim of one message, with its values.
-    pub(crate) fn claim_text(&self, group: &ConsumerGroup, delivery: Delivery) -> String {
-        let (table, id) = (&self.table, delivery.id().as_uuid());
-        // With an E, backslashes have the same meaning whatever the server's settings are.
-        let group = group.as_str().replace('\\', r"\\").replace('\'', "''");
-        let (column, value) = match fingerprint(delivery) {
-            None => ("", String::new()),
-            Some(fingerprint) => (", fingerprint", format!(", '{fingerprint}'")),
+    /// Inserts a record, and returns `false` if it exists already.
+    async fn insert(&mut self, delivery: Delivery) -> Result<bool> {
+        let inserts = match delivery.fingerprint() {
+            None => &self.store.sql.claim.plain,
+            Some(_) => &self.store.sql.claim.with_fingerprint,
         };
-        format!(
-            "INSERT INTO {table} (event_id, consumer_group{column}) VALUES ('{id}', E'{group}'{value}) \
-             ON CONFLICT (event_id, consumer_group) DO NOTHING"
-        )
+        let query = |sql| {
+            let mut query = self
+                .store
+                .query(sql)
+                .bind(self.group.as_str())
+                .bind(delivery.id().as_uuid());
+            query.arguments.extend(fingerprint(delivery).map(Into::into));
+            query
+        };
+        match &mut self.owner {
+            Owner::Application => {
+                let inserted = self.conn.execute(query(&inserts.one)).await;
+                Ok(inserted.map_err(error::of_statement::<C>)? == 1)
+            }
+            Owner::Store(identity) => match rows(self.conn, query(&inserts.one_with_identity)).await?.pop() {
+                Some(mut row) => Identity::remember(identity, &mut row).map(|()| true),
+                None => Ok(false),
+            },
+        }
     }
 
-    async fn claim_batch<C: Connection>(
-        &self,
-        conn: &mut C,
-        group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<Claim>> {
+    async fn claim_batch(&mut self, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         let mut claims: Vec<Option<Claim>> = vec![None; deliveries.len()];
         let position = |id: Uuid| deliveries.binary_search_by_key(&id, |delivery| delivery.id().as_uuid());
         for _ in 0..ATTEMPTS {
@@ -99,7 +106,7 @@ impl<P: Pool> PostgresInbox<P> {
             if open.is_empty() {
                 break;
             }
-            for id in self.insert_batch(conn, group, &open).await? {
+            for id in self.insert_batch(&open).await? {
                 if let Ok(position) = position(id) {
                     claims[position] = Some(Claim::New);
                 }
@@ -107,9 +114,9 @@ impl<P: Pool> PostgresInbox<P> {
             let others = deliveries.iter().zip(&claims).filter(|(_, claim)| claim.is_none());
             let others: Vec<Uuid> = others.map(|(delivery, _)| delivery.id().as_uuid()).collect();
             if !others.is_empty() {
-                for (id, processed) in self.find_records(conn, group, others).await? {
-                    if let Ok(position) = position(id) {
-                        claims[position] = Some(Claim::Duplicate(processed));
+                for found in self.store.find_durable(self.conn, self.group, others).await? {
+                    if let Ok(position) = position(found.id) {
+                        claims[position] = Some(Claim::Duplicate(found.processed));
                     }
                 }
             }
@@ -119,51 +126,23 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     /// Inserts the records that do not exist yet, and returns their ids.
-    async fn insert_batch<C: Connection>(
-        &self,
-        conn: &mut C,
-        group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<Uuid>> {
+    async fn insert_batch(&mut self, deliveries: &[Delivery]) -> Result<Vec<Uuid>> {
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
+        let sql = &self.store.sql.claim;
+        let query = |sql| self.store.query(sql).bind(self.group.as_str()).bind(ids);
         let insert = if deliveries.iter().all(|delivery| delivery.fingerprint().is_none()) {
-            self.query(CLAIM_BATCH).bind(ids).bind(group.as_str())
+            query(&sql.plain.batch)
         } else {
-            let fingerprints = deliveries.iter().map(|delivery| fingerprint(*delivery));
-            let fingerprints: Vec<Uuid> = fingerprints.map(Option::unwrap_or_default).collect();
-            let insert = self.query(CLAIM_BATCH_WITH_FINGERPRINTS).bind(ids).bind(group.as_str());
-            insert.bind(fingerprints)
+            let fingerprints = deliveries
+                .iter()
+                .map(|delivery| fingerprint(*delivery).unwrap_or_default());
+            query(&sql.with_fingerprint.batch).bind(fingerprints.collect::<Vec<Uuid>>())
         };
-        let rows = rows(conn, insert).await?;
-        rows.into_iter().map(|mut row| row.take(0)).collect()
-    }
-
-    pub(crate) async fn find_records<C: Connection>(
-        &self,
-        conn: &mut C,
-        group: &ConsumerGroup,
-        ids: Vec<Uuid>,
-    ) -> Result<Vec<(Uuid, Processed)>> {
-        let find = self.query(FIND).bind(ids).bind(group.as_str());
-        let mut records = Vec::new();
-        for mut row in rows(conn, find).await? {
-            let time: Option<i64> = row.take(1)?;
-            let fingerprint: Option<Uuid> = row.take(2)?;
-            let processed = Processed::new(
-                time.and_then(|time| from_ticks(time, Duration::from_micros(1))),
-                fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
-            );
-            records.push((row.take(0)?, processed));
+        let mut row = one(rows(self.conn, insert).await?)?;
+        if let Owner::Store(identity) = &mut self.owner {
+            Identity::remember(identity, &mut row)?;
         }
-        Ok(records)
-    }
-
-    /// Returns the record of `key`.
-    pub(crate) async fn find_record(&self, tx: &mut PostgresTx<P>, key: &Key) -> Result<Option<Processed>> {
-        let mut records = self
-            .find_records(tx.conn(), key.group(), vec![key.id().as_uuid()])
-            .await?;
-        Ok(records.pop().map(|(_, processed)| processed))
+        row.take(3)
     }
 
     /// Creates the error for a claim that neither inserted a record nor found one in several attempts.
@@ -171,7 +150,7 @@ impl<P: Pool> PostgresInbox<P> {
         let message = format!(
             "could not claim the message: {} neither accepts its record nor contains one; remove triggers, rules and \
              row security policies that redirect or hide rows of this table",
-            self.table
+            self.store.sql.names.table
         );
         Error::new(ErrorKind::Schema, message)
     }
@@ -180,18 +159,18 @@ impl<P: Pool> PostgresInbox<P> {
     ///
     /// PostgreSQL has no `ON CONFLICT` that does not wait for locks. A lock timeout is an error, and without a
     /// savepoint it would abort the whole transaction.
-    async fn enter_savepoint<C: Connection>(&self, conn: &mut C, timeout: Duration) -> Result<()> {
+    async fn enter_savepoint(&mut self, timeout: Duration) -> Result<()> {
         let timeout = timeout.as_millis().clamp(1, i32::MAX as u128);
         let sql = format!(
             "SAVEPOINT inbox_claim; SELECT set_config('inbox.lock_timeout', current_setting('lock_timeout'), true); \
              SET LOCAL lock_timeout = {timeout}"
         );
-        conn.run(&sql).await.map_err(error::of_statement::<C>)
+        self.conn.run(&sql).await.map_err(error::of_statement::<C>)
     }
 
     /// Releases the savepoint, and restores the lock timeout. If the claim failed because of the lock timeout, rolls
     /// back to the savepoint and returns `None`.
-    async fn leave_savepoint<C: Connection, T>(&self, conn: &mut C, claim: Result<T>) -> Result<Option<T>> {
+    async fn leave_savepoint<T>(&mut self, claim: Result<T>) -> Result<Option<T>> {
         let (claim, sql) = match claim {
             Ok(claim) => (
                 Some(claim),
@@ -203,62 +182,42 @@ impl<P: Pool> PostgresInbox<P> {
             }
             Err(error) => return Err(error),
         };
-        conn.run(sql).await.map_err(error::of_statement::<C>)?;
+        self.conn.run(sql).await.map_err(error::of_statement::<C>)?;
         Ok(claim)
     }
 
     /// Like [`claim`](Self::claim), but follows the store's wait policy.
-    async fn claim_by_policy<C: Connection>(
-        &self,
-        conn: &mut C,
-        group: &ConsumerGroup,
-        delivery: Delivery,
-    ) -> Result<Claim> {
-        match self.in_flight_after {
-            None => self.claim(conn, group, delivery).await,
-            Some(timeout) => self.claim_within(conn, group, delivery, timeout).await,
+    async fn claim_by_policy(&mut self, delivery: Delivery) -> Result<Claim> {
+        match self.store.in_flight_after {
+            None => self.claim(delivery).await,
+            Some(timeout) => self.claim_within(delivery, timeout).await,
         }
     }
 
-    async fn claim_within<C: Connection>(
-        &self,
-        conn: &mut C,
-        group: &ConsumerGroup,
-        delivery: Delivery,
-        timeout: Duration,
-    ) -> Result<Claim> {
-        self.enter_savepoint(conn, timeout).await?;
-        let claim = self.claim(conn, group, delivery).await;
-        let claim = self.leave_savepoint(conn, claim).await?;
+    async fn claim_within(&mut self, delivery: Delivery, timeout: Duration) -> Result<Claim> {
+        self.enter_savepoint(timeout).await?;
+        let claim = self.claim(delivery).await;
+        let claim = self.leave_savepoint(claim).await?;
         Ok(claim.unwrap_or(Claim::InFlight(InFlight::new())))
     }
 
     /// Like [`claim_batch`](Self::claim_batch), but follows the store's wait policy.
-    async fn claim_batch_by_policy<C: Connection>(
-        &self,
-        conn: &mut C,
-        group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<Claim>> {
-        let Some(timeout) = self.in_flight_after else {
-            return self.claim_batch(conn, group, deliveries).await;
+    async fn claim_batch_by_policy(&mut self, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
+        let Some(timeout) = self.store.in_flight_after else {
+            return self.claim_batch(deliveries).await;
         };
-        self.enter_savepoint(conn, timeout).await?;
-        let claims = self.claim_batch(conn, group, deliveries).await;
-        if let Some(claims) = self.leave_savepoint(conn, claims).await? {
+        self.enter_savepoint(timeout).await?;
+        let claims = self.claim_batch(deliveries).await;
+        if let Some(claims) = self.leave_savepoint(claims).await? {
             return Ok(claims);
         }
         // At least one message is in flight. Find out which by claiming them one by one.
         let mut claims = Vec::with_capacity(deliveries.len());
         for &delivery in deliveries {
-            claims.push(self.claim_within(conn, group, delivery, Duration::ZERO).await?);
+            claims.push(self.claim_within(delivery, Duration::ZERO).await?);
         }
         Ok(claims)
     }
-}
-
-fn fingerprint(delivery: Delivery) -> Option<Uuid> {
-    delivery.fingerprint().map(|print| Uuid::from_bytes(print.into()))
 }
 
 #[async_trait]
@@ -267,7 +226,7 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
 
     /// Takes one round trip for a new message, and two for a duplicate.
     async fn try_claim(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let claim = self.claim_by_policy(tx.conn(), group, delivery).await;
+        let claim = Claimer::of_store(self, tx, group).claim_by_policy(delivery).await;
         tx.close_if_broken(claim)
     }
 
@@ -278,22 +237,26 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let claims = self.claim_batch_by_policy(tx.conn(), group, deliveries).await;
+        let claims = Claimer::of_store(self, tx, group)
+            .claim_batch_by_policy(deliveries)
+            .await;
         tx.close_if_broken(claims)
     }
 
     async fn write_answer(&self, tx: &mut PostgresTx<P>, key: &Key, answer: &[u8]) -> Result<()> {
-        let written = tx.conn().execute(self.keyed(WRITE_ANSWER, key).bind(answer)).await;
-        let written = written.map_err(|error| error::of_answer::<P::Connection>(error, &self.table));
+        let written = tx
+            .conn()
+            .execute(self.keyed(&self.sql.claim.write_answer, key).bind(answer))
+            .await;
+        let written = written.map_err(|error| error::of_answer::<P::Connection>(error, &self.sql.names.table));
         tx.close_if_broken(written.map(drop))
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let mut tx = self.begin_read_committed().await?;
-        let rows = tx.conn().query(self.keyed(FIND_ANSWER, key)).await;
-        let rows = rows.map_err(|error| error::of_answer::<P::Connection>(error, &self.table))?;
+        let answer = self.find_durable_answer(tx.conn(), key).await?;
         self.rollback(tx).await?;
-        rows.into_iter().next().map_or(Ok(None), |mut row| row.take(0))
+        Ok(answer)
     }
 }
 
@@ -305,10 +268,12 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
 #[async_trait]
 impl<P: Pool, T: Transaction> ClaimIn<T> for PostgresInbox<P> {
     async fn claim_in(&self, tx: &mut T, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        self.claim_by_policy(tx, group, delivery).await
+        Claimer::of_application(self, tx, group).claim_by_policy(delivery).await
     }
 
     async fn claim_batch_in(&self, tx: &mut T, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
-        self.claim_batch_by_policy(tx, group, deliveries).await
+        Claimer::of_application(self, tx, group)
+            .claim_batch_by_policy(deliveries)
+            .await
     }
 }

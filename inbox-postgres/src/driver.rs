@@ -48,9 +48,10 @@ mod tokio_postgres;
 
 use std::borrow::Cow;
 use std::error::Error as StdError;
+use std::fmt;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{BoxError, Error, ErrorKind, Result};
+use inbox_core::{BoxError, Error, ErrorKind, Result, async_trait};
 
 /// A pool of connections to PostgreSQL. Clones must be cheap and share the connections.
 #[diagnostic::on_unimplemented(
@@ -76,8 +77,8 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// Begins a transaction in the same way as [`begin`](Self::begin), runs `insert` in the same round trip, and returns
     /// the number of rows that it inserted.
     ///
-    /// Override this method if the driver reports the numbers of rows of several statements. The default implementation
-    /// only begins the transaction, and returns `None`.
+    /// The default implementation only begins the transaction, and returns `None`.
+    #[deprecated(note = "the store calls `begin_with_query` instead, because it needs the inserted row")]
     fn begin_with_insert(
         conn: &mut Self::Connection,
         setup: &str,
@@ -85,6 +86,29 @@ pub trait Pool: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Option<u64>, BoxError>> + Send {
         let _ = insert;
         async move { Self::begin(conn, setup).await.map(|()| None) }
+    }
+
+    /// Begins a transaction in the same way as [`begin`](Self::begin), runs `query` in the same round trip, and returns its
+    /// row, if it has one. All columns are of the type `bigint`.
+    ///
+    /// Override this method if the driver returns the rows of several statements. The default implementation only begins
+    /// the transaction, and returns `None`.
+    fn begin_with_query(
+        conn: &mut Self::Connection,
+        setup: &str,
+        query: &str,
+    ) -> impl Future<Output = Result<Option<Row>, BoxError>> + Send {
+        let _ = query;
+        async move { Self::begin(conn, setup).await.map(|()| None) }
+    }
+
+    /// Opens a connection with the pool's options that does not count towards the pool's limit. The store uses it to renew
+    /// leases and to cancel statements while handlers occupy the pool. [`Connection::cause`] of the pool's connections must
+    /// understand its errors.
+    ///
+    /// The default implementation returns `None`, and the store then waits for the pool.
+    fn open_spare(&self) -> impl Future<Output = Result<Option<SpareConnection>, BoxError>> + Send {
+        async { Ok(None) }
     }
 
     /// Ends the transaction by running `statements`, the last of which is `COMMIT` or `ROLLBACK`.
@@ -126,6 +150,43 @@ pub trait Connection: Send {
 )]
 pub trait Transaction: Connection {}
 
+/// A connection outside the pool, as [`Pool::open_spare`] returns it.
+pub struct SpareConnection(Box<dyn Transact>);
+
+impl SpareConnection {
+    /// Wraps a connection that is in no transaction, and that closes when it is dropped.
+    pub fn new(conn: impl Connection + 'static) -> Self {
+        Self(Box::new(conn))
+    }
+
+    /// Begins a transaction, and runs `setup`, `query` and `end`.
+    pub(crate) async fn transact(&mut self, setup: &str, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError> {
+        self.0.transact(setup, query, end).await
+    }
+}
+
+impl fmt::Debug for SpareConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SpareConnection").finish_non_exhaustive()
+    }
+}
+
+/// Hides the type of a connection. [`Connection`] cannot be a trait object.
+#[async_trait]
+trait Transact: Send {
+    async fn transact(&mut self, setup: &str, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError>;
+}
+
+#[async_trait]
+impl<C: Connection> Transact for C {
+    async fn transact(&mut self, setup: &str, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError> {
+        self.run(&format!("BEGIN; {setup}")).await?;
+        let rows = self.query(query).await?;
+        self.run(end).await?;
+        Ok(rows)
+    }
+}
+
 /// An SQL statement with its arguments.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -140,6 +201,15 @@ pub struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
+    /// Creates a query that is rare, or whose best plan depends on its arguments.
+    pub(crate) fn unprepared(sql: impl Into<String>) -> Self {
+        Self {
+            sql: sql.into(),
+            arguments: Vec::new(),
+            prepared: false,
+        }
+    }
+
     pub(crate) fn bind(mut self, argument: impl Into<Value<'a>>) -> Self {
         self.arguments.push(argument.into());
         self
@@ -205,6 +275,21 @@ impl<T: Column> Column for Option<T> {
             return Some(None);
         }
         T::read(value).map(Some)
+    }
+}
+
+/// A `boolean` that was cast to `text`.
+impl Column for bool {
+    fn read(value: Value<'static>) -> Option<Self> {
+        String::read(value)?.parse().ok()
+    }
+}
+
+/// The bytes of any number of ids. One such value is cheaper to send and read than a row per id.
+impl Column for Vec<Uuid> {
+    fn read(value: Value<'static>) -> Option<Self> {
+        let bytes = Option::<Vec<u8>>::read(value)?.unwrap_or_default();
+        bytes.chunks(16).map(|id| Uuid::from_slice(id).ok()).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::error::Error as StdError;
 
-use inbox_core::{BoxError, Error, ErrorKind};
+use inbox_core::{BoxError, EarlyEnd, Error, ErrorKind};
 
 use crate::driver::{Cause, Connection};
 
@@ -30,6 +30,8 @@ fn kind_of_code(code: &str) -> ErrorKind {
         "25006" | "57P01" | "57P02" | "57P03" | "57P05" | "25P03" | "25P04" | "26000" | "42P05" => {
             ErrorKind::Unavailable
         }
+        // system_error, io_error, database_dropped (on a standby)
+        "58000" | "58030" | "57P04" => ErrorKind::Unavailable,
         // connection_exception, insufficient_resources
         _ if code.starts_with("08") || code.starts_with("53") => ErrorKind::Unavailable,
         _ => ErrorKind::Store,
@@ -82,7 +84,7 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
         // rule), string_data_right_truncation
         (_, "42703" | "42P10" | "42804" | "0A000" | "22001") => (
             ErrorKind::Schema,
-            format!("a table is not suitable for an inbox: {text}; compare it with `setup_sql`"),
+            format!("a table is not suitable for an inbox: {text}; call `setup`, or compare it with `setup_sql`"),
         ),
         // integrity_constraint_violation: no claim violates a constraint of the table that `setup` creates
         (_, code) if code.starts_with("23") => (
@@ -121,7 +123,8 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
             ErrorKind::Conflict,
             format!("another transaction conflicts with this one: {text}"),
         ),
-        (ErrorKind::Unavailable, _) => (ErrorKind::Unavailable, format!("the database is unavailable: {text}")),
+        // program_limit_exceeded: the server has run out of transaction ids, and refuses writes until a vacuum
+        (ErrorKind::Unavailable, _) | (_, "54000") => (ErrorKind::Unavailable, format!("the database is unavailable: {text}")),
         (kind, _) => (kind, format!("a statement on the inbox's tables failed: {text}")),
     };
     Error::new(kind, message).with_source(error)
@@ -131,8 +134,8 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
 pub(crate) fn of_setup<C: Connection>(error: BoxError, sql: &str) -> Error {
     if let (ErrorKind::Denied, _, text) = parts::<C>(&error) {
         let message = format!(
-            "could not create the inbox's tables: {text}; run the following SQL as a privileged role, and grant this \
-             role SELECT, INSERT, UPDATE and DELETE on the tables:\n{sql}"
+            "could not create or migrate the inbox's tables: {text}; run the following SQL as a privileged role, and \
+             grant this role SELECT, INSERT, UPDATE and DELETE on the tables:\n{sql}"
         );
         return Error::new(ErrorKind::Denied, message).with_source(error);
     }
@@ -157,6 +160,8 @@ pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
             "the server is a standby: {}; connect to the primary",
             message_of(&*error)
         ),
+        // object_not_in_prerequisite_state: ALLOW_CONNECTIONS is off
+        Some("55000") => format!("the database is closed for maintenance: {}", message_of(&*error)),
         // in_failed_sql_transaction
         Some("25P02") => "the connection pool returned a connection that is still in a failed transaction; find out \
                           which part of the application does not end its transaction"
@@ -198,6 +203,30 @@ pub(crate) fn of_commit<C: Connection>(error: BoxError) -> Error {
     }
 }
 
+/// Converts the error of a commit that was followed by a wait for standbys. A cancellation may have ended either.
+pub(crate) fn of_confirmed_commit<C: Connection>(error: BoxError) -> Error {
+    match parts::<C>(&error) {
+        (ErrorKind::Busy, _, text) => outcome_unknown(&text).with_source(error),
+        _ => of_commit::<C>(error),
+    }
+}
+
+/// Completes the error of a commit or rollback, once it is proven that the handler had committed.
+pub(crate) fn of_early_commit<C: Connection>(error: Error) -> Error {
+    // no_active_sql_transaction: the handler began no other transaction, so each later statement committed itself
+    if error.source().and_then(code_of::<C>).as_deref() == Some("25P01") {
+        return error.with_early_end(EarlyEnd::Committed);
+    }
+    handler_ended_it(error.into()).with_early_end(EarlyEnd::PartlyCommitted)
+}
+
+/// Returns whether the error of a rollback belongs to an earlier statement whose future was dropped. sqlx returns such an
+/// error instead of sending the next statement.
+pub(crate) fn is_left_over<C: Connection>(error: &(dyn StdError + 'static)) -> bool {
+    let is_own = |code: &str| matches!(code, "25P01" | "3B001") || kind_of_code(code) == ErrorKind::Unavailable;
+    code_of::<C>(error).is_some_and(|code| !is_own(&code))
+}
+
 /// Converts the error of a rollback.
 pub(crate) fn of_rollback<C: Connection>(error: BoxError) -> Error {
     match parts::<C>(&error) {
@@ -210,7 +239,7 @@ pub(crate) fn outcome_unknown(cause: &str) -> Error {
     Error::new(
         ErrorKind::OutcomeUnknown,
         format!(
-            "the connection was lost during the commit, so the message may or may not be processed: {cause}; \
+            "the commit was not confirmed, so the message may or may not be processed: {cause}; \
              process it again, and do not undo anything: if the commit succeeded, it is a duplicate"
         ),
     )

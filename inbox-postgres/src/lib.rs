@@ -119,6 +119,9 @@
 //! `synchronous_commit = off`, or after a failover to a standby server that has not received the commit.
 //! [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings.
 //!
+//! With synchronous standbys, the store reports a commit or a duplicate only after they have the record. Grant your role
+//! `pg_read_all_stats`, so that the store can see their positions.
+//!
 //! # Requirements
 //!
 //! PostgreSQL 12 or later, a tokio runtime, and one of these drivers: sqlx 0.9.1 or later, deadpool-postgres 0.14 or
@@ -127,10 +130,19 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod backlog;
+mod check;
 mod claim;
+mod connection;
 pub mod driver;
 mod error;
+mod identity;
+mod interrupt;
 mod pending;
+mod record;
+mod setup;
+mod sql;
+mod standby;
 mod store;
 mod tx;
 mod upkeep;

@@ -2,16 +2,23 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use inbox_core::{
-    ConsumerGroup, Delivery, ErrorKind, Pending, Result, Transactions, WaitPolicy, async_trait, check_name,
+    ConsumerGroup, Delivery, Error, ErrorKind, Key, Pending, Result, Transactions, WaitPolicy, async_trait,
 };
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
+use crate::backlog::Backlog;
+use crate::connection::{Spare, one};
 use crate::driver::{Cause, Connection, Pool, Query, Row};
 use crate::error;
+use crate::identity::HAS_STANDBYS;
+use crate::interrupt::Interrupter;
+use crate::sql::{Names, Statements};
+use crate::standby::Standbys;
 use crate::tx::PostgresTx;
 
 /// A store that keeps its records in a PostgreSQL table. Cheap to clone.
@@ -55,20 +62,26 @@ use crate::tx::PostgresTx;
 #[derive(Clone)]
 pub struct PostgresInbox<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sqlx"))] P> {
     pool: P,
-    /// The quoted name of the schema, if one was set.
-    pub(crate) schema: Option<String>,
-    /// The name of the table, as it was set.
-    name: String,
-    /// The table, quoted, with its schema.
-    pub(crate) table: String,
-    /// The table of pending messages.
-    pub(crate) pending: String,
+    pub(crate) sql: Arc<Statements>,
+    pub(crate) shared: Arc<Shared>,
     /// How long a claim waits for another transaction before it returns `InFlight`. `None` if it never does.
     pub(crate) in_flight_after: Option<Duration>,
     longest_wait: Duration,
     prepared: bool,
-    /// The statements at the beginning of each transaction.
+}
+
+/// What the clones of a store share. Each task has its own spare connection, so that none waits for another.
+pub(crate) struct Shared {
+    /// The statements at the beginning of a handler's transaction.
     setup: String,
+    /// The same for a task of the store itself.
+    pub(crate) read_committed: String,
+    /// A statement that repeats the settings of the pool's connections.
+    pub(crate) session: OnceLock<String>,
+    pub(crate) renewals: Spare,
+    interruptions: Spare,
+    pub(crate) standbys: Standbys,
+    pub(crate) backlog: Backlog,
 }
 
 impl<P: Pool> PostgresInbox<P> {
@@ -89,6 +102,7 @@ impl<P: Pool> PostgresInbox<P> {
             wait: WaitPolicy::Wait,
             longest_wait: Duration::from_secs(5),
             prepared: true,
+            partitions: 1,
         }
     }
 
@@ -97,70 +111,57 @@ impl<P: Pool> PostgresInbox<P> {
         &self.pool
     }
 
-    /// A query in which `{table}` is the inbox's table and `{pending}` that of pending messages.
-    pub(crate) fn query<'a>(&self, sql: &str) -> Query<'a> {
+    pub(crate) fn query<'a>(&self, sql: impl Into<String>) -> Query<'a> {
         Query {
-            sql: self.sql(sql),
-            arguments: Vec::new(),
             prepared: self.prepared,
+            ..Query::unprepared(sql)
         }
     }
 
-    pub(crate) fn sql(&self, sql: &str) -> String {
-        sql.replace("{table}", &self.table).replace("{pending}", &self.pending)
-    }
-
-    /// The name of an index, quoted.
-    pub(crate) fn index(&self, suffix: &str) -> String {
-        quoted(&format!("{}_{suffix}", self.name))
+    /// Creates a query whose first arguments are the group and the id.
+    pub(crate) fn keyed<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
+        self.query(sql).bind(key.group().as_str()).bind(key.id().as_uuid())
     }
 
     /// Opens a transaction for a task of the store itself. Each of its statements sees what was committed before.
     pub(crate) async fn begin_read_committed(&self) -> Result<PostgresTx<P>> {
-        let setup = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {}", self.setup);
-        let tx = PostgresTx::begin(&self.pool, &setup).await;
-        tx.map_err(error::of_begin::<P::Connection>)
+        self.begin_with(&self.shared.read_committed).await
     }
 
-    /// Runs a query in a transaction of the store.
-    pub(crate) async fn rows(&self, tx: &mut PostgresTx<P>, query: Query<'_>) -> Result<Vec<Row>> {
-        let rows = rows(tx.conn(), query).await;
-        tx.close_if_broken(rows)
+    pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
+        let tx = PostgresTx::begin(self.interrupter(), setup).await;
+        tx.map_err(error::of_begin::<P::Connection>)
     }
 
     /// Runs a query in a separate transaction.
     pub(crate) async fn run(&self, query: Query<'_>) -> Result<Vec<Row>> {
         let mut tx = self.begin_read_committed().await?;
-        let rows = self.rows(&mut tx, query).await?;
+        let rows = tx.rows(query).await?;
         self.commit(tx).await?;
         Ok(rows)
     }
 
-    /// Runs a query that returns the changed row. Returns whether there was one.
-    pub(crate) async fn change(&self, query: Query<'_>) -> Result<bool> {
-        Ok(!self.run(query).await?.is_empty())
+    fn interrupter(&self) -> Interrupter<P> {
+        Interrupter {
+            pool: self.pool.clone(),
+            spare: self.shared.interruptions.clone(),
+        }
     }
-}
-
-/// Runs a query on any connection.
-pub(crate) async fn rows<C: Connection>(conn: &mut C, query: Query<'_>) -> Result<Vec<Row>> {
-    conn.query(query).await.map_err(error::of_statement::<C>)
 }
 
 /// Beginning, committing and rolling back take one round trip each. (With SeaORM, beginning takes two.)
 #[async_trait]
 impl<P: Pool> Transactions for PostgresInbox<P> {
     async fn begin(&self) -> Result<PostgresTx<P>> {
-        let tx = PostgresTx::begin(&self.pool, &self.setup).await;
-        tx.map_err(error::of_begin::<P::Connection>)
+        self.begin_with(&self.shared.setup).await
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(PostgresTx<P>, bool)> {
         if self.in_flight_after.is_some() {
             return Ok((self.begin().await?, false));
         }
-        let begun = PostgresTx::begin_with_insert(&self.pool, &self.setup, &self.claim_text(group, delivery)).await;
-        match begun {
+        let claim = self.sql.claim.with_values(group, delivery);
+        match PostgresTx::begin_with_claim(self.interrupter(), &self.shared.setup, &claim).await {
             Ok(begun) => Ok(begun),
             // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
             Err(error) if matches!(P::Connection::cause(&*error), Some(Cause::Server(_))) => {
@@ -171,11 +172,27 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     async fn commit(&self, tx: PostgresTx<P>) -> Result<()> {
-        tx.commit().await.map_err(error::of_commit::<P::Connection>)
+        tx.commit().await
     }
 
     async fn rollback(&self, tx: PostgresTx<P>) -> Result<()> {
-        tx.rollback().await.map_err(error::of_rollback::<P::Connection>)
+        tx.rollback().await
+    }
+
+    /// Also fails while synchronous standbys are missing, because every commit would wait for them.
+    async fn ready(&self) -> Result<()> {
+        let mut tx = self.begin_read_committed().await?;
+        let state = format!("SELECT current_setting('transaction_read_only'), {HAS_STANDBYS}");
+        let mut state = one(tx.rows(self.query(state)).await?)?;
+        if state.take::<String>(0)? == "on" {
+            let message = "the database is read-only; connect to the primary";
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
+        self.require_current_version(&mut tx).await?;
+        if state.take::<i64>(1)? != 0 {
+            self.shared.standbys.confirm(&self.pool, tx.conn()).await?;
+        }
+        tx.rollback().await
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -194,7 +211,7 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
 impl<P> fmt::Debug for PostgresInbox<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresInbox")
-            .field("table", &self.table)
+            .field("table", &self.sql.names.table)
             .field("in_flight_after", &self.in_flight_after)
             .field("longest_wait", &self.longest_wait)
             .field("prepared", &self.prepared)
@@ -212,6 +229,7 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     wait: WaitPolicy,
     longest_wait: Duration,
     prepared: bool,
+    partitions: u16,
 }
 
 impl<P> Builder<P> {
@@ -260,31 +278,41 @@ impl<P> Builder<P> {
         self
     }
 
+    /// Sets into how many partitions `setup` divides a new table of records, by a hash of the message id. The default is
+    /// 1, which is a plain table. An existing table stays as it is, and works with any value.
+    ///
+    /// PostgreSQL can vacuum partitions in parallel, which helps with hundreds of millions of records.
+    pub const fn hash_partitions(mut self, partitions: u16) -> Self {
+        self.partitions = partitions;
+        self
+    }
+
     /// Creates the store, without connecting to the database.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if a name is empty, contains a control character, or is too long. The limit
-    /// is 63 bytes for a schema and 50 bytes for a table.
+    /// is 63 bytes for a schema and 50 bytes for a table. Also if the number of partitions is not from 1 to 256.
     pub fn build(self) -> Result<PostgresInbox<P>> {
-        check_name("table name", &self.table, 50)?;
-        let schema = match &self.schema {
-            Some(schema) => {
-                check_name("schema name", schema, 63)?;
-                Some(quoted(schema))
-            }
-            None => None,
-        };
-        let prefix = schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
-        let pending = self.table.strip_suffix("_events").unwrap_or(&self.table);
+        let names = Names::new(self.schema.as_deref(), &self.table)?;
+        if !(1..=256).contains(&self.partitions) {
+            let given = self.partitions.to_string();
+            return Err(Error::invalid("number of partitions", &given, "use 1 to 256"));
+        }
         // PostgreSQL takes 0 for no timeout.
         let lock_timeout = self.longest_wait.as_millis().clamp(1, i32::MAX as u128);
+        let setup = format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox");
         Ok(PostgresInbox {
-            table: format!("{prefix}{}", quoted(&self.table)),
-            pending: format!("{prefix}{}", quoted(&format!("{pending}_pending"))),
-            setup: format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox"),
-            name: self.table,
-            schema,
+            sql: Arc::new(Statements::new(names, self.partitions)),
+            shared: Arc::new(Shared {
+                read_committed: format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {setup}"),
+                setup,
+                session: OnceLock::new(),
+                renewals: Spare::default(),
+                interruptions: Spare::default(),
+                standbys: Standbys::new(),
+                backlog: Backlog::default(),
+            }),
             pool: self.pool,
             in_flight_after: match self.wait {
                 WaitPolicy::Wait => None,
@@ -295,8 +323,4 @@ impl<P> Builder<P> {
             prepared: self.prepared,
         })
     }
-}
-
-fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }

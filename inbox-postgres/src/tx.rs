@@ -2,12 +2,22 @@
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
+use std::panic::AssertUnwindSafe;
 
-use inbox_core::{BoxError, ErrorKind, Result};
+use inbox_core::{BoxError, EarlyEnd, Error, ErrorKind, Result};
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
-use crate::driver::Pool;
+use crate::connection::{Borrowed, one, rows};
+use crate::driver::{Connection, Pool, Query, Row};
+use crate::identity::Identity;
+use crate::interrupt::Interrupter;
+use crate::{error, standby};
+
+// Both first use the savepoint that `begin` set. That fails if the handler ended the transaction, and `RELEASE` also
+// fails after a failed statement. Without this check, `COMMIT` of a failed transaction would roll back without an error.
+const COMMIT: &str = "RELEASE SAVEPOINT inbox; COMMIT";
+const ROLLBACK: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK";
 
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
 ///
@@ -25,65 +35,134 @@ use crate::driver::Pool;
 ///
 /// The transaction dereferences to a type of your database driver, such as sqlx's `PgConnection`. To set a savepoint
 /// with sqlx, call `begin` on it. **Do not send `COMMIT` or `ROLLBACK`**, because the store does that. If a handler
-/// sends one of them, the store returns [`ErrorKind::TransactionEnded`](inbox_core::ErrorKind::TransactionEnded).
+/// sends one of them, the store returns [`ErrorKind::TransactionEnded`].
 ///
-/// Dropping the transaction closes the connection, and the server then rolls back.
+/// Dropping the transaction closes the connection, and the server then rolls back. If a message was claimed, this and a
+/// rollback also stop a statement that is still running.
 pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(feature = "sqlx"))] P: Pool> {
-    /// `None` only at the end.
-    conn: Option<P::Connection>,
+    conn: Borrowed<P>,
+    /// Known from the first claim until the transaction ends.
+    identity: Option<Identity>,
+    /// Wrapped so that the auto traits of the transaction depend only on those of the connection.
+    interrupter: AssertUnwindSafe<Box<Interrupter<P>>>,
     /// Whether to close the connection after the transaction.
     broken: bool,
 }
 
 impl<P: Pool> PostgresTx<P> {
     /// Begins a transaction, and runs `setup` in it, which must also set the savepoint `inbox`.
-    pub(crate) async fn begin(pool: &P, setup: &str) -> Result<Self, BoxError> {
-        let mut tx = Self::acquire(pool).await?;
+    pub(crate) async fn begin(interrupter: Interrupter<P>, setup: &str) -> Result<Self, BoxError> {
+        let mut tx = Self::acquire(interrupter).await?;
         P::begin(tx.conn(), setup).await?;
         Ok(tx)
     }
 
-    /// Like [`begin`](Self::begin), but also runs `insert` if the driver can do that in the same round trip. Returns
-    /// whether this has inserted a row.
-    pub(crate) async fn begin_with_insert(pool: &P, setup: &str, insert: &str) -> Result<(Self, bool), BoxError> {
-        let mut tx = Self::acquire(pool).await?;
-        let inserted = P::begin_with_insert(tx.conn(), setup, insert).await?;
-        Ok((tx, inserted == Some(1)))
+    /// Like [`begin`](Self::begin), but also runs `claim` if the driver can do that in the same round trip. Returns
+    /// whether this has inserted a record.
+    pub(crate) async fn begin_with_claim(
+        interrupter: Interrupter<P>,
+        setup: &str,
+        claim: &str,
+    ) -> Result<(Self, bool), BoxError> {
+        let mut tx = Self::acquire(interrupter).await?;
+        let Some(mut row) = P::begin_with_query(tx.conn(), setup, claim).await? else {
+            return Ok((tx, false));
+        };
+        Identity::remember(&mut tx.identity, &mut row)?;
+        Ok((tx, true))
     }
 
-    async fn acquire(pool: &P) -> Result<Self, BoxError> {
+    async fn acquire(interrupter: Interrupter<P>) -> Result<Self, BoxError> {
         Ok(Self {
-            conn: Some(pool.acquire().await?),
+            conn: Borrowed::acquire(&interrupter.pool).await?,
+            identity: None,
+            interrupter: AssertUnwindSafe(Box::new(interrupter)),
             broken: false,
         })
     }
 
-    /// Commits the transaction. First releases the savepoint that `begin` set. That fails if a statement in the
-    /// transaction failed, or if the handler ended the transaction. Without this check, `COMMIT` of a failed
-    /// transaction would roll back without an error.
-    pub(crate) async fn commit(self) -> Result<(), BoxError> {
-        self.end("RELEASE SAVEPOINT inbox; COMMIT").await
+    pub(crate) async fn commit(mut self) -> Result<()> {
+        // A commit is never interrupted, because that would make it visible before the standbys have it.
+        let identity = self.identity.take();
+        let ended = if identity.is_some_and(|identity| identity.has_standbys) {
+            let ended = P::end(self.conn(), &standby::confirmed(COMMIT)).await;
+            ended.map_err(error::of_confirmed_commit::<P::Connection>)
+        } else {
+            P::end(self.conn(), COMMIT)
+                .await
+                .map_err(error::of_commit::<P::Connection>)
+        };
+        self.finish(ended, identity).await
     }
 
-    /// Rolls back the transaction. Fails if the handler had already ended it.
-    pub(crate) async fn rollback(self) -> Result<(), BoxError> {
-        self.end("ROLLBACK TO SAVEPOINT inbox; ROLLBACK").await
+    pub(crate) async fn rollback(mut self) -> Result<()> {
+        let conn = self.conn.get_mut();
+        let roll_back = async {
+            match P::end(conn, ROLLBACK).await {
+                Err(error) if error::is_left_over::<P::Connection>(&*error) => P::end(conn, ROLLBACK).await,
+                ended => ended,
+            }
+        };
+        let ended = tokio::select! {
+            biased;
+            ended = roll_back => ended,
+            never = self.interrupter.keep_cancelling(self.identity) => match never {},
+        };
+        let identity = self.identity.take();
+        self.finish(ended.map_err(error::of_rollback::<P::Connection>), identity)
+            .await
     }
 
-    async fn end(mut self, statements: &str) -> Result<(), BoxError> {
-        P::end(self.conn(), statements).await?;
-        if !self.broken {
-            // Returns the connection to the pool.
-            self.conn = None;
+    /// Returns the connection to the pool if the transaction ended as planned. If it ended earlier, finds out how.
+    async fn finish(mut self, ended: Result<()>, identity: Option<Identity>) -> Result<()> {
+        match ended {
+            Ok(()) if !self.broken => {
+                self.conn.give_back();
+                Ok(())
+            }
+            Err(error) if error.kind() == ErrorKind::TransactionEnded => match self.was_committed(identity).await {
+                Ok(true) => Err(error::of_early_commit::<P::Connection>(error)),
+                Ok(false) => Err(error.with_early_end(EarlyEnd::RolledBack)),
+                Err(cause) => {
+                    let message = format!("{error}; it is unknown whether the transaction was committed");
+                    Err(Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause))
+                }
+            },
+            ended => ended,
         }
-        Ok(())
+    }
+
+    /// Asks the server about this very transaction. A record would prove nothing: a failed statement frees the claims at
+    /// once, so another consumer may have written it.
+    async fn was_committed(&mut self, identity: Option<Identity>) -> Result<bool, BoxError> {
+        let Some(identity) = identity else { return Ok(false) };
+        self.conn().run("ROLLBACK; BEGIN").await?;
+        let status = Query::unprepared("SELECT pg_catalog.txid_status($1)").bind(identity.transaction);
+        let is_committed = one(self.rows(status).await?)?.take::<String>(0)? == "committed";
+        if is_committed && identity.has_standbys {
+            self.conn().run(&standby::confirmed("COMMIT")).await?;
+        }
+        Ok(is_committed)
     }
 
     pub(crate) fn conn(&mut self) -> &mut P::Connection {
-        match &mut self.conn {
-            Some(conn) => conn,
-            None => unreachable!("the transaction has ended"),
-        }
+        self.conn.get_mut()
+    }
+
+    pub(crate) fn parts(&mut self) -> (&mut P::Connection, &mut Option<Identity>) {
+        (self.conn.get_mut(), &mut self.identity)
+    }
+
+    pub(crate) async fn rows(&mut self, query: Query<'_>) -> Result<Vec<Row>> {
+        let rows = rows(self.conn(), query).await;
+        self.close_if_broken(rows)
+    }
+
+    /// Runs a query whose only row starts with the transaction's identity.
+    pub(crate) async fn row_with_identity(&mut self, query: Query<'_>) -> Result<Row> {
+        let mut row = one(self.rows(query).await?)?;
+        Identity::remember(&mut self.identity, &mut row)?;
+        Ok(row)
     }
 
     /// Closes the connection after the transaction if `result` says that the server does not answer or is no longer the
@@ -95,10 +174,9 @@ impl<P: Pool> PostgresTx<P> {
 }
 
 impl<P: Pool> Drop for PostgresTx<P> {
-    /// Closes the connection unless the server has confirmed the end of the transaction.
     fn drop(&mut self) {
-        if let Some(conn) = self.conn.take() {
-            P::close(conn);
+        if let Some(identity) = self.identity {
+            Interrupter::clone(&self.interrupter).terminate_later(identity);
         }
     }
 }
@@ -107,10 +185,7 @@ impl<P: Pool<Connection: Deref>> Deref for PostgresTx<P> {
     type Target = <P::Connection as Deref>::Target;
 
     fn deref(&self) -> &Self::Target {
-        match &self.conn {
-            Some(conn) => conn,
-            None => unreachable!("the transaction has ended"),
-        }
+        self.conn.get()
     }
 }
 

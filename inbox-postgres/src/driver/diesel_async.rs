@@ -2,6 +2,7 @@
 
 use std::error::Error as StdError;
 
+use deadpool::managed::Manager as _;
 use diesel::connection::TransactionManagerStatus;
 use diesel::deserialize::{self, FromSql, QueryableByName};
 use diesel::pg::Pg;
@@ -15,13 +16,21 @@ use diesel_async::pooled_connection::deadpool::{Object, Pool as DieselPool, Pool
 use diesel_async::{AnsiTransactionManager, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection, TransactionManager};
 use inbox_core::{BoxError, Error, ErrorKind};
 
-use super::{Cause, Connection, Pool, Query, Row, Transaction, Value};
+use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
 
 impl Pool for DieselPool<AsyncPgConnection> {
     type Connection = Object<AsyncPgConnection>;
 
     async fn acquire(&self) -> Result<Self::Connection, BoxError> {
         Ok(self.get().await?)
+    }
+
+    async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
+        if self.is_closed() {
+            return Ok(None);
+        }
+        let conn = self.manager().create().await?;
+        Ok(Some(SpareConnection::new(Unpooled(conn))))
     }
 
     async fn begin(conn: &mut Self::Connection, setup: &str) -> Result<(), BoxError> {
@@ -72,6 +81,27 @@ forward!(Object<AsyncPgConnection>: |conn| &mut **conn);
 impl Transaction for AsyncPgConnection {}
 
 impl Transaction for Object<AsyncPgConnection> {}
+
+/// A spare connection. Diesel does not know about its transactions.
+struct Unpooled(AsyncPgConnection);
+
+impl Connection for Unpooled {
+    async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
+        Ok(Raw(query).load(&mut self.0).await?)
+    }
+
+    async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {
+        Ok(Raw(query).execute(&mut self.0).await?.try_into()?)
+    }
+
+    async fn run(&mut self, statements: &str) -> Result<(), BoxError> {
+        self.0.run(statements).await
+    }
+
+    fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
+        cause(error)
+    }
+}
 
 /// Returns an error outside of a transaction, where claims could lose messages. The type does not show the difference.
 fn check_transaction(conn: &mut AsyncPgConnection) -> Result<(), BoxError> {

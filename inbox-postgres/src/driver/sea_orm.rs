@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, ErrorKind};
 use sea_orm::{
-    ConnAcquireErr, ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, RuntimeErr, Statement,
-    TransactionTrait,
+    ConnAcquireErr, ConnectionTrait, DatabaseConnection, DatabaseConnectionType, DatabaseTransaction, DbBackend, DbErr,
+    RuntimeErr, Statement, TransactionTrait,
 };
 
-use super::{Cause, Connection, Pool, Query, Row, Transaction, Value};
+use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
 
 /// A transaction of the store.
 #[derive(Debug)]
@@ -30,6 +30,13 @@ impl Pool for DatabaseConnection {
 
     async fn acquire(&self) -> Result<PoolTransaction, BoxError> {
         Ok(PoolTransaction(TransactionTrait::begin(self).await?))
+    }
+
+    async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
+        if !matches!(self.inner, DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
+            return Ok(None);
+        }
+        self.get_postgres_connection_pool().open_spare().await
     }
 
     /// `acquire` has already begun the transaction.
@@ -95,7 +102,11 @@ fn argument(value: Value<'_>) -> sea_orm::Value {
 }
 
 fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
-    Some(Cause::Driver(match error.downcast_ref()? {
+    let Some(error) = error.downcast_ref() else {
+        // Spare connections are those of sqlx.
+        return super::sqlx::cause(error);
+    };
+    Some(Cause::Driver(match error {
         DbErr::Conn(RuntimeErr::SqlxError(error))
         | DbErr::Exec(RuntimeErr::SqlxError(error))
         | DbErr::Query(RuntimeErr::SqlxError(error)) => return super::sqlx::cause(&**error),

@@ -7,13 +7,23 @@ use sqlx::pool::PoolConnection;
 use sqlx::postgres::{PgArguments, PgColumn, PgRow};
 use sqlx::{AssertSqlSafe, Column, Connection as _, Error, PgConnection, PgPool, Postgres, Row as _, TypeInfo};
 
-use super::{Cause, Connection, Pool, Query, Row, Transaction, Value};
+use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
 
 impl Pool for PgPool {
     type Connection = PoolConnection<Postgres>;
 
     async fn acquire(&self) -> Result<Self::Connection, BoxError> {
         Ok(Self::acquire(self).await?)
+    }
+
+    async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
+        if self.is_closed() {
+            return Ok(None);
+        }
+        // Only a pool runs the hook `after_connect`.
+        let options = self.options().clone().min_connections(0).max_connections(1);
+        let pool = options.connect_lazy_with((*self.connect_options()).clone());
+        Ok(Some(SpareConnection::new(pool.acquire().await?.detach())))
     }
 
     async fn begin(conn: &mut Self::Connection, setup: &str) -> Result<(), BoxError> {

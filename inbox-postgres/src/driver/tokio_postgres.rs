@@ -3,12 +3,13 @@
 use std::error::Error as StdError;
 use std::ops::Deref;
 
+use deadpool::managed::Manager as _;
 use deadpool_postgres::tokio_postgres::types::{ToSql, Type};
 use deadpool_postgres::tokio_postgres::{self, Client, Error, SimpleQueryMessage, Statement};
 use deadpool_postgres::{ClientWrapper, Object, PoolError, StatementCache};
 use inbox_core::{BoxError, ErrorKind};
 
-use super::{Cause, Connection, Pool, Query, Row, Transaction, Value};
+use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
 
 /// A client with an open transaction.
 ///
@@ -32,6 +33,14 @@ impl Pool for deadpool_postgres::Pool {
         Ok(PoolClient(self.get().await?))
     }
 
+    async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
+        if self.is_closed() {
+            return Ok(None);
+        }
+        let conn = self.manager().create().await?;
+        Ok(Some(SpareConnection::new(Unpooled(conn))))
+    }
+
     async fn begin_with_insert(conn: &mut PoolClient, setup: &str, insert: &str) -> Result<Option<u64>, BoxError> {
         let results = conn.simple_query(&format!("BEGIN; {setup}; {insert}")).await?;
         Ok(match results.last() {
@@ -40,10 +49,22 @@ impl Pool for deadpool_postgres::Pool {
         })
     }
 
+    async fn begin_with_query(conn: &mut PoolClient, setup: &str, query: &str) -> Result<Option<Row>, BoxError> {
+        let results = conn.simple_query(&format!("BEGIN; {setup}; {query}")).await?;
+        let [.., SimpleQueryMessage::Row(row), SimpleQueryMessage::CommandComplete(_)] = &results[..] else {
+            return Ok(None);
+        };
+        let number = |column| row.get(column).map(str::parse).transpose().map(Value::BigInt);
+        Ok(Some((0..row.len()).map(number).collect::<Result<_, _>>()?))
+    }
+
     fn close(conn: PoolClient) {
         drop(Object::take(conn.0));
     }
 }
+
+/// A spare connection.
+struct Unpooled(ClientWrapper);
 
 /// A client in a transaction.
 struct Session<'a> {
@@ -105,6 +126,7 @@ impl Connection for Session<'_> {
 }
 
 forward! {
+    Unpooled: |conn| &mut Session { client: &conn.0, cache: None },
     PoolClient: |conn| &mut Session { client: &conn.0, cache: Some(&conn.0.statement_cache) },
     deadpool_postgres::Transaction<'_>: |tx| &mut Session { client: tx.client(), cache: Some(&tx.statement_cache) },
     tokio_postgres::Transaction<'_>: |tx| &mut Session { client: tx.client(), cache: None },

@@ -41,6 +41,27 @@ impl Database {
         }
     }
 
+    /// Reads a number from the server's statistics, once they include the work of the pool's only connection.
+    pub(crate) async fn statistic(&self, sql: &str) -> i64 {
+        const MARKS: &str = "SELECT pg_stat_get_tuples_inserted('marks'::regclass)";
+        let can_flush = self.number("SELECT count(*) FROM pg_proc WHERE proname = 'pg_stat_force_next_flush'");
+        if can_flush.await == 1 {
+            self.run("SELECT pg_stat_force_next_flush()").await;
+            return self.number(sql).await;
+        }
+        // Before PostgreSQL 15, a connection reports twice per second. When a second report arrives, the first is whole.
+        for _ in 0..2 {
+            self.run("CREATE TABLE IF NOT EXISTS marks ()").await;
+            let before = self.number("SELECT count(*) FROM marks").await;
+            eventually("the statistics arrive", async || {
+                self.run("INSERT INTO marks DEFAULT VALUES").await;
+                self.number(MARKS).await > before
+            })
+            .await;
+        }
+        self.number(sql).await
+    }
+
     pub(crate) async fn open_transactions(&self) -> i64 {
         let count =
             "SELECT count(*) FROM pg_locks WHERE relation = 'inbox_events'::regclass AND mode = 'RowExclusiveLock'";

@@ -1,39 +1,5 @@
 //! What all drivers have in common, and claims in transactions that the application begins through its driver.
 
-use inbox_core::{BoxError, async_trait};
-use inbox_postgres::driver::Pool;
-use inbox_postgres::{PostgresTx, sqlx};
-use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{AssertSqlSafe, PgPool, raw_sql};
-
-/// A driver under test.
-#[async_trait]
-pub(crate) trait Driver: Pool {
-    /// Opens a pool. The options are server settings in the form `name=value`.
-    async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError>;
-
-    /// Runs a statement as a handler does.
-    async fn run(tx: &mut PostgresTx<Self>, sql: &str) -> Result<(), BoxError>;
-}
-
-fn connect_options(url: &str, options: &[String]) -> Result<PgConnectOptions, BoxError> {
-    let set = |connect: PgConnectOptions, option: &String| connect.options(option.split_once('='));
-    Ok(options.iter().fold(url.parse()?, set))
-}
-
-#[async_trait]
-impl Driver for PgPool {
-    async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError> {
-        let pool = PgPoolOptions::new().max_connections(connections);
-        Ok(pool.connect_with(connect_options(url, options)?).await?)
-    }
-
-    async fn run(tx: &mut PostgresTx<Self>, sql: &str) -> Result<(), BoxError> {
-        raw_sql(AssertSqlSafe(sql)).execute(&mut **tx).await?;
-        Ok(())
-    }
-}
-
 /// Tests that apply to every driver but sqlx, which has more detailed ones. Each needs the function `Driver`.
 #[cfg(any(feature = "tokio-postgres", feature = "sea-orm", feature = "diesel-async"))]
 mod others {
@@ -42,8 +8,8 @@ mod others {
     use inbox_core::{ErrorKind, Inbox, Outcome, Transactions};
     use inbox_postgres::PostgresInbox;
 
-    use super::*;
     use crate::database::{Database, eventually, id, proxy};
+    use crate::support::driver::Driver;
 
     const EFFECT: &str = "INSERT INTO effects VALUES ('a')";
 
@@ -98,24 +64,9 @@ mod others {
 
     #[cfg(feature = "tokio-postgres")]
     mod tokio_postgres {
-        use inbox_postgres::deadpool_postgres::{Manager, Pool};
-        use inbox_postgres::tokio_postgres::{Config, NoTls};
+        use inbox_postgres::deadpool_postgres::Pool;
 
         use super::*;
-
-        #[async_trait]
-        impl Driver for Pool {
-            async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError> {
-                let mut config: Config = url.parse()?;
-                config.options(format!("-c {}", options.join(" -c ")));
-                let pool = Self::builder(Manager::new(config, NoTls));
-                Ok(pool.max_size(connections.try_into()?).build()?)
-            }
-
-            async fn run(tx: &mut PostgresTx<Self>, sql: &str) -> Result<(), BoxError> {
-                Ok(tx.batch_execute(sql).await?)
-            }
-        }
 
         #[tokio::test]
         async fn connections_are_reused_or_replaced() {
@@ -190,29 +141,8 @@ mod others {
     #[cfg(feature = "sea-orm")]
     mod sea_orm {
         use inbox_postgres::sea_orm::{ConnectionTrait, DatabaseConnection, TransactionTrait};
-        use sqlx::Connection;
 
         use super::*;
-
-        #[async_trait]
-        impl Driver for DatabaseConnection {
-            async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError> {
-                let pool = PgPoolOptions::new().max_connections(connections);
-                // The guide recommends this, because SeaORM cannot close connections.
-                let pool = pool.after_release(|connection, _| {
-                    Box::pin(async {
-                        let answer = tokio::time::timeout(Duration::from_secs(1), connection.ping()).await;
-                        Ok(matches!(answer, Ok(Ok(()))))
-                    })
-                });
-                Ok(pool.connect_with(connect_options(url, options)?).await?.into())
-            }
-
-            async fn run(tx: &mut PostgresTx<Self>, sql: &str) -> Result<(), BoxError> {
-                tx.execute_unprepared(sql).await?;
-                Ok(())
-            }
-        }
 
         #[tokio::test]
         async fn connections_are_reused_or_replaced() {
@@ -254,25 +184,10 @@ mod others {
     mod diesel_async {
         use diesel::result::Error;
         use inbox_core::ErrorKind;
-        use inbox_postgres::diesel_async::pooled_connection::AsyncDieselConnectionManager;
         use inbox_postgres::diesel_async::pooled_connection::deadpool::Pool;
         use inbox_postgres::diesel_async::{AsyncConnection, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection};
 
         use super::*;
-
-        #[async_trait]
-        impl Driver for Pool<AsyncPgConnection> {
-            async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError> {
-                let options = options.join("%20-c%20").replace('=', "%3D");
-                let url = format!("{url}?options=-c%20{options}");
-                let pool = Self::builder(AsyncDieselConnectionManager::new(url));
-                Ok(pool.max_size(connections.try_into()?).build()?)
-            }
-
-            async fn run(tx: &mut PostgresTx<Self>, sql: &str) -> Result<(), BoxError> {
-                Ok(tx.batch_execute(sql).await?)
-            }
-        }
 
         #[tokio::test]
         async fn connections_are_reused_or_replaced() {

@@ -6,9 +6,14 @@ mod claims;
 mod conformance;
 mod database;
 mod drivers;
+mod handlers;
+mod migration;
 mod outages;
+mod pending;
 mod pooler;
 #[path = "../../../tests/sql/mod.rs"]
 mod sql;
+#[path = "../support/mod.rs"]
+mod support;
 mod transactions;
 mod upkeep;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use inbox_core::{BoxError, ErrorKind, Inbox, Outcome};
 use inbox_postgres::PostgresInbox;
 use inbox_postgres::sqlx::PgPool;
-use inbox_test_servers::Postgres;
+use inbox_test_servers::{Postgres, postgres_url};
 
-use crate::database::{Database, id};
-use crate::drivers::Driver;
+use crate::database::{Database, eventually, id};
+use crate::support::driver::{Driver, for_each_driver};
 
 /// The pool has a single connection. Stopping its server process has the same effect as a firewall that silently drops
 /// its packets.
@@ -44,6 +44,34 @@ pub(crate) async fn connection_that_stops_answering_is_replaced<D: Driver>() {
 async fn connection_of_sqlx_that_stops_answering_is_replaced() {
     connection_that_stops_answering_is_replaced::<PgPool>().await;
 }
+
+async fn database_in_maintenance_is_unavailable<D: Driver>() {
+    let database = Database::new(1).await;
+    let name = &database.schema;
+    database
+        .run(&format!("CREATE DATABASE {name} TEMPLATE template0"))
+        .await;
+    let url = format!("{}/{name}", postgres_url().rsplit_once('/').unwrap().0);
+    let inbox = Inbox::new(PostgresInbox::new(D::connect(&url, &[], 1).await.unwrap()), "billing").unwrap();
+    inbox.setup().await.unwrap();
+    let disconnect = format!("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = '{name}'");
+    for (start, end) in [
+        ("ALLOW_CONNECTIONS false", "ALLOW_CONNECTIONS true"),
+        ("SET default_transaction_read_only = on", "RESET ALL"),
+    ] {
+        database.run(&format!("ALTER DATABASE {name} {start}")).await;
+        eventually("all are disconnected", async || database.number(&disconnect).await == 0).await;
+        // The first attempt may only find the broken connection.
+        for _ in 0..2 {
+            let error = inbox.probe().await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "{start}: {error}");
+        }
+        database.run(&format!("ALTER DATABASE {name} {end}")).await;
+        eventually("the store is back", async || inbox.probe().await.is_ok()).await;
+    }
+}
+
+for_each_driver!(database_in_maintenance_is_unavailable);
 
 fn signal(name: &str, pid: i64) {
     let status = Command::new("kill")

@@ -41,10 +41,13 @@ async fn setup_notices_tables_that_were_created_while_it_waited() {
     let waiting =
         format!("SELECT count(*) FROM pg_stat_activity WHERE application_name = '{name}' AND wait_event = 'advisory'");
     eventually("the setup waits", async || database.number(&waiting).await == 1).await;
-    database.run(&sql).await;
+    sqlx::raw_sql(sqlx::AssertSqlSafe(sql))
+        .execute(&mut *other)
+        .await
+        .unwrap();
     // Creating an index would have to wait for this transaction.
     let mut tx = database.pool.begin().await.unwrap();
-    let write = "INSERT INTO inbox_events (event_id, consumer_group) VALUES (gen_random_uuid(), 'billing')";
+    let write = "INSERT INTO inbox_events (event_id, consumer_group) VALUES (md5(random()::text)::uuid, 'billing')";
     sqlx::raw_sql(write).execute(&mut *tx).await.unwrap();
     other.close().await.unwrap();
     setup.await.unwrap().unwrap();
@@ -132,7 +135,7 @@ async fn check_reports_settings_that_lose_commits() {
 async fn check_reports_an_encoding_without_all_characters() {
     let database = Database::new(1).await;
     let name = &database.schema;
-    let create = format!("CREATE DATABASE {name} ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0");
+    let create = format!("CREATE DATABASE {name} ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0");
     database.run(&create).await;
     let store = PostgresInbox::new(
         pool(
@@ -203,7 +206,7 @@ async fn nats_outbox_table_works_unchanged() {
 
 async fn fill(database: &Database, group: &str, records: u32, days: u32) {
     let sql = format!(
-        "INSERT INTO inbox_events (event_id, consumer_group, processed_at) SELECT gen_random_uuid(), '{group}', \
+        "INSERT INTO inbox_events (event_id, consumer_group, processed_at) SELECT md5(random()::text)::uuid, '{group}', \
          now() - interval '{days} days' - n * interval '1 second' FROM generate_series(1, {records}) n"
     );
     database.run(&sql).await;
@@ -214,6 +217,9 @@ async fn purge_uses_the_index_with_and_without_statistics() {
     for analyze in ["", "ANALYZE inbox_events"] {
         let database = Database::new(1).await;
         let inbox = database.inbox().await;
+        database
+            .run("ALTER TABLE inbox_events SET (autovacuum_enabled = off)")
+            .await;
         fill(&database, "kept for longer", 20_000, 30).await;
         fill(&database, "billing", 20_000, 8).await;
         database.run(analyze).await;
@@ -222,11 +228,9 @@ async fn purge_uses_the_index_with_and_without_statistics() {
         let purge = Purge::older_than(7 * DAY)
             .of_group(inbox.group().clone())
             .in_steps_of(100.try_into().unwrap());
-        database.run("SELECT pg_stat_force_next_flush()").await;
-        let before = database.number(reads).await;
+        let before = database.statistic(reads).await;
         assert_eq!(inbox.store().purge(&purge).await.unwrap().removed, 100);
-        database.run("SELECT pg_stat_force_next_flush()").await;
-        let blocks = database.number(reads).await - before;
+        let blocks = database.statistic(reads).await - before;
         assert!(blocks < 1_000, "{blocks} blocks read to delete 100 records");
     }
 }
@@ -296,4 +300,41 @@ async fn purges_skip_locked_records_and_each_other() {
         removed += purge.await.unwrap().unwrap();
     }
     assert_eq!(removed, 1_990);
+}
+
+#[tokio::test]
+async fn check_reports_unlogged_partitions_and_pending_messages() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox_with(|builder| builder.hash_partitions(4)).await;
+    for table in ["inbox_events_part_2", "inbox_pending"] {
+        database.run(&format!("ALTER TABLE {table} SET UNLOGGED")).await;
+        let health = inbox.store().check().await.unwrap();
+        assert!(!health.is_healthy(), "{table}");
+        database
+            .run(health.findings()[0].remedy.strip_prefix("run ").unwrap())
+            .await;
+        assert!(inbox.store().check().await.unwrap().findings().is_empty());
+    }
+    let none = PostgresInbox::builder(database.pool.clone()).hash_partitions(0);
+    assert_eq!(none.build().unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+#[tokio::test]
+async fn records_of_a_partitioned_table_are_estimated_from_a_sample() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox_with(|builder| builder.hash_partitions(2)).await;
+    // Without the primary key, this is much faster. With the settings, only the sample counts as a sequential scan.
+    let fill = "ALTER TABLE inbox_events DROP CONSTRAINT inbox_events_pkey; \
+                SET enable_seqscan = off; SET jit = off; \
+                INSERT INTO inbox_events SELECT lpad(n::text, 32, '0')::uuid, \
+                now() - interval '1 year' + n * interval '1 second', 'billing' FROM generate_series(1, 600000) n";
+    database.run(fill).await;
+    let counts = inbox.store().count_records(inbox.group()).await.unwrap();
+    assert!(
+        counts.is_estimate && counts.total.abs_diff(600_000) < 90_000,
+        "{counts:?}"
+    );
+    let sampled = "SELECT sum(seq_tup_read)::bigint FROM pg_stat_user_tables WHERE schemaname = current_schema";
+    let sampled = database.statistic(sampled).await;
+    assert!((1..200_000).contains(&sampled), "{sampled} rows");
 }

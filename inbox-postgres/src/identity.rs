@@ -1,0 +1,36 @@
+//! [`Identity`], by which the store asks the server about one of its transactions.
+
+use inbox_core::Result;
+
+use crate::driver::Row;
+
+/// A column that is not 0 if the server has synchronous standbys.
+pub(crate) const HAS_STANDBYS: &str = "octet_length(current_setting('synchronous_standby_names'))::bigint";
+
+/// The three columns of an [`Identity`]. Statements that claim, settle or park return them, so they cost no round trip.
+pub(crate) const IDENTITY: &str = "\
+txid_current_if_assigned(), pg_backend_pid()::bigint, \
+octet_length(current_setting('synchronous_standby_names'))::bigint";
+
+/// A transaction as the server knows it. A pooler can move a client to another process, so both numbers are needed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Identity {
+    pub(crate) transaction: i64,
+    pub(crate) process: i64,
+    pub(crate) has_standbys: bool,
+}
+
+impl Identity {
+    /// Reads the first columns of `row` into `known`. Keeps an earlier identity, because a handler may have begun
+    /// another transaction since. A transaction that has written nothing has none.
+    pub(crate) fn remember(known: &mut Option<Self>, row: &mut Row) -> Result<()> {
+        if let (None, Some(transaction)) = (&known, row.take(0)?) {
+            *known = Some(Self {
+                transaction,
+                process: row.take(1)?,
+                has_standbys: row.take::<i64>(2)? != 0,
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,248 @@
+//! Stores pending messages (retries, dead letters and leases) in a separate table.
+
+mod park;
+mod renew;
+mod row;
+mod take;
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{
+    Acquired, ConsumerGroup, InFlight, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result,
+    SchemaVersion, Take, Transactions, async_trait, duration_to_micros,
+};
+
+use self::row::{attempt, read, state, stored_key, text, ticks, time};
+use crate::driver::{Pool, Query, Row};
+use crate::store::PostgresInbox;
+use crate::tx::PostgresTx;
+
+/// Each method for batches runs one statement, however many messages there are.
+#[async_trait]
+impl<P: Pool> Pending for PostgresInbox<P> {
+    async fn park(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<bool> {
+        Ok(self.park_batch(tx, &[(message, delay)]).await? == [true])
+    }
+
+    async fn park_batch(&self, tx: &mut PostgresTx<P>, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        let parked = self.park_all(tx, messages).await?;
+        let ids = messages.iter().map(|(pending, _)| pending.message.id.as_uuid());
+        Ok(ids.map(|id| parked.contains(&id)).collect())
+    }
+
+    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
+        self.take_due(group, Take::new(limit, lease)).await
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.take_due(group, take).await
+    }
+
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        let mut tx = self.begin_read_committed().await?;
+        self.remember_session(&mut tx).await?;
+        let leased = tx
+            .rows(
+                self.on_message(&self.sql.pending.acquire, key)
+                    .bind(duration_to_micros(lease)),
+            )
+            .await?;
+        // This needs a separate statement, to see records that were committed while the first one waited.
+        let ids = vec![key.id().as_uuid()];
+        if let Some(found) = self.find_durable(tx.conn(), key.group(), ids).await?.pop() {
+            self.rollback(tx).await?;
+            return Ok(Acquired::Duplicate(found.processed));
+        }
+        if let Some(mut row) = leased.into_iter().next() {
+            let lease = Lease {
+                id: key.id(),
+                token: row.take(1)?,
+                attempt: attempt(row.take(0)?),
+            };
+            self.commit(tx).await?;
+            return Ok(Acquired::Leased(lease));
+        }
+        let remaining = tx.rows(self.on_message(&self.sql.pending.remaining, key)).await?;
+        self.rollback(tx).await?;
+        let remaining: Option<i64> = remaining.into_iter().next().map_or(Ok(None), |mut row| row.take(0))?;
+        Ok(Acquired::InFlight(match remaining {
+            Some(micros @ 1..) => InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())),
+            // The lease has ended, but its holder is committing.
+            _ => InFlight::new(),
+        }))
+    }
+
+    async fn settle(&self, tx: &mut PostgresTx<P>, key: &Key, token: i64) -> Result<Option<PendingState>> {
+        Ok(self
+            .settle_batch(tx, key.group(), &only(key, token))
+            .await?
+            .pop()
+            .flatten())
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        let mut row = tx
+            .row_with_identity(self.on_leases(&self.sql.pending.settle, group, leases))
+            .await?;
+        let mut states = HashMap::new();
+        for (column, state) in [(3, PendingState::Running), (4, PendingState::Leased)] {
+            states.extend(row.take::<Vec<Uuid>>(column)?.into_iter().map(|id| (id, state)));
+        }
+        Ok(leases.iter().map(|lease| states.remove(&lease.id.as_uuid())).collect())
+    }
+
+    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
+        Ok(self.renew_batch(key.group(), &only(key, token), lease).await? == [true])
+    }
+
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        let renew = self
+            .on_leases(&self.sql.pending.renew, group, leases)
+            .bind(duration_to_micros(duration));
+        were_returned(leases, self.run_urgently(renew).await?)
+    }
+
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        let fail = self
+            .on_message(&self.sql.pending.fail, key)
+            .bind(token)
+            .bind(text(error))
+            .bind(retry_after.map(duration_to_micros));
+        self.change(fail).await
+    }
+
+    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
+        Ok(self.release_batch(key.group(), &only(key, token)).await? == [true])
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        let release = self.on_leases(&self.sql.pending.release, group, leases);
+        were_returned(leases, self.run(release).await?)
+    }
+
+    async fn blocked_keys(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        keys: &[String],
+    ) -> Result<Vec<String>> {
+        let texts: Vec<String> = keys.iter().map(|key| stored_key(key)).collect();
+        let rows = tx
+            .rows(self.on_pending(&self.sql.pending.blocked_keys, group).bind(texts))
+            .await?;
+        let blocked: HashSet<String> = rows.into_iter().map(|mut row| row.take(0)).collect::<Result<_>>()?;
+        Ok(keys
+            .iter()
+            .filter(|key| blocked.contains(&stored_key(key)))
+            .cloned()
+            .collect())
+    }
+
+    async fn retry(&self, key: &Key) -> Result<bool> {
+        self.change(self.on_message(&self.sql.pending.retry, key)).await
+    }
+
+    async fn discard(&self, key: &Key) -> Result<bool> {
+        self.change(self.on_message(&self.sql.pending.discard, key)).await
+    }
+
+    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        let rows = self.inspect(self.on_message(&self.sql.pending.find, key)).await?;
+        rows.into_iter().next().map(|row| read(row, key.group())).transpose()
+    }
+
+    async fn list_pending(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        let states = state.map_or(PendingState::ALL.to_vec(), |state| vec![state]);
+        let states: Vec<String> = states.iter().map(|state| state.as_str().to_owned()).collect();
+        let (time, id) = after.map_or((0, Uuid::nil()), |last| {
+            (ticks(last.created_at), last.message.id.as_uuid())
+        });
+        let list = self
+            .on_pending(&self.sql.pending.list, group)
+            .bind(states)
+            .bind(time)
+            .bind(id);
+        let rows = self.inspect(list.bind(i64::from(limit))).await?;
+        rows.into_iter().map(|row| read(row, group)).collect()
+    }
+
+    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        let mut counts = PendingCounts::default();
+        for mut row in self.inspect(self.on_pending(&self.sql.pending.count, group)).await? {
+            let count: i64 = row.take(1)?;
+            counts.set(state(&mut row, 0)?, count.unsigned_abs(), time(&mut row, 2)?);
+        }
+        Ok(counts)
+    }
+}
+
+impl<P: Pool> PostgresInbox<P> {
+    /// Creates a query on the pending messages of a group.
+    ///
+    /// The server keeps the plan of a prepared statement, and one for an empty table reads all rows. So the text changes
+    /// with the size of the table, which makes it a new statement.
+    fn on_pending<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
+        let size_class = self.shared.backlog.size_class();
+        self.query(format!("{sql} /* size {size_class} */"))
+            .bind(group.as_str())
+    }
+
+    fn on_message<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
+        self.on_pending(sql, key.group()).bind(key.id().as_uuid())
+    }
+
+    fn on_leases<'a>(&self, sql: &str, group: &'a ConsumerGroup, leases: &[Lease]) -> Query<'a> {
+        let ids: Vec<Uuid> = leases.iter().map(|lease| lease.id.as_uuid()).collect();
+        // Drivers only have to support arrays of ids and of texts.
+        let tokens: Vec<String> = leases.iter().map(|lease| lease.token.to_string()).collect();
+        self.on_pending(sql, group).bind(ids).bind(tokens)
+    }
+
+    /// Runs a query that returns the changed row. Returns whether there was one.
+    async fn change(&self, query: Query<'_>) -> Result<bool> {
+        Ok(!self.run(query).await?.is_empty())
+    }
+
+    /// Runs a query for operators. Fails if messages may be in tables of another version, where it would miss them.
+    async fn inspect(&self, query: Query<'_>) -> Result<Vec<Row>> {
+        let mut tx = self.begin_read_committed().await?;
+        if let Some(version) = self
+            .version(&mut tx)
+            .await?
+            .filter(|version| *version != SchemaVersion::V2)
+        {
+            version.require_current()?;
+        }
+        let rows = tx.rows(query).await?;
+        self.rollback(tx).await?;
+        Ok(rows)
+    }
+}
+
+/// Returns a batch of one lease. Its attempt does not matter.
+fn only(key: &Key, token: i64) -> [Lease; 1] {
+    [Lease {
+        id: key.id(),
+        token,
+        attempt: 0,
+    }]
+}
+
+/// Returns for each lease whether one of the rows has its id.
+fn were_returned(leases: &[Lease], rows: Vec<Row>) -> Result<Vec<bool>> {
+    let ids: HashSet<Uuid> = rows.into_iter().map(|mut row| row.take(0)).collect::<Result<_>>()?;
+    Ok(leases.iter().map(|lease| ids.contains(&lease.id.as_uuid())).collect())
+}

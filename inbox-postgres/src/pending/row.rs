@@ -1,0 +1,61 @@
+//! Converts between pending messages and the values in their table.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::{
+    ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, from_ticks, stored_ordering_key,
+    to_ticks,
+};
+
+use crate::driver::Row;
+
+const MICROSECOND: Duration = Duration::from_micros(1);
+
+/// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which PostgreSQL and its clients can
+/// represent.
+pub(super) fn ticks(time: SystemTime) -> i64 {
+    to_ticks(time, MICROSECOND).clamp(-62_135_596_800_000_000, 253_402_300_799_999_999)
+}
+
+/// Replaces NUL characters, because PostgreSQL cannot store them.
+pub(super) fn text(text: &str) -> String {
+    text.replace('\0', "\u{fffd}")
+}
+
+/// Returns an ordering key as the table and its index can hold it.
+pub(super) fn stored_key(key: &str) -> String {
+    stored_ordering_key(&text(key)).into_owned()
+}
+
+pub(super) fn state(row: &mut Row, column: usize) -> Result<PendingState> {
+    // A constraint of the table allows only valid names.
+    let name: String = row.take(column)?;
+    Ok(PendingState::from_name(&name).unwrap_or(PendingState::Dead))
+}
+
+/// Reads a row that consists of the fragment `COLUMNS`, headers and payload.
+pub(super) fn read(mut row: Row, group: &ConsumerGroup) -> Result<PendingMessage> {
+    let mut message = Message::new(MessageId::from_uuid(row.take(0)?)?, row.take::<Vec<u8>>(13)?);
+    message.attempt = attempt(row.take(2)?);
+    message.token = row.take(3)?;
+    message.original_id = row.take(4)?;
+    message.subject = row.take(6)?;
+    message.origin = row.take(7)?;
+    message.published_at = time(&mut row, 9)?;
+    message.headers = Headers::from_json(&row.take::<String>(12)?)?;
+    let mut pending = PendingMessage::new(group.clone(), message, state(&mut row, 1)?);
+    pending.error = row.take(5)?;
+    pending.ordering_key = row.take(8)?;
+    pending.created_at = time(&mut row, 10)?.unwrap_or(SystemTime::UNIX_EPOCH);
+    pending.available_at = time(&mut row, 11)?;
+    Ok(pending)
+}
+
+pub(super) fn time(row: &mut Row, column: usize) -> Result<Option<SystemTime>> {
+    let ticks: Option<i64> = row.take(column)?;
+    Ok(ticks.and_then(|ticks| from_ticks(ticks, MICROSECOND)))
+}
+
+pub(super) fn attempt(attempts: i64) -> u32 {
+    u32::try_from(attempts.max(0)).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,63 @@
+//! Leases due messages. The module `sql::take` explains how they are found.
+
+use inbox_core::{ConsumerGroup, PendingMessage, Result, Take, Transactions, duration_to_micros};
+
+use super::row::{read, state};
+use crate::backlog::Sweep;
+use crate::connection::one;
+use crate::driver::Pool;
+use crate::sql::PLAN_WITH_INDEXES;
+use crate::store::PostgresInbox;
+use crate::tx::PostgresTx;
+
+impl<P: Pool> PostgresInbox<P> {
+    pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        let setup = format!("{}; {PLAN_WITH_INDEXES}", self.shared.read_committed);
+        let mut tx = self.begin_with(&setup).await?;
+        self.remember_session(&mut tx).await?;
+        let mut taken = self.lease_due(&mut tx, group, take).await?;
+        let sweep = self.shared.backlog.sweep(group);
+        if taken.is_empty() || sweep.is_overdue() {
+            let has_repaired = self.sweep(&mut tx, group, &sweep).await?;
+            if has_repaired && taken.is_empty() {
+                taken = self.lease_due(&mut tx, group, take).await?;
+            }
+        }
+        self.commit(tx).await?;
+        Ok(taken)
+    }
+
+    async fn lease_due(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        take: Take,
+    ) -> Result<Vec<PendingMessage>> {
+        let query = self
+            .on_pending(&self.sql.take.take, group)
+            .bind(i64::from(take.limit))
+            .bind(i64::from(take.per_key.min(take.limit).max(1)))
+            .bind(duration_to_micros(take.lease));
+        let mut taken = Vec::new();
+        for mut row in tx.rows(query).await? {
+            let previous_state = state(&mut row, 14)?;
+            let mut message = read(row, group)?;
+            message.state = previous_state;
+            taken.push(message);
+        }
+        Ok(taken)
+    }
+
+    /// Returns whether a message was wrongly marked as being behind another one.
+    async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, sweep: &Sweep) -> Result<bool> {
+        let query = self
+            .on_pending(&self.sql.take.sweep, group)
+            .bind(&*sweep.next_key)
+            .bind(sweep.keys());
+        let mut row = one(tx.rows(query).await?)?;
+        let next_key: Option<String> = row.take(0)?;
+        self.shared.backlog.swept(group, next_key.unwrap_or_default());
+        self.shared.backlog.set_size(row.take(2)?);
+        Ok(row.take::<i64>(1)? > 0)
+    }
+}

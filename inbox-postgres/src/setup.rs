@@ -1,0 +1,125 @@
+//! Runs the steps that create and migrate the tables.
+
+use std::time::{Duration, Instant};
+
+use inbox_core::{Error, ErrorKind, Result, SchemaVersion, SetupProgress, Transactions};
+
+use crate::connection::one;
+use crate::driver::{Connection, Pool, Query};
+use crate::error;
+use crate::sql::{SETUP_LOCK, Step};
+use crate::store::PostgresInbox;
+use crate::tx::PostgresTx;
+
+/// Other statements queue up behind one that waits to change a table. So a step waits briefly, lets them pass, and tries
+/// again for longer. The longest wait exceeds the second after which an automatic vacuum gives way.
+const SHORTEST_LOCK_WAIT: Duration = Duration::from_millis(50);
+const LONGEST_LOCK_WAIT: Duration = Duration::from_millis(1_500);
+
+/// How long a step tries to get its locks.
+const PATIENCE: Duration = Duration::from_mins(1);
+
+type Progress<'a> = &'a (dyn Fn(SetupProgress) + Send + Sync);
+
+/// What one transaction has done of a step.
+enum Advance {
+    Rows(u64),
+    Finished,
+}
+
+impl<P: Pool> PostgresInbox<P> {
+    /// Returns a script that does the same as [`Upkeep::setup`](inbox_core::Upkeep::setup): it creates the tables, or
+    /// migrates those of an older version. It can run any number of times.
+    ///
+    /// Use it if the application's role may not create or change tables: run it as a privileged role, then grant the
+    /// application's role SELECT, INSERT, UPDATE and DELETE on the new tables.
+    pub fn setup_sql(&self) -> String {
+        self.sql.schema.script.clone()
+    }
+
+    pub(crate) async fn version(&self, tx: &mut PostgresTx<P>) -> Result<Option<SchemaVersion>> {
+        let number: Option<i64> = one(tx.rows(self.query(&self.sql.schema.version)).await?)?.take(0)?;
+        Ok(number.map(|number| SchemaVersion::new(number.try_into().unwrap_or(u32::MAX))))
+    }
+
+    pub(crate) async fn require_current_version(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+        let missing = || {
+            let names = &self.sql.names;
+            let message = format!(
+                "the table {} or {} does not exist; call `setup`",
+                names.table, names.pending
+            );
+            Error::new(ErrorKind::Schema, message)
+        };
+        self.version(tx).await?.ok_or_else(missing)?.require_current()
+    }
+
+    /// Runs the steps that this database needs.
+    pub(crate) async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
+        for step in &self.sql.schema.steps {
+            self.complete(step, progress).await?;
+        }
+        Ok(())
+    }
+
+    async fn complete(&self, step: &Step, progress: Progress<'_>) -> Result<()> {
+        let mut done = 0;
+        let mut lock_wait = SHORTEST_LOCK_WAIT;
+        let mut last_advance = Instant::now();
+        while let Some(tx) = self.begin_if_needed(step, lock_wait).await? {
+            progress(SetupProgress::new(step.name, done));
+            match self.advance(tx, step).await {
+                Ok(Advance::Finished) => break,
+                Ok(Advance::Rows(rows)) => {
+                    done += rows;
+                    last_advance = Instant::now();
+                }
+                Err(error) if !matches!(error.kind(), ErrorKind::Busy | ErrorKind::Conflict) => return Err(error),
+                Err(error) if last_advance.elapsed() > PATIENCE => {
+                    let message = format!(
+                        "setup could not lock a table for {}; end long transactions, such as a backup, and run it again",
+                        step.name
+                    );
+                    return Err(Error::new(ErrorKind::Busy, message).with_source(error));
+                }
+                Err(_) => {
+                    tokio::time::sleep(2 * lock_wait).await;
+                    lock_wait = LONGEST_LOCK_WAIT.min(2 * lock_wait);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for other processes that are setting up, and returns a transaction if the step is then still needed.
+    async fn begin_if_needed(&self, step: &Step, lock_wait: Duration) -> Result<Option<PostgresTx<P>>> {
+        // Reading any table makes the session notice tables that were created while it waited.
+        let setup = format!(
+            "{}; SET LOCAL lock_timeout = '1min'; SELECT pg_advisory_xact_lock({SETUP_LOCK}); \
+             SELECT FROM pg_class LIMIT 0; SET LOCAL lock_timeout = {}",
+            self.shared.read_committed,
+            lock_wait.as_millis(),
+        );
+        let mut tx = self.begin_with(&setup).await?;
+        let is_needed = Query::unprepared(format!("SELECT (({}) IS TRUE)::text", step.is_needed));
+        if one(tx.rows(is_needed).await?)?.take(0)? {
+            return Ok(Some(tx));
+        }
+        self.rollback(tx).await?;
+        Ok(None)
+    }
+
+    async fn advance(&self, mut tx: PostgresTx<P>, step: &Step) -> Result<Advance> {
+        let failed = |error| error::of_setup::<P::Connection>(error, &self.sql.schema.script);
+        if let Some(portion) = &step.portion {
+            let rows = tx.conn().query(Query::unprepared(portion)).await.map_err(failed)?;
+            if let count @ 1.. = one(rows)?.take::<i64>(0)? {
+                self.commit(tx).await?;
+                return Ok(Advance::Rows(count.unsigned_abs()));
+            }
+        }
+        tx.conn().run(&step.statements).await.map_err(failed)?;
+        self.commit(tx).await?;
+        Ok(Advance::Finished)
+    }
+}

@@ -1,0 +1,96 @@
+//! Statements that write and read records. `$1` is the group, and `$2` the id or the ids.
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Delivery};
+
+use super::names::{Names, literal};
+use crate::identity::{HAS_STANDBYS, IDENTITY};
+
+/// Names the conflict target, so that a violation of another unique index is an error and not a duplicate.
+const UNLESS_IT_EXISTS: &str = "ON CONFLICT (event_id, consumer_group) DO NOTHING";
+
+pub(crate) struct ClaimSql {
+    table: String,
+    /// These do not name the column `fingerprint`, because the table of nats-outbox has none.
+    pub(crate) plain: Inserts,
+    /// `$3` is the fingerprint or the fingerprints. The nil UUID means none.
+    pub(crate) with_fingerprint: Inserts,
+    /// Returns id, time, fingerprint, and whether the server has synchronous standbys.
+    pub(crate) find: String,
+    pub(crate) write_answer: String,
+    pub(crate) find_answer: String,
+}
+
+pub(crate) struct Inserts {
+    pub(crate) one: String,
+    /// Returns the transaction's identity if the message is new.
+    pub(crate) one_with_identity: String,
+    /// Returns one row: the transaction's identity, and the bytes of all new ids.
+    pub(crate) batch: String,
+}
+
+impl ClaimSql {
+    pub(super) fn new(Names { table, .. }: &Names) -> Self {
+        Self {
+            table: table.clone(),
+            plain: Inserts::new(
+                &format!("{table} (consumer_group, event_id)"),
+                "VALUES ($1, $2)",
+                "SELECT $1, unnest($2::uuid[])",
+            ),
+            with_fingerprint: Inserts::new(
+                &format!("{table} (consumer_group, event_id, fingerprint)"),
+                "VALUES ($1, $2, $3)",
+                "SELECT $1, a.event_id, nullif(a.fingerprint, '00000000-0000-0000-0000-000000000000')
+                 FROM unnest($2::uuid[], $3::uuid[]) AS a (event_id, fingerprint)",
+            ),
+            // If the table has no column `fingerprint`, this name means the column of `missing`. LIMIT makes the planner
+            // look up each id, instead of reading a group that it expects to be small.
+            find: format!(
+                "SELECT a.event_id, record.*, {HAS_STANDBYS}
+                 FROM unnest($2::uuid[]) AS a (event_id), (SELECT NULL::uuid AS fingerprint) AS missing, LATERAL (
+                     SELECT (extract(epoch FROM t.processed_at) * 1000000)::bigint, fingerprint FROM {table} t
+                     WHERE t.event_id = a.event_id AND t.consumer_group = (SELECT $1) LIMIT 1) AS record"
+            ),
+            write_answer: format!("UPDATE {table} SET answer = $3 WHERE consumer_group = $1 AND event_id = $2"),
+            find_answer: format!(
+                "SELECT answer, {HAS_STANDBYS} FROM {table} WHERE consumer_group = $1 AND event_id = $2"
+            ),
+        }
+    }
+
+    /// Returns [`Inserts::one_with_identity`] with values in place of the placeholders.
+    pub(crate) fn with_values(&self, group: &ConsumerGroup, delivery: Delivery) -> String {
+        let (column, value) = match fingerprint(delivery) {
+            None => ("", String::new()),
+            Some(fingerprint) => (", fingerprint", format!(", '{fingerprint}'")),
+        };
+        format!(
+            "INSERT INTO {table} (consumer_group, event_id{column}) VALUES ({group}, '{id}'{value}) \
+             {UNLESS_IT_EXISTS} RETURNING {IDENTITY}",
+            table = self.table,
+            id = delivery.id().as_uuid(),
+            group = literal(group.as_str()),
+        )
+    }
+}
+
+impl Inserts {
+    fn new(target: &str, one_row: &str, many_rows: &str) -> Self {
+        let one = format!("INSERT INTO {target} {one_row} {UNLESS_IT_EXISTS}");
+        Self {
+            one_with_identity: format!("{one} RETURNING {IDENTITY}"),
+            one,
+            // Inserts the records in the order of the array, so that overlapping batches cannot deadlock.
+            batch: format!(
+                "WITH claimed AS (INSERT INTO {target} {many_rows} {UNLESS_IT_EXISTS} RETURNING event_id)
+                 SELECT {IDENTITY}, string_agg(uuid_send(event_id), '') FROM claimed"
+            ),
+        }
+    }
+}
+
+/// Returns a fingerprint as the table stores it.
+pub(crate) fn fingerprint(delivery: Delivery) -> Option<Uuid> {
+    delivery.fingerprint().map(|print| Uuid::from_bytes(print.into()))
+}

@@ -1,0 +1,37 @@
+//! Parts of several statements on pending messages. In them, `p` is a pending message, and `$1` is the group.
+
+/// The columns of a message, without its headers and payload. Times are in microseconds since 1970.
+pub(super) const COLUMNS: &str = "\
+p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
+    (extract(epoch FROM p.published_at) * 1000000)::bigint, (extract(epoch FROM p.created_at) * 1000000)::bigint,
+    (extract(epoch FROM p.available_at) * 1000000)::bigint";
+
+/// A token that is greater than all earlier tokens of the message, even if its row was deleted in between.
+pub(super) const NEXT_TOKEN: &str = "greatest(p.token + 1, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint)";
+
+/// Compares the group of a message that is looked up by its id. `IS TRUE` keeps the planner from using an index for this
+/// condition: with statistics from before a backlog, it would expect a tiny group, and read all of it.
+pub(super) const IN_GROUP: &str = "(p.consumer_group = $1) IS TRUE";
+
+/// Orders bytes like the collation "C", but only the indexes of ready and of queued messages have it. With it, a condition
+/// cannot use another index, whatever the statistics say.
+pub(super) const POSIX: &str = "COLLATE \"POSIX\"";
+
+/// Waiting or running, in words that only match the index of queued messages.
+pub(super) const IS_QUEUED: &str = "state NOT IN ('dead', 'discarded', 'leased')";
+
+/// Returns a table `q` with the waiting and running messages whose ordering key meets a `comparison`, such as `= $2`.
+/// More conditions can follow.
+pub(super) fn queue(pending: &str, comparison: &str) -> String {
+    format!("{pending} q WHERE q.consumer_group {POSIX} = $1 AND q.ordering_key {POSIX} {comparison} AND q.{IS_QUEUED}")
+}
+
+/// Returns a statement that sets the hint `is_behind` of the messages that the query `ids` returns. It skips locked
+/// messages, because a hint is not worth a wait or a deadlock.
+pub(super) fn set_behind(pending: &str, is_behind: bool, ids: &str) -> String {
+    format!(
+        "UPDATE {pending} p SET is_behind = {is_behind} WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(
+             SELECT p.event_id FROM {pending} p WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY({ids}))
+             FOR UPDATE SKIP LOCKED))"
+    )
+}

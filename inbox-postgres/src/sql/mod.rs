@@ -1,0 +1,37 @@
+//! The statements on the inbox's tables. Each store builds them once, with the names of its tables.
+
+mod claim;
+mod fragments;
+mod names;
+mod pending;
+mod schema;
+mod take;
+mod upkeep;
+
+pub(crate) use claim::fingerprint;
+pub(crate) use names::Names;
+pub(crate) use schema::{SETUP_LOCK, Step};
+pub(crate) use take::PLAN_WITH_INDEXES;
+
+/// All statements of one store.
+pub(crate) struct Statements {
+    pub(crate) names: Names,
+    pub(crate) claim: claim::ClaimSql,
+    pub(crate) pending: pending::PendingSql,
+    pub(crate) take: take::TakeSql,
+    pub(crate) schema: schema::SchemaSql,
+    pub(crate) upkeep: upkeep::UpkeepSql,
+}
+
+impl Statements {
+    pub(crate) fn new(names: Names, partitions: u16) -> Self {
+        Self {
+            claim: claim::ClaimSql::new(&names),
+            pending: pending::PendingSql::new(&names),
+            take: take::TakeSql::new(&names),
+            schema: schema::SchemaSql::new(&names, partitions),
+            upkeep: upkeep::UpkeepSql::new(&names),
+            names,
+        }
+    }
+}

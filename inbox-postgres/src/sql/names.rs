@@ -1,0 +1,60 @@
+//! The names of a store's tables and indexes, and how to quote text.
+
+use inbox_core::{Result, check_name};
+
+/// Names as they appear in SQL: quoted, and for tables with their schema.
+pub(crate) struct Names {
+    pub(crate) schema: Option<String>,
+    /// The table of records.
+    pub(crate) table: String,
+    /// The table of pending messages.
+    pub(crate) pending: String,
+    /// The name of the table of records, as it was set.
+    base: String,
+}
+
+impl Names {
+    pub(crate) fn new(schema: Option<&str>, table: &str) -> Result<Self> {
+        check_name("table name", table, 50)?;
+        if let Some(schema) = schema {
+            check_name("schema name", schema, 63)?;
+        }
+        let schema = schema.map(quoted);
+        let pending = format!("{}_pending", table.strip_suffix("_events").unwrap_or(table));
+        Ok(Self {
+            table: qualified(schema.as_deref(), table),
+            pending: qualified(schema.as_deref(), &pending),
+            base: table.to_owned(),
+            schema,
+        })
+    }
+
+    pub(super) fn index(&self, suffix: &str) -> String {
+        quoted(&format!("{}_{suffix}", self.base))
+    }
+
+    pub(super) fn other_table(&self, suffix: &str) -> String {
+        qualified(self.schema.as_deref(), &format!("{}_{suffix}", self.base))
+    }
+}
+
+fn qualified(schema: Option<&str>, table: &str) -> String {
+    match schema {
+        Some(schema) => format!("{schema}.{}", quoted(table)),
+        None => quoted(table),
+    }
+}
+
+fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Quotes text. With an E, backslashes have the same meaning whatever the server's settings are.
+pub(super) fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
+}
+
+/// Returns an expression for the id of a table in the catalog, which is NULL if the table does not exist.
+pub(super) fn regclass(table: &str) -> String {
+    format!("to_regclass({})", literal(table))
+}

@@ -1,0 +1,313 @@
+//! The tables, and the steps that create them or migrate them from older schema versions.
+//!
+//! Each step is one transaction, and decides from the catalog whether it is needed. So `setup` and the script of
+//! `setup_sql` can be interrupted, repeated, and run at the same time.
+
+use std::fmt::Write as _;
+
+use inbox_core::SchemaVersion;
+
+use super::fragments::{IS_QUEUED, POSIX};
+use super::names::{Names, literal, regclass};
+
+/// The key of the advisory lock that each step takes: "inbox" in ASCII.
+pub(crate) const SETUP_LOCK: i64 = 0x69_6e62_6f78;
+
+/// The comment on a table, before the version. Unlike a row in another table, reading it needs no further privilege.
+const COMMENT: &str = "inbox-pattern schema ";
+
+pub(crate) struct SchemaSql {
+    /// Returns the schema version, or NULL if the inbox is not set up.
+    pub(crate) version: String,
+    pub(crate) steps: Vec<Step>,
+    /// All steps, for a database client.
+    pub(crate) script: String,
+}
+
+pub(crate) struct Step {
+    /// What the step does, as `setup` reports it.
+    pub(crate) name: &'static str,
+    /// The condition under which the step has to run.
+    pub(crate) is_needed: String,
+    /// A query that does a part of the work without locking a table, and returns the number of rows that it handled.
+    pub(crate) portion: Option<String>,
+    /// The statements that complete the step.
+    pub(crate) statements: String,
+}
+
+impl SchemaSql {
+    pub(super) fn new(names: &Names, partitions: u16) -> Self {
+        let mut steps = Vec::from_iter(names.schema.as_deref().map(create_schema));
+        steps.extend([
+            create_records(names, partitions),
+            create_pending(names),
+            add_hint(names),
+            move_dead_letters(names),
+            // Last, so that the table of records is locked only briefly even if the script runs in one transaction.
+            add_answers(names),
+        ]);
+        let version = version(names);
+        let mut script = block(&format!(
+            "IF ({saved}) > {current} THEN\n\
+             RAISE 'the tables of the inbox have a newer schema version than this script';\nEND IF;",
+            saved = saved_version(&names.pending),
+            current = SchemaVersion::CURRENT,
+        ));
+        script.extend(steps.iter().map(Step::for_script));
+        Self { version, steps, script }
+    }
+}
+
+impl Step {
+    fn for_script(&self) -> String {
+        let Self {
+            name,
+            is_needed,
+            statements,
+            ..
+        } = self;
+        // Reading any table makes the session notice what was created while it waited.
+        let block = block(&format!(
+            "SET LOCAL lock_timeout = '1min';\nPERFORM pg_advisory_xact_lock({SETUP_LOCK});\n\
+             PERFORM FROM pg_class LIMIT 0;\nSET LOCAL lock_timeout = '2s';\n\
+             IF {is_needed} THEN\n{statements}\nEND IF;"
+        ));
+        format!("\n-- {name}\n{block}")
+    }
+}
+
+/// Wraps statements in a block, between quotes that no name in them contains.
+fn block(statements: &str) -> String {
+    let mut tag = String::from("$inbox");
+    while statements.contains(&tag) {
+        tag.push('_');
+    }
+    format!("DO {tag}$ BEGIN\n{statements}\nEND {tag}$;\n")
+}
+
+/// The comment only tells of newer versions. Known ones are recognized by their tables, because a dump can omit comments.
+fn version(names: &Names) -> String {
+    format!(
+        "SELECT CASE WHEN {saved} > {current} THEN {saved}
+                     WHEN {letters} IS NOT NULL OR {has_old_records} THEN 1
+                     WHEN {table} IS NULL OR {pending} IS NULL THEN NULL
+                     WHEN {has_hint} THEN {current} ELSE 2 END::bigint",
+        saved = saved_version(&names.pending),
+        current = SchemaVersion::CURRENT,
+        letters = regclass(&names.other_table("dead_letters")),
+        has_old_records = has_old_records(names),
+        table = regclass(&names.table),
+        pending = regclass(&names.pending),
+        has_hint = has_hint(names),
+    )
+}
+
+fn saved_version(table: &str) -> String {
+    let table = regclass(table);
+    format!("substring(obj_description({table}, 'pg_class') FROM '^{COMMENT}([0-9]{{1,9}})')::bigint")
+}
+
+fn save_version(table: &str) -> String {
+    format!("COMMENT ON TABLE {table} IS '{COMMENT}{}';", SchemaVersion::CURRENT)
+}
+
+/// Version 1 wrote a 1 or a 2 on the table of records if it had created that table.
+fn has_old_records(names: &Names) -> String {
+    format!("{} <= 2", saved_version(&names.table))
+}
+
+fn has_hint(names: &Names) -> String {
+    let pending = regclass(&names.pending);
+    format!("EXISTS (SELECT FROM pg_attribute WHERE attrelid = {pending} AND attname = 'is_behind')")
+}
+
+fn create_schema(schema: &str) -> Step {
+    Step {
+        name: "creating the schema",
+        is_needed: format!("to_regnamespace({}) IS NULL", literal(schema)),
+        portion: None,
+        statements: format!("CREATE SCHEMA IF NOT EXISTS {schema};"),
+    }
+}
+
+/// This order of columns needs the least padding. The collation "C" compares groups byte for byte. The index is for
+/// purging. It contains times in whole minutes, because PostgreSQL stores equal keys only once: 7 bytes per record
+/// instead of 30.
+fn create_records(names: &Names, partitions: u16) -> Step {
+    let (table, purge_index) = (&names.table, names.index("purge"));
+    let mut partitioning = String::new();
+    if partitions > 1 {
+        partitioning += " PARTITION BY HASH (event_id)";
+        for number in 0..partitions {
+            let _ = write!(
+                partitioning,
+                ";\nCREATE TABLE {} PARTITION OF {table} FOR VALUES WITH (MODULUS {partitions}, REMAINDER {number})",
+                names.other_table(&format!("part_{number}")),
+            );
+        }
+    }
+    Step {
+        name: "creating the table of records",
+        is_needed: format!("{} IS NULL", regclass(table)),
+        portion: None,
+        statements: format!(
+            "\
+CREATE TABLE IF NOT EXISTS {table} (
+    event_id uuid NOT NULL,
+    processed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    consumer_group text COLLATE \"C\" NOT NULL,
+    fingerprint uuid,
+    answer bytea,
+    PRIMARY KEY (event_id, consumer_group)
+){partitioning};
+CREATE INDEX IF NOT EXISTS {purge_index} ON {table}
+    (consumer_group, date_trunc('minute', processed_at AT TIME ZONE 'UTC'));"
+        ),
+    }
+}
+
+/// `position` is the order in which messages were parked. Only programs of version 2 use the index `order`.
+fn create_pending(names: &Names) -> Step {
+    let pending = &names.pending;
+    let [due_index, list_index, order_index] = ["due", "list", "order"].map(|suffix| names.index(suffix));
+    Step {
+        name: "creating the table of pending messages",
+        is_needed: format!("{} IS NULL", regclass(pending)),
+        portion: None,
+        statements: format!(
+            "\
+CREATE TABLE IF NOT EXISTS {pending} (
+    event_id       uuid NOT NULL,
+    consumer_group text COLLATE \"C\" NOT NULL,
+    message_id     text NOT NULL DEFAULT '',
+    state          text NOT NULL CHECK (state IN ('waiting', 'running', 'dead', 'discarded', 'leased')),
+    attempts       bigint NOT NULL,
+    error          text NOT NULL DEFAULT '',
+    available_at   timestamptz,
+    created_at     timestamptz NOT NULL DEFAULT clock_timestamp(),
+    published_at   timestamptz,
+    subject        text NOT NULL DEFAULT '',
+    origin         text NOT NULL DEFAULT '',
+    ordering_key   text COLLATE \"C\",
+    position       bigint GENERATED BY DEFAULT AS IDENTITY,
+    token          bigint NOT NULL,
+    headers        text NOT NULL DEFAULT '[]',
+    payload        bytea NOT NULL DEFAULT '',
+    is_behind      boolean NOT NULL DEFAULT false,
+    PRIMARY KEY (event_id, consumer_group)
+);
+CREATE INDEX IF NOT EXISTS {due_index} ON {pending} (consumer_group, state, available_at);
+CREATE INDEX IF NOT EXISTS {list_index} ON {pending} (consumer_group, created_at, event_id);
+CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_key, position)
+    WHERE state IN ('waiting', 'running');
+{indexes_for_take}
+{save_version}",
+            indexes_for_take = indexes_for_take(names),
+            save_version = save_version(pending),
+        ),
+    }
+}
+
+fn indexes_for_take(names: &Names) -> String {
+    let pending = &names.pending;
+    let [ready, queued] = ["ready", "queued"].map(|suffix| names.index(suffix));
+    format!(
+        "\
+CREATE INDEX IF NOT EXISTS {ready} ON {pending}
+    (consumer_group {POSIX}, state {POSIX}, available_at) WHERE NOT is_behind;
+CREATE INDEX IF NOT EXISTS {queued} ON {pending}
+    (consumer_group {POSIX}, ordering_key {POSIX}, position)
+    WHERE ordering_key IS NOT NULL AND {IS_QUEUED};"
+    )
+}
+
+/// From version 2. `take` sets the hints as it meets the messages. Long keys get the form of `stored_ordering_key`.
+fn add_hint(names: &Names) -> Step {
+    let pending = &names.pending;
+    Step {
+        name: "indexing pending messages",
+        is_needed: format!("NOT {}", has_hint(names)),
+        portion: None,
+        statements: format!(
+            "\
+ALTER TABLE {pending} ADD COLUMN is_behind boolean NOT NULL DEFAULT false;
+{indexes_for_take}
+UPDATE {pending}
+    SET ordering_key = left(ordering_key, 100) || '#' || encode(sha256(convert_to(ordering_key, 'UTF8')), 'hex')
+    WHERE octet_length(ordering_key) > 2000;
+{save_version}",
+            indexes_for_take = indexes_for_take(names),
+            save_version = save_version(pending),
+        ),
+    }
+}
+
+/// From version 1. A new column without a default only changes the catalog. With the new comment, programs of that
+/// version refuse the table.
+fn add_answers(names: &Names) -> Step {
+    let table = &names.table;
+    Step {
+        name: "adding the column for answers",
+        is_needed: has_old_records(names),
+        portion: None,
+        statements: format!(
+            "ALTER TABLE {table} ADD COLUMN IF NOT EXISTS answer bytea;\n{}",
+            save_version(table)
+        ),
+    }
+}
+
+/// From version 1, which kept dead letters in a table of their own. Whether one may be retried depends on its record:
+///
+/// | old state | record | result |
+/// | --- | --- | --- |
+/// | any | none | a dead letter with a new record, so that a redelivery and a retry cannot both run |
+/// | `dead` | written with the letter | a dead letter |
+/// | `dead` | written later | discarded, because the message was processed after its first record was deleted |
+/// | `on trial`, `putting back` | any | nothing, because the message was processed |
+fn move_dead_letters(names: &Names) -> Step {
+    let Names { table, pending, .. } = names;
+    let letters = names.other_table("dead_letters");
+    let delete_and_claim = |which: &str| {
+        format!(
+            "\
+WITH letters AS (
+    DELETE FROM {letters}{which} RETURNING *
+), claimed AS (
+    INSERT INTO {table} (event_id, consumer_group) SELECT event_id, consumer_group FROM letters ORDER BY 1, 2
+    ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id, consumer_group
+), kept AS (
+    SELECT l.*, c.event_id IS NULL AND NOT EXISTS (
+        SELECT FROM {table} r WHERE r.event_id = l.event_id AND r.consumer_group = l.consumer_group
+            AND (r.processed_at > l.died_at) IS NOT TRUE) AS is_processed
+    FROM letters l LEFT JOIN claimed c USING (event_id, consumer_group)
+    WHERE l.state = 'dead' OR c.event_id IS NOT NULL
+)"
+        )
+    };
+    let park = format!(
+        "\
+INSERT INTO {pending} AS p (event_id, consumer_group, message_id, token, attempts, created_at, published_at,
+    subject, origin, headers, payload, state, available_at, error)
+SELECT event_id, consumer_group, event_id::text, 0, attempts, died_at, published_at, subject, origin, headers, payload,
+    CASE WHEN is_processed THEN 'discarded' ELSE 'dead' END, CASE WHEN is_processed THEN now() END,
+    CASE WHEN is_processed THEN 'do not retry, because a later delivery was processed: ' ELSE '' END || error
+FROM kept
+ON CONFLICT (event_id, consumer_group) DO UPDATE SET
+    message_id = excluded.message_id, attempts = excluded.attempts, created_at = excluded.created_at,
+    published_at = excluded.published_at, subject = excluded.subject, origin = excluded.origin,
+    headers = excluded.headers, payload = excluded.payload, state = excluded.state,
+    available_at = excluded.available_at, error = excluded.error
+WHERE p.state = 'leased'"
+    );
+    let some = delete_and_claim(&format!(
+        " WHERE ctid = ANY (ARRAY(SELECT ctid FROM {letters} LIMIT 500))"
+    ));
+    let all = delete_and_claim("");
+    Step {
+        name: "moving dead letters",
+        is_needed: format!("{} IS NOT NULL", regclass(&letters)),
+        portion: Some(format!("{some}, parked AS ({park}) SELECT count(*) FROM letters")),
+        statements: format!("LOCK TABLE {letters};\n{all}\n{park};\nDROP TABLE {letters};"),
+    }
+}

@@ -1,0 +1,120 @@
+//! Statements that count and delete records. Ages are in microseconds.
+
+use super::names::{Names, regclass};
+
+/// The expression in the index for purging.
+const MINUTE: &str = "date_trunc('minute', processed_at AT TIME ZONE 'UTC')";
+
+pub(crate) struct UpkeepSql {
+    pub(crate) unlogged: String,
+    pub(crate) forget_discarded: String,
+    pub(crate) forget: String,
+    pub(crate) purge_pending: String,
+    pub(crate) purge: String,
+    pub(crate) find_group_to_purge: String,
+    pub(crate) count_old: String,
+    pub(crate) groups: String,
+    pub(crate) count: String,
+    pub(crate) count_by_minute: String,
+    pub(crate) estimate: String,
+}
+
+impl UpkeepSql {
+    pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
+        let (record_parts, pending_parts) = (parts(table), parts(pending));
+        let scale = format!("(SELECT greatest(1, sum(pg_relation_size(relid)) / 8e6) FROM ({record_parts}) AS parts)");
+        Self {
+            unlogged: format!(
+                "SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
+                     AND oid = ANY (ARRAY({record_parts} UNION {pending_parts})::oid[])"
+            ),
+            forget_discarded: format!(
+                "DELETE FROM {pending} WHERE consumer_group = $1 AND event_id = $2 AND state = 'discarded' RETURNING event_id"
+            ),
+            // Keeps the record of a pending message. Without it, a redelivery would be new, and the message would be
+            // processed twice.
+            forget: format!(
+                "DELETE FROM {table} WHERE consumer_group = $1 AND event_id = $2
+                     AND NOT EXISTS (SELECT FROM {pending} WHERE consumer_group = $1 AND event_id = $2) RETURNING event_id"
+            ),
+            // Deletes discarded messages, whose records can then be deleted, too. After them, deletes leases of
+            // messages that were never redelivered.
+            purge_pending: format!(
+                "DELETE FROM {pending} WHERE consumer_group = $1 AND event_id = ANY (ARRAY(
+                     SELECT event_id FROM {pending}
+                     WHERE consumer_group = $1 AND state IN ('discarded', 'leased')
+                       AND available_at < now() - $2 * interval '1 microsecond'
+                     ORDER BY state LIMIT $3 FOR UPDATE SKIP LOCKED))
+                 RETURNING event_id"
+            ),
+            // The condition on the minute uses the index, and the other one compares the exact time. With NOT IN
+            // instead of NOT EXISTS, a purge would take minutes if the pending messages do not fit into `work_mem`.
+            purge: format!(
+                "WITH removed AS (
+                     DELETE FROM {table} WHERE consumer_group = $1 AND event_id = ANY (ARRAY(
+                         SELECT event_id FROM {table} AS record
+                         WHERE consumer_group = $1 AND processed_at < now() - $2 * interval '1 microsecond'
+                           AND NOT EXISTS (SELECT FROM {pending} AS pending
+                                           WHERE pending.event_id = record.event_id AND pending.consumer_group = $1)
+                           AND {MINUTE} <= date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC')
+                         LIMIT $3 FOR UPDATE SKIP LOCKED))
+                     RETURNING event_id
+                 )
+                 SELECT count(*) FROM removed"
+            ),
+            find_group_to_purge: format!(
+                "SELECT consumer_group FROM {table} AS record WHERE processed_at < now() - $1 * interval '1 microsecond'
+                     AND NOT EXISTS (SELECT FROM {pending} AS pending
+                                     WHERE pending.event_id = record.event_id AND pending.consumer_group = record.consumer_group
+                                       AND (state <> 'discarded' OR available_at >= now() - $1 * interval '1 microsecond'))
+                 LIMIT 1 FOR UPDATE SKIP LOCKED"
+            ),
+            count_old: format!(
+                "SELECT count(*) FROM {table} AS record
+                 WHERE consumer_group = $1 AND processed_at < now() - $2 * interval '1 microsecond'
+                   AND NOT EXISTS (SELECT FROM {pending} AS pending
+                                   WHERE pending.event_id = record.event_id AND pending.consumer_group = $1
+                                     AND (state <> 'discarded' OR available_at >= now() - $2 * interval '1 microsecond'))
+                   AND {MINUTE} <= date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC')"
+            ),
+            // Jumps from each group to the next one in the index for purging.
+            groups: format!(
+                "WITH RECURSIVE groups AS (
+                     (SELECT consumer_group FROM {table} ORDER BY consumer_group LIMIT 1)
+                     UNION ALL
+                     SELECT (SELECT consumer_group FROM {table} WHERE consumer_group > groups.consumer_group
+                             ORDER BY consumer_group LIMIT 1)
+                     FROM groups WHERE consumer_group IS NOT NULL
+                 )
+                 SELECT consumer_group FROM groups WHERE consumer_group IS NOT NULL
+                 UNION ALL SELECT DISTINCT consumer_group FROM {pending}"
+            ),
+            count: format!(
+                "SELECT (SELECT count(*) FROM (SELECT FROM {table} WHERE consumer_group = $1 LIMIT $2) AS counted),
+                        (SELECT (extract(epoch FROM min(processed_at)) * 1000000)::bigint FROM {table}
+                         WHERE consumer_group = $1
+                           AND {MINUTE} = (SELECT min({MINUTE}) FROM {table} WHERE consumer_group = $1))"
+            ),
+            // Counts the newest records first.
+            count_by_minute: format!(
+                "SELECT floor(date_part('epoch', now() - processed_at) / 60)::bigint AS minutes_ago, count(*) FROM (
+                     SELECT processed_at FROM {table} WHERE consumer_group = $1
+                       AND {MINUTE} >= date_trunc('minute', (now() - interval '1 hour') AT TIME ZONE 'UTC')
+                     ORDER BY {MINUTE} DESC LIMIT $2) AS newest
+                 GROUP BY minutes_ago"
+            ),
+            // Reads about 8 MB of the table. These are the same blocks each time, so that the result does not jump.
+            estimate: format!(
+                "SELECT (count(*) * {scale})::bigint
+                 FROM {table} TABLESAMPLE SYSTEM (100 / {scale}) REPEATABLE (0)
+                 WHERE consumer_group = $1"
+            ),
+        }
+    }
+}
+
+/// Returns a query for a table and its partitions. A partitioned table stores no rows itself.
+fn parts(table: &str) -> String {
+    let table = regclass(table);
+    format!("SELECT relid FROM pg_partition_tree({table}) UNION SELECT {table}")
+}

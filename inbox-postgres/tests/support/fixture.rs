@@ -1,0 +1,153 @@
+//! Connects the conformance suite to the store.
+
+use std::marker::PhantomData;
+use std::str::FromStr;
+use std::time::Duration;
+
+use inbox_conformance::Fixture;
+use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions, WaitPolicy, async_trait};
+use inbox_postgres::{PostgresInbox, PostgresTx, sqlx};
+use inbox_test_servers::{PgBouncer, unique_name};
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use sqlx::{AssertSqlSafe, PgPool, Row, raw_sql};
+
+use super::driver::Driver;
+
+#[derive(Default)]
+pub(crate) struct Setting {
+    pub(crate) wait: WaitPolicy,
+    pub(crate) isolation: Option<&'static str>,
+    pub(crate) pooler: bool,
+    pub(crate) partitions: Option<u16>,
+}
+
+/// A schema that a store uses through the driver `D`.
+pub(crate) struct Schema<D> {
+    driver: PhantomData<D>,
+    url: String,
+    name: String,
+    setting: Setting,
+    /// Connections without the options in `setting`.
+    plain: PgPool,
+    pooler: Option<PgBouncer>,
+}
+
+fn failed(error: impl Into<BoxError>) -> Error {
+    Error::new(ErrorKind::Store, "the fixture's statement failed").with_source(error)
+}
+
+impl<D: Driver> Schema<D> {
+    pub(crate) async fn on(url: String, setting: Setting) -> Self {
+        let name = unique_name();
+        let options = PgConnectOptions::from_str(&url)
+            .unwrap()
+            .options([("search_path", &name)]);
+        let search = format!("SET search_path = {name}, pg_catalog");
+        let pooler = setting
+            .pooler
+            .then(|| PgBouncer::before(options.get_host(), options.get_port(), 20, Some(&search)));
+        let plain = PgPoolOptions::new()
+            .max_connections(2)
+            .connect_with(options)
+            .await
+            .unwrap();
+        // This gives the suite a clock that it can advance, because the store's SQL finds these functions first.
+        let sql = format!(
+            "CREATE SCHEMA {name}; CREATE TABLE {name}.effects (name text); \
+             CREATE TABLE {name}.clock (ahead interval); \
+             INSERT INTO {name}.clock VALUES ('0'); \
+             CREATE FUNCTION {name}.clock_timestamp() RETURNS timestamptz LANGUAGE sql VOLATILE \
+                 AS 'SELECT pg_catalog.clock_timestamp() + ahead FROM {name}.clock'; \
+             CREATE FUNCTION {name}.now() RETURNS timestamptz LANGUAGE sql STABLE \
+                 AS 'SELECT pg_catalog.now() + ahead FROM {name}.clock'"
+        );
+        raw_sql(AssertSqlSafe(sql)).execute(&plain).await.unwrap();
+        Self {
+            driver: PhantomData,
+            url,
+            name,
+            setting,
+            plain,
+            pooler,
+        }
+    }
+
+    async fn open(&self, table: &str) -> Result<PostgresInbox<D>> {
+        let url = self.pooler.as_ref().map_or_else(|| self.url.clone(), PgBouncer::url);
+        let mut options = Vec::new();
+        if self.pooler.is_none() {
+            options.push(format!("search_path={},pg_catalog", self.name));
+        }
+        if let Some(level) = self.setting.isolation {
+            options.push(format!("default_transaction_isolation={level}"));
+        }
+        let pool = D::connect(&url, &options, 4).await.map_err(failed)?;
+        PostgresInbox::builder(pool)
+            .schema(&self.name)
+            .table(table)
+            .hash_partitions(self.setting.partitions.unwrap_or(1))
+            .wait(self.setting.wait)
+            .prepared_statements(!self.setting.pooler)
+            .build()
+    }
+}
+
+#[async_trait]
+impl<D: Driver> Fixture for Schema<D> {
+    type Store = PostgresInbox<D>;
+
+    async fn connect(&self) -> Result<PostgresInbox<D>> {
+        self.open("inbox_events").await
+    }
+
+    async fn write_effect(&self, _store: &PostgresInbox<D>, tx: &mut PostgresTx<D>, name: &str) -> Result<()> {
+        let name = name.replace('\'', "''");
+        let sql = format!("INSERT INTO {}.effects VALUES ('{name}')", self.name);
+        D::run(tx, &sql).await.map_err(failed)
+    }
+
+    async fn count_effects(&self, name: &str) -> Result<u64> {
+        let query = sqlx::query("SELECT count(*) FROM effects WHERE name = $1").bind(name);
+        let row = query.fetch_one(&self.plain).await.map_err(failed)?;
+        Ok(row.get::<i64, _>(0).unsigned_abs())
+    }
+
+    async fn sever(&self, _store: &PostgresInbox<D>, mut tx: PostgresTx<D>) -> Result<()> {
+        let name = unique_name();
+        let set_name = format!("SET application_name = {name}");
+        D::run(&mut tx, &set_name).await.map_err(failed)?;
+        let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = $1";
+        let end = || sqlx::query(end).bind(&name);
+        end().fetch_one(&self.plain).await.map_err(failed)?;
+        while end().fetch_optional(&self.plain).await.map_err(failed)?.is_some() {}
+        Ok(())
+    }
+
+    async fn end_in_handler(&self, _store: &PostgresInbox<D>, tx: &mut PostgresTx<D>) -> Result<bool> {
+        D::run(tx, "COMMIT").await.map(|()| true).map_err(failed)
+    }
+
+    async fn advance_clock(&self, _store: &PostgresInbox<D>, by: Duration) -> Result<()> {
+        let query = sqlx::query("UPDATE clock SET ahead = ahead + $1 * interval '1 microsecond'");
+        let query = query.bind(i64::try_from(by.as_micros()).unwrap());
+        query.execute(&self.plain).await.map(drop).map_err(failed)
+    }
+
+    fn isolation_levels(&self) -> Vec<String> {
+        ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
+            .map(String::from)
+            .to_vec()
+    }
+
+    async fn begin_at(&self, store: &PostgresInbox<D>, level: &str) -> Result<PostgresTx<D>> {
+        let mut tx = store.begin().await?;
+        // The isolation level can only be set before the transaction's first savepoint.
+        let sql = format!("ROLLBACK AND CHAIN; SET TRANSACTION ISOLATION LEVEL {level}; SAVEPOINT inbox");
+        D::run(&mut tx, &sql).await.map_err(failed)?;
+        Ok(tx)
+    }
+
+    async fn connect_named(&self, name: &str) -> Option<Result<PostgresInbox<D>>> {
+        Some(self.open(name).await)
+    }
+}
