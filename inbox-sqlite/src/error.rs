@@ -94,6 +94,9 @@ pub(crate) fn ended() -> Error {
 }
 
 /// Creates the error for a database without the inbox's tables.
-pub(crate) fn not_set_up() -> Error {
-    Error::new(ErrorKind::Schema, "the inbox's tables do not exist; call `setup`")
+pub(crate) fn not_set_up(table: &str) -> Error {
+    Error::new(
+        ErrorKind::Schema,
+        format!("the table {table} does not exist; call `setup`"),
+    )
 }

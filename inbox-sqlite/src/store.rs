@@ -162,7 +162,9 @@ impl Transactions for SqliteInbox {
 
     async fn ready(&self) -> Result<()> {
         let version = self.read("read the schema version", SqliteTable::version).await?;
-        version.ok_or_else(error::not_set_up)?.require_current()
+        version
+            .ok_or_else(|| error::not_set_up(&self.table.sql.names.table))?
+            .require_current()
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
