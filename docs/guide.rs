@@ -28,6 +28,7 @@ pages! {
     Migrating: "migrating.md",
     Stores: "stores.md",
     Postgres: "stores/postgres.md",
+    MySql: "stores/mysql.md",
     Sqlite: "stores/sqlite.md",
     Redis: "stores/redis.md",
     Retention: "retention.md",

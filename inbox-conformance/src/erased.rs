@@ -22,6 +22,7 @@ pub(crate) trait AnyFixture: Send + Sync {
     async fn count_effects(&self, name: &str) -> Result<u64>;
     async fn make_older(&self) -> Result<Option<Key>>;
     fn isolation_levels(&self) -> Vec<String>;
+    fn reports_conflicts_as_deadlocks(&self) -> bool;
     fn cannot(&self, law: Law) -> Option<String>;
 }
 
@@ -88,6 +89,10 @@ impl<F: Fixture> AnyFixture for ErasedFixture<F> {
 
     fn isolation_levels(&self) -> Vec<String> {
         self.0.isolation_levels()
+    }
+
+    fn reports_conflicts_as_deadlocks(&self) -> bool {
+        self.0.reports_conflicts_as_deadlocks()
     }
 
     fn cannot(&self, law: Law) -> Option<String> {

@@ -49,6 +49,12 @@ pub trait Fixture: Send + Sync + 'static {
         None
     }
 
+    /// Returns `true` if the database calls conflicts "deadlock" even if nobody has waited, as Galera does for conflicts
+    /// between its nodes. By default, a deadlock between batches counts as a mistake of the store.
+    fn reports_conflicts_as_deadlocks(&self) -> bool {
+        false
+    }
+
     /// Ends `tx` by closing its connection, as a crash would. The default implementation only drops `tx`.
     async fn sever(&self, store: &Self::Store, tx: <Self::Store as InboxStore>::Tx) -> Result<()> {
         let _ = store;

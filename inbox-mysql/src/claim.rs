@@ -1,64 +1,85 @@
 //! Claims messages with a plain `INSERT`, in the same transaction as the handler's changes.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, InboxStore, Key, Processed, Result,
     Transactions, async_trait, from_ticks,
 };
-use sqlx::mysql::MySqlRow;
-use sqlx::{AssertSqlSafe, MySql, MySqlConnection, QueryBuilder, Row, Transaction, raw_sql};
+use sqlx::{MySql, MySqlConnection, Transaction};
 
 use crate::error;
-use crate::pending::{bind_group, bind_key};
+use crate::replicas::Primary;
+use crate::script::{self, get};
+use crate::sql::{ClaimTime, ReadLock, bind_key, keyed, query};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
-
-const FIND: &str = "\
-SELECT event_id, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', processed_at), fingerprint
-FROM {table} WHERE event_id = {id} AND consumer_group = {group}";
-
-/// Makes [`FIND`] read what is committed now, and not a snapshot that the transaction took earlier.
-const CURRENT: &str = " LOCK IN SHARE MODE";
-
-const WRITE_ANSWER: &str = "UPDATE {table} SET answer = ? WHERE event_id = ? AND consumer_group = ?";
-
-const FIND_ANSWER: &str = "SELECT answer FROM {table} WHERE event_id = ? AND consumer_group = ?";
 
 /// The maximum number of messages in a batch. Its statements are then far below the default `max_allowed_packet`.
 const MAX_BATCH: usize = 10_000;
 
+/// The size in bytes from which an answer is compared with `max_allowed_packet`, which takes a round trip.
+const LARGE_ANSWER: usize = 256 * 1024;
+
+/// More than the bytes that are sent along with an answer.
+const ANSWER_OVERHEAD: usize = 512;
+
+/// Records, and where they were read.
+#[derive(Default)]
+pub(crate) struct Found {
+    pub(crate) records: HashMap<Uuid, Processed>,
+    pub(crate) primary: Option<Primary>,
+}
+
+/// The transaction of a claim.
+struct Target<'t> {
+    conn: &'t mut MySqlConnection,
+    time: ClaimTime,
+    /// The records of the group that the transaction is known to have written.
+    written: &'t [Uuid],
+}
+
+impl<'t> Target<'t> {
+    fn of_store(tx: &'t mut MySqlTx, group: &ConsumerGroup) -> Self {
+        Self {
+            conn: &mut tx.conn,
+            time: ClaimTime::Stamp,
+            written: tx.written.get(group).map_or(&[], Vec::as_slice),
+        }
+    }
+
+    const fn of_caller(conn: &'t mut MySqlConnection) -> Self {
+        Self {
+            conn,
+            time: ClaimTime::Plain,
+            written: &[],
+        }
+    }
+}
+
 impl MySqlInbox {
-    async fn claim(&self, conn: &mut MySqlConnection, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let insert = sqlx::query(AssertSqlSafe(self.insert_into("INSERT") + "VALUES (?, ?, ?)"));
-        let insert = bind_group(insert.bind(delivery.id().as_uuid()), group);
+    async fn claim(&self, tx: Target<'_>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         // Error 1062 says that there is a record. The server then keeps a shared lock on this record, so that nobody can
         // delete it before the claim has read it. The transaction stays usable. The alternatives are worse: INSERT IGNORE
         // hides other errors, and with ON DUPLICATE KEY UPDATE, the driver cannot distinguish a new record from an
         // existing one.
-        let error = match insert.bind(fingerprint(delivery)).execute(&mut *conn).await {
+        let insert = self.sql.records.claim(group, delivery, tx.time);
+        let error = match insert.execute(&mut *tx.conn).await {
             Ok(_) => return Ok(Claim::New),
             Err(error) if error::is_duplicate(&error) => error,
             Err(error) => return Err(error::of_statement(error)),
         };
-        let records = self
-            .find_records(conn, group, &[delivery.id().as_uuid()], CURRENT)
-            .await?;
-        match records.first() {
-            Some((_, processed)) => Ok(Claim::Duplicate(*processed)),
+        let id = delivery.id().as_uuid();
+        match self.find_duplicates(tx, group, &[id]).await?.remove(&id) {
+            Some(processed) => Ok(Claim::Duplicate(processed)),
             // Another unique key has rejected the record.
             None => Err(error::of_statement(error)),
         }
     }
 
-    async fn claim_batch(
-        &self,
-        conn: &mut MySqlConnection,
-        group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<Claim>> {
+    async fn claim_batch(&self, tx: Target<'_>, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         if deliveries.len() > MAX_BATCH {
             let message = format!("a batch has more than {MAX_BATCH} messages; claim them in smaller batches");
             return Err(Error::new(ErrorKind::InvalidInput, message));
@@ -68,133 +89,81 @@ impl MySqlInbox {
         }
         // Keep the prepared statement only for round sizes, because a server allows a limited number of them.
         let is_round = deliveries.len().is_multiple_of(10) || deliveries.len().is_power_of_two();
-        let mut insert = self.insert_all(group, deliveries);
-        let error = match insert.build().persistent(is_round).execute(&mut *conn).await {
+        let mut insert = self.sql.records.claim_all(group, deliveries, tx.time);
+        let error = match insert.build().persistent(is_round).execute(&mut *tx.conn).await {
             Ok(_) => return Ok(vec![Claim::New; deliveries.len()]),
             Err(error) if error::is_duplicate(&error) => error,
             Err(error) => return Err(error::of_statement(error)),
         };
-        // At least one message is a duplicate, so the statement has inserted nothing.
-        let is_new = self.insert_each(conn, group, deliveries).await?;
-        let mut claims: Vec<Option<Claim>> = is_new.iter().map(|is_new| is_new.then_some(Claim::New)).collect();
-        let others = deliveries.iter().zip(is_new).filter(|(_, is_new)| !is_new);
-        let others: Vec<Uuid> = others.map(|(delivery, _)| delivery.id().as_uuid()).collect();
-        for (id, processed) in self.find_records(conn, group, &others, CURRENT).await? {
-            if let Ok(position) = deliveries.binary_search_by_key(&id, |delivery| delivery.id().as_uuid()) {
-                claims[position] = Some(Claim::Duplicate(processed));
+        // At least one message is a duplicate, so the statement has inserted nothing. Insert them one by one.
+        let insert = |delivery: &Delivery| self.sql.records.claim_or_ignore(group, *delivery, tx.time);
+        let replies = script::run(tx.conn, deliveries.iter().map(insert).collect()).await;
+        let mut ignored = Vec::new();
+        for (delivery, inserted) in deliveries.iter().zip(replies.map_err(error::of_statement)?.changed) {
+            if inserted == 0 {
+                ignored.push(delivery.id().as_uuid());
             }
         }
-        let claims: Option<Vec<Claim>> = claims.into_iter().collect();
-        claims.ok_or_else(|| error::of_statement(error))
+        let duplicates = self.find_duplicates(tx, group, &ignored).await?;
+        if duplicates.len() < ignored.len() {
+            // The server has ignored a row for another reason.
+            return Err(error::of_statement(error));
+        }
+        let records = deliveries
+            .iter()
+            .map(|delivery| duplicates.get(&delivery.id().as_uuid()));
+        Ok(records
+            .map(|record| record.copied().map_or(Claim::New, Claim::Duplicate))
+            .collect())
     }
 
-    /// Returns the beginning of a claim. `insert` is its first word or words.
-    fn insert_into(&self, insert: &str) -> String {
-        format!("{insert} INTO {} (event_id, consumer_group, fingerprint) ", self.table)
-    }
-
-    /// Returns the claim of several messages.
-    fn insert_all(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> QueryBuilder<MySql> {
-        let group = literal(group.as_str().as_bytes());
-        let has_fingerprints = deliveries.iter().any(|delivery| delivery.fingerprint().is_some());
-        let mut insert = QueryBuilder::new(self.insert_into("INSERT"));
-        insert.push_values(deliveries, |mut row, delivery| {
-            row.push_bind(delivery.id().as_uuid()).push(&group);
-            if has_fingerprints {
-                row.push_bind(fingerprint(*delivery));
-            } else {
-                row.push("NULL");
-            }
-        });
-        insert
-    }
-
-    /// Inserts records one by one, but in one round trip. Returns which of them it has inserted.
-    async fn insert_each(
+    /// Reads the records that have rejected claims, and waits until they are durable.
+    async fn find_duplicates(
         &self,
-        conn: &mut MySqlConnection,
+        tx: Target<'_>,
         group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<bool>> {
-        // IGNORE lets the server continue after a duplicate. If it ignores a row for another reason, the caller notices
-        // that there is no record.
-        let insert = |delivery: &Delivery| self.claim_text("INSERT IGNORE", group, *delivery);
-        let inserts: Vec<String> = deliveries.iter().map(insert).collect();
-        let answers = raw_sql(AssertSqlSafe(inserts.join("; "))).fetch_many(conn);
-        let results =
-            answers.try_filter_map(async |answer| Ok(answer.left().map(|result| result.rows_affected() == 1)));
-        results.try_collect().await.map_err(error::of_statement)
+        ids: &[Uuid],
+    ) -> Result<HashMap<Uuid, Processed>> {
+        let found = self.find_records(tx.conn, group, ids, ReadLock::Shared).await?;
+        if !ids.iter().all(|id| tx.written.contains(id)) {
+            self.replicas.confirm(tx.conn, found.primary).await?;
+        }
+        Ok(found.records)
     }
 
-    /// Returns the claim of one message, with its values.
-    pub(crate) fn claim_text(&self, insert: &str, group: &ConsumerGroup, delivery: Delivery) -> String {
-        let id = literal(delivery.id().as_uuid().as_bytes());
-        let group = literal(group.as_str().as_bytes());
-        let fingerprint = fingerprint(delivery).map_or("NULL".into(), |bytes| literal(&bytes));
-        format!("{}VALUES ({id}, {group}, {fingerprint})", self.insert_into(insert))
-    }
-
-    /// Reads records. `lock` is the statement's locking clause, or empty.
     pub(crate) async fn find_records(
         &self,
         conn: &mut MySqlConnection,
         group: &ConsumerGroup,
         ids: &[Uuid],
-        lock: &str,
-    ) -> Result<Vec<(Uuid, Processed)>> {
-        let read = |row: &MySqlRow| {
-            let time: Option<i64> = row.try_get(1)?;
-            let fingerprint: Option<Uuid> = row.try_get(2)?;
+        lock: ReadLock,
+    ) -> Result<Found> {
+        let find = ids.iter().map(|id| self.sql.records.find(group, *id, lock)).collect();
+        let mut found = Found::default();
+        for row in &script::run(conn, find).await.map_err(error::of_statement)?.rows {
+            let time: Option<i64> = get(row, 1)?;
+            let fingerprint: Option<Uuid> = get(row, 2)?;
             let processed = Processed::new(
                 time.and_then(|time| from_ticks(time, Duration::from_micros(1))),
                 fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
             );
-            Ok((row.try_get(0)?, processed))
-        };
-        if ids.is_empty() {
-            return Ok(Vec::new());
+            found.records.insert(get(row, 0)?, processed);
+            found.primary = get::<Option<i64>>(row, 3)?.map(Primary);
         }
-        let sql = self.for_each(&format!("{FIND}{lock}"), group, ids);
-        let rows = raw_sql(AssertSqlSafe(sql)).fetch_all(conn).await;
-        let records = rows.and_then(|rows| rows.iter().map(read).collect());
-        records.map_err(error::of_statement)
+        Ok(found)
     }
-
-    /// Returns the record of `key`.
-    pub(crate) async fn find_record(&self, tx: &mut MySqlTx, key: &Key) -> Result<Option<Processed>> {
-        let records = self.find_records(tx, key.group(), &[key.id().as_uuid()], "").await?;
-        Ok(records.first().map(|(_, processed)| *processed))
-    }
-
-    /// Returns one statement for each record, to run in one round trip. For a list of ids in a single statement, the
-    /// server may read the whole table, and wait for records that other transactions have locked.
-    pub(crate) fn for_each(&self, sql: &str, group: &ConsumerGroup, ids: &[Uuid]) -> String {
-        let sql = self.sql(sql).replace("{group}", &literal(group.as_str().as_bytes()));
-        let of_id = |id: &Uuid| sql.replace("{id}", &literal(id.as_bytes()));
-        ids.iter().map(of_id).collect::<Vec<_>>().join("; ")
-    }
-}
-
-/// Returns a hexadecimal literal such as `x'0f'`, which is safe in SQL whatever the bytes are.
-pub(crate) fn literal(bytes: &[u8]) -> String {
-    let halves = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let digits: String = halves.filter_map(|half| char::from_digit(half.into(), 16)).collect();
-    format!("x'{digits}'")
-}
-
-fn fingerprint(delivery: Delivery) -> Option<[u8; 16]> {
-    delivery.fingerprint().map(Into::into)
 }
 
 #[async_trait]
 impl InboxStore for MySqlInbox {
     type Tx = MySqlTx;
 
-    /// Takes one round trip for a new message, and two for a duplicate.
+    /// Takes one round trip for a new message, and two for a duplicate. With semi-synchronous replication, a duplicate
+    /// also waits for a replica.
     async fn try_claim(&self, tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let claim = self.claim(tx, group, delivery).await;
+        let claim = self.claim(Target::of_store(tx, group), group, delivery).await;
         if let Ok(Claim::New) = claim {
-            tx.remember(group, delivery.id(), None);
+            tx.remember(group, [delivery.id().as_uuid()]);
         }
         tx.close_if_broken(claim)
     }
@@ -207,26 +176,37 @@ impl InboxStore for MySqlInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let claims = self.claim_batch(tx, group, deliveries).await;
-        let new = claims.iter().flatten().position(Claim::is_new);
-        if let Some(position) = new {
-            tx.remember(group, deliveries[position].id(), None);
-        }
-        tx.close_if_broken(claims)
+        let claims = self.claim_batch(Target::of_store(tx, group), group, deliveries).await;
+        let claims = tx.close_if_broken(claims)?;
+        let new = deliveries.iter().zip(&claims).filter(|(_, claim)| claim.is_new());
+        tx.remember(group, new.map(|(delivery, _)| delivery.id().as_uuid()));
+        Ok(claims)
     }
 
     async fn write_answer(&self, tx: &mut MySqlTx, key: &Key, answer: &[u8]) -> Result<()> {
-        let write = bind_key(self.query(WRITE_ANSWER).bind(answer.to_vec()), key);
-        let written = write.execute(&mut **tx).await;
-        let written = written.map_err(|error| error::of_answer(error, &self.table));
+        let size = answer.len() + ANSWER_OVERHEAD;
+        if size > LARGE_ANSWER {
+            let limit = tx.max_allowed_packet().await?;
+            if size > limit {
+                return Err(error::too_large("the answer", size, limit));
+            }
+        }
+        let write = bind_key(query(&self.sql.records.write_answer).bind(answer), key);
+        let written = write.execute(&mut *tx.conn).await;
+        let written = written.map_err(|error| error::of_answer(error, &self.sql.schema.table));
         tx.close_if_broken(written.map(drop))
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let mut tx = self.begin().await?;
-        let row = self.keyed(FIND_ANSWER, key).fetch_optional(&mut *tx).await;
-        let answer = row.and_then(|row| row.map_or(Ok(None), |row| row.try_get(0)));
-        let answer = answer.map_err(|error| error::of_answer(error, &self.table))?;
+        let rows = keyed(&self.sql.records.find_answer, key).fetch_all(&mut *tx.conn).await;
+        let rows = rows.map_err(|error| error::of_answer(error, &self.sql.schema.table))?;
+        let mut answer = None;
+        if let Some(row) = rows.first() {
+            answer = get(row, 0)?;
+            let primary = get::<Option<i64>>(row, 1)?.map(Primary);
+            self.replicas.confirm(&mut tx.conn, primary).await?;
+        }
         self.rollback(tx).await?;
         Ok(answer)
     }
@@ -245,7 +225,7 @@ impl<'c> ClaimIn<Transaction<'c, MySql>> for MySqlInbox {
         group: &ConsumerGroup,
         delivery: Delivery,
     ) -> Result<Claim> {
-        self.claim(tx, group, delivery).await
+        self.claim(Target::of_caller(tx), group, delivery).await
     }
 
     async fn claim_batch_in(
@@ -254,6 +234,6 @@ impl<'c> ClaimIn<Transaction<'c, MySql>> for MySqlInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        self.claim_batch(tx, group, deliveries).await
+        self.claim_batch(Target::of_caller(tx), group, deliveries).await
     }
 }

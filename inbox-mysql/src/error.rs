@@ -1,10 +1,29 @@
 //! Converts driver errors to inbox errors, by the server's error number.
 
-use inbox_core::{Error, ErrorKind};
+use inbox_core::{EarlyEnd, Error, ErrorKind};
 use sqlx::mysql::MySqlDatabaseError;
 
+/// `ER_SP_DOES_NOT_EXIST`, the error for a missing procedure, function or savepoint.
+pub(crate) const DOES_NOT_EXIST: u16 = 1305;
+
+/// `ER_CANT_CHANGE_TX_CHARACTERISTICS`: a transaction is open.
+pub(crate) const IN_TRANSACTION: u16 = 1568;
+
+/// Too many connections (of all users, of this user, per hour), threads, transactions or prepared statements (closing
+/// the connection deletes its own); no memory; a full disk or table.
+const OVERLOADED: &[u16] = &[1040, 1203, 1226, 1135, 1637, 1461, 1037, 1041, 1021, 1114];
+
+/// The server is stopping, starting or in `offline_mode`; it is not part of its Galera cluster or replication group; it
+/// has ended the connection; its network has failed.
+const OFFLINE: &[u16] = &[
+    1053, 3168, 3032, 1047, 3100, 1152, 1184, 1927, 3169, 4031, 1158, 1159, 1160, 1161,
+];
+
+/// The server, the transaction, InnoDB, the table or the database is read-only, as after a failover or in a recovery.
+const READ_ONLY: &[u16] = &[1290, 1836, 1792, 1874, 1881, 1036, 3989];
+
 /// Returns the number of a server error, and 0 for other errors.
-fn number(error: &sqlx::Error) -> u16 {
+pub(crate) fn number(error: &sqlx::Error) -> u16 {
     let error = error.as_database_error();
     error
         .and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>())
@@ -14,6 +33,12 @@ fn number(error: &sqlx::Error) -> u16 {
 /// Returns whether a unique key rejected a row.
 pub(crate) fn is_duplicate(error: &sqlx::Error) -> bool {
     number(error) == 1062
+}
+
+/// Returns whether the whole transaction may be undone after the error with this number.
+pub(crate) fn may_have_rolled_back(number: u16) -> bool {
+    // ER_LOCK_WAIT_TIMEOUT (with `innodb_rollback_on_timeout`), ER_LOCK_TABLE_FULL
+    matches!(number, DOES_NOT_EXIST | 1205 | 1206) || kind_of_number(number) == ErrorKind::Conflict
 }
 
 /// Returns the kind of a driver error from any statement, including those of handlers.
@@ -34,20 +59,21 @@ pub(crate) fn kind_of(error: &sqlx::Error) -> ErrorKind {
 
 fn kind_of_number(number: u16) -> ErrorKind {
     match number {
-        // ER_LOCK_DEADLOCK, ER_CHECKREAD (MariaDB: the row changed after the snapshot), ER_TABLE_DEF_CHANGED,
-        // ER_TRANSACTION_ROLLBACK_DURING_COMMIT (a conflict with another server of the group), and ER_SP_DOES_NOT_EXIST:
-        // after a deadlock inside a savepoint, sqlx returns that the savepoint does not exist
-        1213 | 1020 | 1412 | 3101 | 1305 => ErrorKind::Conflict,
+        // ER_LOCK_DEADLOCK (also a conflict with another node of Galera), ER_CHECKREAD (MariaDB: the row changed after
+        // the snapshot), ER_TABLE_DEF_CHANGED, ER_TRANSACTION_ROLLBACK_DURING_COMMIT (Group Replication)
+        1213 | 1020 | 1412 | 3101 | DOES_NOT_EXIST => ErrorKind::Conflict,
         // ER_LOCK_WAIT_TIMEOUT, ER_LOCK_NOWAIT, ER_QUERY_INTERRUPTED, and the time limits for statements of MySQL and
         // MariaDB
         1205 | 3572 | 1317 | 3024 | 1969 => ErrorKind::Busy,
         // ER_DBACCESS_DENIED, ER_ACCESS_DENIED, ER_TABLEACCESS_DENIED, ER_COLUMNACCESS_DENIED,
         // ER_SPECIFIC_ACCESS_DENIED, ER_ACCESS_DENIED_NO_PASSWORD
         1044 | 1045 | 1142 | 1143 | 1227 | 1698 => ErrorKind::Denied,
-        // Too many connections (of all users, of this user, per hour), ER_SERVER_SHUTDOWN, ER_CONNECTION_KILLED and
-        // ER_CLIENT_INTERACTION_TIMEOUT, a node that has not joined its Galera cluster, servers that are read-only, as
-        // after a failover, a full disk, and too many prepared statements (closing the connection deletes its own)
-        1040 | 1203 | 1226 | 1053 | 1927 | 4031 | 1047 | 1290 | 1792 | 1836 | 1021 | 1114 | 1461 => {
+        // ER_NET_PACKET_TOO_LARGE
+        1153 => ErrorKind::InvalidInput,
+        _ if [OVERLOADED, OFFLINE, READ_ONLY]
+            .iter()
+            .any(|numbers| numbers.contains(&number)) =>
+        {
             ErrorKind::Unavailable
         }
         _ => ErrorKind::Store,
@@ -66,7 +92,12 @@ pub(crate) fn of_statement(error: sqlx::Error) -> Error {
         // ER_TRUNCATED_WRONG_VALUE_FOR_FIELD, ER_NON_INSERTABLE_TABLE
         (_, 1054 | 1176 | 1364 | 1406 | 1366 | 1471) => (
             ErrorKind::Schema,
-            format!("a table is not suitable for the inbox: {error}; compare it with `setup_sql`"),
+            format!("a table is not suitable for the inbox: {error}; call `setup`, or compare it with `setup_sql`"),
+        ),
+        // ER_BINLOG_STMT_MODE_AND_ROW_ENGINE
+        (_, 1665) => (
+            ErrorKind::Schema,
+            format!("the server cannot log the inbox's changes: {error}; set binlog_format to ROW or MIXED"),
         ),
         // ER_PARSE_ERROR
         (_, 1064) => (
@@ -98,12 +129,12 @@ pub(crate) fn of_statement(error: sqlx::Error) -> Error {
     Error::new(kind, message).with_source(error)
 }
 
-/// Converts the error of a statement that creates the inbox's tables.
+/// Converts the error of a statement that creates or migrates the inbox's tables.
 pub(crate) fn of_setup(error: sqlx::Error, sql: &str) -> Error {
     if kind_of(&error) == ErrorKind::Denied {
         let message = format!(
-            "could not create the inbox's tables: {error}; run the following SQL as a privileged user, and grant this \
-             user SELECT, INSERT, UPDATE and DELETE on the tables:\n{sql}"
+            "could not create or migrate the inbox's tables: {error}; run the following SQL as a privileged user, and \
+             grant this user SELECT, INSERT, UPDATE and DELETE on the tables:\n{sql}"
         );
         return Error::new(ErrorKind::Denied, message).with_source(error);
     }
@@ -123,8 +154,7 @@ pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
 
 /// Converts the error of a statement that begins a transaction.
 pub(crate) fn of_begin(error: sqlx::Error) -> Error {
-    // ER_CANT_CHANGE_TX_CHARACTERISTICS
-    if number(&error) == 1568 {
+    if number(&error) == IN_TRANSACTION {
         let message = "the connection pool returned a connection that is still in a transaction; find out which part of \
                        the application does not end its transaction";
         return Error::new(ErrorKind::Unavailable, message).with_source(error);
@@ -134,42 +164,49 @@ pub(crate) fn of_begin(error: sqlx::Error) -> Error {
 
 /// Converts the error of a commit.
 pub(crate) fn of_commit(error: sqlx::Error) -> Error {
-    let (kind, message) = match kind_of(&error) {
-        _ if is_savepoint_missing(&error) => return ended_early(error),
-        // The server may have committed before the connection broke, or before somebody interrupted the statement.
-        ErrorKind::Unavailable | ErrorKind::Busy => (
-            ErrorKind::OutcomeUnknown,
-            format!(
-                "the commit was interrupted, so the message may or may not be processed: {error}; \
-                 process it again, and do not undo anything: if the commit succeeded, it is a duplicate"
-            ),
-        ),
-        kind => (kind, format!("the commit failed: {error}")),
-    };
-    Error::new(kind, message).with_source(error)
+    match (kind_of(&error), number(&error)) {
+        // The server may have committed before the connection broke, or before somebody interrupted the statement. 1180
+        // is ER_ERROR_DURING_COMMIT, which a node returns if it loses its cluster.
+        (ErrorKind::Unavailable | ErrorKind::Busy, _) | (_, 1180) => outcome_unknown(error),
+        (kind, _) => Error::new(kind, format!("the commit failed: {error}")).with_source(error),
+    }
+}
+
+pub(crate) fn outcome_unknown(error: sqlx::Error) -> Error {
+    let message = format!(
+        "the commit was interrupted, so the message may or may not be processed: {error}; \
+         process it again, and do not undo anything: if the commit succeeded, it is a duplicate"
+    );
+    Error::new(ErrorKind::OutcomeUnknown, message).with_source(error)
 }
 
 /// Converts the error of a rollback.
 pub(crate) fn of_rollback(error: sqlx::Error) -> Error {
-    if is_savepoint_missing(&error) {
-        return ended_early(error);
-    }
     Error::new(kind_of(&error), format!("the rollback failed: {error}")).with_source(error)
 }
 
-/// `ER_SP_DOES_NOT_EXIST`, which is also the error for a missing savepoint.
-pub(crate) fn is_savepoint_missing(error: &sqlx::Error) -> bool {
-    number(error) == 1305
+pub(crate) fn ended_early(end: EarlyEnd) -> Error {
+    let message = match end {
+        EarlyEnd::RolledBack => {
+            "the transaction ended before its commit, and its claims are undone: the handler has sent ROLLBACK, or it \
+             has ignored a deadlock; remove this statement or return the error"
+        }
+        _ => {
+            "the transaction ended before its commit, so only some of the handler's changes may be stored: the handler \
+             has sent COMMIT or a statement that commits implicitly, such as CREATE TABLE; remove this statement, and \
+             check what the handler has written"
+        }
+    };
+    Error::new(ErrorKind::TransactionEnded, message).with_early_end(end)
 }
 
-fn ended_early(error: sqlx::Error) -> Error {
-    Error::new(
-        ErrorKind::TransactionEnded,
-        "the transaction ended before its commit, so only some of the handler's changes may be stored: the handler has \
-         sent COMMIT, ROLLBACK or a statement that commits implicitly, such as CREATE TABLE, or it has ignored a \
-         deadlock; remove this statement or return the error, and check what the handler has written",
-    )
-    .with_source(error)
+/// Returns the error for a message or an answer whose request would have `size` bytes.
+pub(crate) fn too_large(what: &str, size: usize, max_allowed_packet: usize) -> Error {
+    let message = format!(
+        "{what} is too large to store: it needs {size} bytes, and the server's max_allowed_packet is \
+         {max_allowed_packet}; raise this setting"
+    );
+    Error::new(ErrorKind::InvalidInput, message)
 }
 
 /// Returns `true` if the server returned this error, so that this is not an outage.

@@ -28,7 +28,7 @@
 //! changes:
 //!
 //! ```sql
-//! INSERT INTO inbox_events (event_id, consumer_group, fingerprint) VALUES (?, 'billing', NULL)
+//! INSERT INTO inbox_events (event_id, consumer_group, fingerprint, processed_at) VALUES (?, 'billing', NULL, ?)
 //! ```
 //!
 //! If this inserts a row, the message is new. If another open transaction has inserted the same key, the server waits
@@ -51,16 +51,31 @@
 //! must use the engine InnoDB, because other engines do not roll back.
 //! [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings and tables.
 //!
+//! The store works on Galera, also with consumers on different nodes. With semi-synchronous replication, it reports a
+//! duplicate only after a replica has the record.
+//!
 //! # Requirements
 //!
 //! MySQL 8.0.13 or later, or MariaDB 10.6 or later; sqlx 0.9.1 or later, and a tokio runtime. Enable sqlx's features
 //! for the runtime and for TLS in your own `Cargo.toml`: `sqlx = { version = "0.9.1", features = ["runtime-tokio",
 //! "tls-rustls"] }`. To log in to MySQL with a password but without TLS, also enable `mysql-rsa`.
 
+mod check;
 mod claim;
+mod connections;
+mod end;
 mod error;
 mod pending;
+mod random;
+mod replicas;
+mod row;
+mod script;
+mod server;
+mod session;
+mod setup;
+mod sql;
 mod store;
+mod sweep;
 mod tx;
 mod upkeep;
 

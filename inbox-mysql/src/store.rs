@@ -2,18 +2,22 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, Delivery, ErrorKind, Pending, Result, Transactions, async_trait, check_name};
-use sqlx::mysql::{MySqlArguments, MySqlRow};
-use sqlx::query::Query;
-use sqlx::{AssertSqlSafe, Execute, Executor, MySql, MySqlPool};
+use sqlx::MySqlPool;
+use sqlx::mysql::MySqlRow;
 
-use crate::error;
-use crate::pending::ABBREVIATIONS;
+use crate::replicas::Replicas;
+use crate::session::Sessions;
+use crate::sql::{MySqlQuery, Statements};
+use crate::sweep::Sweeps;
 use crate::tx::MySqlTx;
+use crate::{end, error};
 
-pub(crate) type MySqlQuery = Query<'static, MySql, MySqlArguments>;
+/// How often the store runs a transaction of its own again after a conflict.
+const REPEATS: u64 = 10;
 
 /// A store that keeps its records in a table of MySQL or MariaDB, and connects through a pool of
 /// [`sqlx`](crate::sqlx). Cheap to clone.
@@ -48,12 +52,10 @@ pub(crate) type MySqlQuery = Query<'static, MySql, MySqlArguments>;
 #[derive(Clone)]
 pub struct MySqlInbox {
     pub(crate) pool: MySqlPool,
-    /// The table, quoted.
-    pub(crate) table: String,
-    /// The table of pending messages, quoted.
-    pub(crate) pending: String,
-    /// In seconds.
-    longest_wait: u64,
+    pub(crate) sql: Arc<Statements>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) sweeps: Arc<Sweeps>,
 }
 
 impl MySqlInbox {
@@ -79,67 +81,56 @@ impl MySqlInbox {
         &self.pool
     }
 
-    pub(crate) fn query(&self, sql: &str) -> MySqlQuery {
-        sqlx::query(AssertSqlSafe(self.sql(sql)))
-    }
-
-    /// Replaces `{table}` with the inbox's table, `{pending}` with that of pending messages, and [`ABBREVIATIONS`].
-    pub(crate) fn sql(&self, sql: &str) -> String {
-        let tables = [("{table}", &*self.table), ("{pending}", &*self.pending)];
-        let names = ABBREVIATIONS.into_iter().chain(tables);
-        names.fold(sql.to_owned(), |sql, (short, long)| sql.replace(short, long))
-    }
-
-    /// Runs a query in a transaction of the store.
-    pub(crate) async fn rows(
-        &self,
-        tx: &mut MySqlTx,
-        query: impl Execute<'static, MySql> + 'static,
-    ) -> Result<Vec<MySqlRow>> {
-        let rows = (&mut **tx).fetch_all(query).await;
-        tx.close_if_broken(rows.map_err(error::of_statement))
-    }
-
-    /// Runs a statement in a transaction of the store. Returns the number of rows that it changed.
-    pub(crate) async fn execute(&self, tx: &mut MySqlTx, query: impl Execute<'static, MySql> + 'static) -> Result<u64> {
-        let done = (&mut **tx).execute(query).await;
-        let done = tx.close_if_broken(done.map_err(error::of_statement))?;
-        Ok(done.rows_affected())
-    }
-
     /// Runs a query in a separate transaction.
-    pub(crate) async fn run(&self, query: MySqlQuery) -> Result<Vec<MySqlRow>> {
+    pub(crate) async fn read(&self, query: MySqlQuery) -> Result<Vec<MySqlRow>> {
         let mut tx = self.begin().await?;
-        let rows = self.rows(&mut tx, query).await?;
+        let rows = tx.rows(query).await?;
         self.rollback(tx).await?;
         Ok(rows)
     }
 
     /// Runs a statement in a separate transaction. Returns whether it changed a row.
-    pub(crate) async fn change(&self, query: MySqlQuery) -> Result<bool> {
-        let mut tx = self.begin().await?;
-        let changed = self.execute(&mut tx, query).await?;
-        self.commit(tx).await?;
-        Ok(changed > 0)
+    pub(crate) async fn change(&self, query: impl Fn() -> MySqlQuery) -> Result<bool> {
+        repeat_after_conflict(|| async {
+            let mut tx = self.begin().await?;
+            let is_changed = tx.change(query()).await?;
+            self.commit(tx).await?;
+            Ok(is_changed)
+        })
+        .await
     }
+}
+
+/// Runs a transaction without a handler. The nodes of a cluster do not see each other's locks, so where a transaction
+/// would wait or skip a row on a single server, it gets a conflict.
+pub(crate) async fn repeat_after_conflict<T, F>(transaction: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    for pause in 0..REPEATS {
+        match transaction().await {
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            result => return result,
+        }
+        tokio::time::sleep(Duration::from_millis(pause)).await;
+    }
+    transaction().await
 }
 
 /// Beginning, committing and rolling back take one round trip each.
 #[async_trait]
 impl Transactions for MySqlInbox {
     async fn begin(&self) -> Result<MySqlTx> {
-        let begun = MySqlTx::begin(&self.pool, self.longest_wait, "").await;
-        let (tx, _) = begun.map_err(error::of_begin)?;
-        Ok(tx)
+        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
+        MySqlTx::open(&self.sessions, conn).await
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(MySqlTx, bool)> {
-        let claim = self.claim_text("INSERT", group, delivery);
-        match MySqlTx::begin(&self.pool, self.longest_wait, &claim).await {
+        let claim = self.sql.records.claim_at_begin(group, delivery);
+        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
+        match MySqlTx::open_with(&self.sessions, conn, Some(&claim)).await {
             Ok((mut tx, is_new)) => {
-                if is_new {
-                    tx.remember(group, delivery.id(), None);
-                }
+                tx.remember(group, is_new.then_some(delivery.id().as_uuid()));
                 Ok((tx, is_new))
             }
             // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
@@ -149,15 +140,15 @@ impl Transactions for MySqlInbox {
     }
 
     async fn commit(&self, tx: MySqlTx) -> Result<()> {
-        tx.commit().await.map_err(error::of_commit)
+        end::commit(tx, &self.sql).await
     }
 
-    async fn rollback(&self, mut tx: MySqlTx) -> Result<()> {
-        match tx.rollback().await {
-            // After a deadlock, the server has already rolled back.
-            Err(error) if error::is_savepoint_missing(&error) && !self.was_committed(&mut tx).await => Ok(()),
-            ended => ended.map_err(error::of_rollback),
-        }
+    async fn rollback(&self, tx: MySqlTx) -> Result<()> {
+        end::rollback(tx, &self.sql).await
+    }
+
+    async fn ready(&self) -> Result<()> {
+        self.try_version_and_claim().await
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -165,7 +156,7 @@ impl Transactions for MySqlInbox {
     }
 
     fn longest_wait(&self) -> Duration {
-        Duration::from_secs(self.longest_wait)
+        Duration::from_secs(self.sessions.longest_wait)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = MySqlTx>> {
@@ -176,8 +167,8 @@ impl Transactions for MySqlInbox {
 impl fmt::Debug for MySqlInbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MySqlInbox")
-            .field("table", &self.table)
-            .field("longest_wait", &self.longest_wait)
+            .field("table", &self.sql.schema.table)
+            .field("longest_wait", &self.sessions.longest_wait)
             .finish_non_exhaustive()
     }
 }
@@ -220,21 +211,19 @@ impl Builder {
     /// than 50 bytes.
     pub fn build(self) -> Result<MySqlInbox> {
         check_name("table name", &self.table, 50)?;
-        let pending = self.table.strip_suffix("_events").unwrap_or(&self.table);
         let seconds = self
             .longest_wait
             .as_secs()
             .saturating_add(u64::from(self.longest_wait.subsec_nanos() > 0));
+        let sql = Arc::new(Statements::new(&self.table));
+        // The maximum is a year.
+        let sessions = Arc::new(Sessions::new(self.pool.clone(), seconds.clamp(1, 31_536_000)));
         Ok(MySqlInbox {
-            pending: quoted(&format!("{pending}_pending")),
-            table: quoted(&self.table),
             pool: self.pool,
-            // The maximum is a year.
-            longest_wait: seconds.clamp(1, 31_536_000),
+            replicas: Arc::new(Replicas::new(Arc::clone(&sessions), Arc::clone(&sql))),
+            sweeps: Arc::default(),
+            sessions,
+            sql,
         })
     }
-}
-
-fn quoted(name: &str) -> String {
-    format!("`{}`", name.replace('`', "``"))
 }

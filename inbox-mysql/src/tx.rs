@@ -1,13 +1,25 @@
 //! [`MySqlTx`], an open transaction of the store.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, ErrorKind, Key, MessageId, Result};
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, ErrorKind, Result};
+use sqlx::mysql::MySqlRow;
 use sqlx::pool::PoolConnection;
-use sqlx::{AssertSqlSafe, Connection, MySql, MySqlConnection, MySqlPool};
+use sqlx::{AssertSqlSafe, Connection, MySql, MySqlConnection};
+use tokio::runtime::Handle;
 
 use crate::error;
+use crate::script::{self, Replies, parse};
+use crate::session::{Kill, Session, Sessions};
+use crate::sql::MySqlQuery;
+
+/// How long a dropped transaction tries to stop its statement.
+const KILL_TIME: Duration = Duration::from_secs(10);
 
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
 ///
@@ -28,38 +40,56 @@ use crate::error;
 /// If a handler sends one of them, the store returns
 /// [`ErrorKind::TransactionEnded`](inbox_core::ErrorKind::TransactionEnded).
 ///
-/// Dropping the transaction closes the connection, and the server then rolls back.
+/// Dropping the transaction stops a running statement and closes the connection. The server then rolls back.
 pub struct MySqlTx {
-    conn: PoolConnection<MySql>,
-    /// The first message that this transaction has claimed, or settled with this token.
-    pub(crate) first: Option<(Key, Option<i64>)>,
-    /// Whether the server has confirmed the end of the transaction. Otherwise, the connection must not return to the
-    /// pool.
-    ended: bool,
+    pub(crate) conn: PoolConnection<MySql>,
+    pub(crate) session: Session,
+    /// The records that this transaction has written, by claiming or settling their messages.
+    pub(crate) written: HashMap<ConsumerGroup, Vec<Uuid>>,
+    pub(crate) state: State,
+}
+
+/// What must happen to the connection if the transaction is dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum State {
+    /// Only statements of the store can be running, and they end soon. The connection is closed.
+    Open,
+    /// A handler has used the connection. Closing it is not enough, because the server notices that only after the
+    /// current statement.
+    Lent,
+    /// The server has confirmed the end of the transaction. The connection returns to the pool.
+    Ended,
 }
 
 impl MySqlTx {
-    /// Begins a transaction that waits at most this many seconds for each lock, and runs `claim` in it, which can be
-    /// empty. Returns `false` if `claim` has changed nothing, because there is a record.
-    pub(crate) async fn begin(pool: &MySqlPool, longest_wait: u64, claim: &str) -> sqlx::Result<(Self, bool)> {
-        // The isolation level applies to the next transaction only. The comments are code for one of the servers,
-        // because they have different names for it. The other settings belong to the connection, so `end` restores
-        // them. Without autocommit, nothing is stored if the handler ignores a deadlock: the server then begins another
-        // transaction.
-        let statement = format!(
-            "SET /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ = 'READ-COMMITTED', \
-                 @inbox_autocommit = @@autocommit, autocommit = 0, \
-                 @inbox_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = {longest_wait}, \
-                 @inbox_table_wait = @@lock_wait_timeout, lock_wait_timeout = {longest_wait}; \
-             START TRANSACTION; SAVEPOINT inbox; {claim}"
-        );
-        let conn = pool.acquire().await?;
+    /// Begins a transaction.
+    pub(crate) async fn open(sessions: &Arc<Sessions>, conn: PoolConnection<MySql>) -> Result<Self> {
+        let (tx, _) = Self::open_with(sessions, conn, None).await.map_err(error::of_begin)?;
+        Ok(tx)
+    }
+
+    /// Begins a transaction, even if handlers occupy the whole pool.
+    pub(crate) async fn open_urgently(sessions: &Arc<Sessions>) -> Result<Self> {
+        let conn = sessions.connections.acquire_urgently().await;
+        Self::open(sessions, conn.map_err(error::of_begin)?).await
+    }
+
+    /// Begins a transaction, and runs `claim` in it. Returns `false` if that has changed nothing, because there is a
+    /// record.
+    pub(crate) async fn open_with(
+        sessions: &Arc<Sessions>,
+        conn: PoolConnection<MySql>,
+        claim: Option<&str>,
+    ) -> sqlx::Result<(Self, bool)> {
         let mut tx = Self {
+            session: Session::new(sessions),
             conn,
-            first: None,
-            ended: false,
+            written: HashMap::new(),
+            state: State::Open,
         };
-        let mut guard = tx.conn.begin_with(AssertSqlSafe(statement)).await;
+        // Only now, so that the connection is closed if this is cancelled.
+        tx.session.features = sessions.features(&mut tx.conn).await?;
+        let mut guard = tx.conn.begin_with(AssertSqlSafe(tx.session.begin(claim))).await;
         let is_new = !matches!(&guard, Err(error) if error::is_duplicate(error));
         if !is_new {
             drop(guard);
@@ -71,34 +101,55 @@ impl MySqlTx {
         Ok((tx, is_new))
     }
 
-    /// Commits the transaction. Fails if the handler has ended it, or if the server has, after a deadlock.
-    pub(crate) async fn commit(mut self) -> sqlx::Result<()> {
-        self.end("COMMIT").await
-    }
-
-    /// Rolls back the transaction. Fails if the handler has ended it, or if the server has, after a deadlock.
-    pub(crate) async fn rollback(&mut self) -> sqlx::Result<()> {
-        self.end("ROLLBACK").await
-    }
-
-    /// Ends the transaction. First releases the savepoint that `begin` set. If the transaction has already ended, this
-    /// fails, and the server skips the other statements.
-    async fn end(&mut self, statement: &str) -> sqlx::Result<()> {
-        let sql = format!(
-            "RELEASE SAVEPOINT inbox; {statement}; SET autocommit = @inbox_autocommit, \
-             innodb_lock_wait_timeout = @inbox_wait, lock_wait_timeout = @inbox_table_wait"
-        );
-        sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut *self.conn).await?;
+    /// Lets the connection return to the pool, after the server has ended the transaction.
+    pub(crate) async fn set_ended(&mut self) {
         // sqlx still counts the transaction. The next call makes sqlx queue a ROLLBACK, which the pool sends when it
         // tests the returned connection. Without a transaction, a ROLLBACK does nothing.
         drop(self.conn.begin_with("").await);
-        self.ended = !self.conn.is_in_transaction();
-        Ok(())
+        if !self.conn.is_in_transaction() {
+            self.state = State::Ended;
+        }
     }
 
-    /// Remembers that the transaction has claimed a message, or settled it with this token.
-    pub(crate) fn remember(&mut self, group: &ConsumerGroup, id: MessageId, token: Option<i64>) {
-        self.first.get_or_insert_with(|| (Key::new(group.clone(), id), token));
+    /// Remembers that the transaction has written its stamp to these records.
+    pub(crate) fn remember(&mut self, group: &ConsumerGroup, ids: impl IntoIterator<Item = Uuid>) {
+        let mut ids = ids.into_iter().peekable();
+        if ids.peek().is_some() {
+            self.written.entry(group.clone()).or_default().extend(ids);
+        }
+    }
+
+    pub(crate) async fn rows(&mut self, query: MySqlQuery) -> Result<Vec<MySqlRow>> {
+        let rows = query.fetch_all(&mut *self.conn).await;
+        self.close_if_broken(rows.map_err(error::of_statement))
+    }
+
+    /// Runs a statement. Returns whether it has changed a row.
+    pub(crate) async fn change(&mut self, query: MySqlQuery) -> Result<bool> {
+        let done = query.execute(&mut *self.conn).await;
+        Ok(self.close_if_broken(done.map_err(error::of_statement))?.rows_affected() > 0)
+    }
+
+    /// Inserts rows. Returns `false` and inserts nothing if one of them exists.
+    pub(crate) async fn insert(&mut self, query: MySqlQuery) -> Result<bool> {
+        match query.execute(&mut *self.conn).await {
+            Ok(_) => Ok(true),
+            Err(error) if error::is_duplicate(&error) => Ok(false),
+            Err(error) => self.close_if_broken(Err(error::of_statement(error))),
+        }
+    }
+
+    /// Runs statements in one round trip.
+    pub(crate) async fn script(&mut self, statements: Vec<String>) -> Result<Replies> {
+        let replies = script::run(&mut self.conn, statements).await;
+        self.close_if_broken(replies.map_err(error::of_statement))
+    }
+
+    /// Returns the size in bytes of the largest request. After a larger one, the server closes the connection, which
+    /// looks like an outage.
+    pub(crate) async fn max_allowed_packet(&mut self) -> Result<usize> {
+        let replies = self.script(vec!["SELECT @@max_allowed_packet".into()]).await?;
+        Ok(parse::<u32>(&replies.rows[0], 0)? as usize)
     }
 
     /// Closes the connection after the transaction if `result` says that the server does not answer or is no longer the
@@ -113,8 +164,12 @@ impl MySqlTx {
 
 impl Drop for MySqlTx {
     fn drop(&mut self) {
-        if !self.ended {
+        if self.state != State::Ended {
             self.conn.close_on_drop();
+        }
+        if let (State::Lent, Ok(runtime)) = (self.state, Handle::try_current()) {
+            let session = self.session.clone();
+            runtime.spawn(async move { tokio::time::timeout(KILL_TIME, session.kill(Kill::Connection)).await });
         }
     }
 }
@@ -129,6 +184,7 @@ impl Deref for MySqlTx {
 
 impl DerefMut for MySqlTx {
     fn deref_mut(&mut self) -> &mut MySqlConnection {
+        self.state = State::Lent;
         &mut self.conn
     }
 }

@@ -99,7 +99,7 @@ async fn process_batch(consumer: Consumer, mut ids: Vec<MessageId>) -> Check<usi
                 ids.retain(|_| claims.next().is_some_and(Claim::is_in_flight));
             }
             // Databases resolve deadlocks, but only after about a second, so a deadlock counts as a mistake.
-            Err(error) if !error.is_retryable() || format!("{error:#}").to_lowercase().contains("deadlock") => {
+            Err(error) if !error.is_retryable() || is_deadlock(&consumer.cx, &error) => {
                 return Err(Problem::new(
                     "answers or a retryable error, and no deadlock",
                     describe(&error),
@@ -109,6 +109,10 @@ async fn process_batch(consumer: Consumer, mut ids: Vec<MessageId>) -> Check<usi
         }
     }
     Ok(committed)
+}
+
+fn is_deadlock(cx: &Context, error: &Error) -> bool {
+    !cx.fixture().reports_conflicts_as_deadlocks() && format!("{error:#}").to_lowercase().contains("deadlock")
 }
 
 async fn try_batch(consumer: &Consumer, ids: &[MessageId]) -> Result<Vec<Claim>, Error> {

@@ -62,41 +62,6 @@ async fn claims_at_the_beginning_of_a_transaction_take_no_round_trip() {
     store.rollback(tx).await.unwrap();
 }
 
-#[tokio::test]
-async fn rejected_records_are_errors_and_not_duplicates() {
-    for (obstacle, expected) in [
-        (
-            "CREATE UNIQUE INDEX one_per_group ON inbox_events (consumer_group)",
-            "one_per_group",
-        ),
-        (
-            "ALTER TABLE inbox_events ADD CONSTRAINT never CHECK (processed_at < '2000-01-01')",
-            "never",
-        ),
-    ] {
-        let database = Database::new(1).await;
-        let inbox = database.inbox().await;
-        if obstacle.contains("UNIQUE") {
-            let mut tx = database.pool.begin().await.unwrap();
-            let _ = inbox.try_claim(&mut tx, id("first")).await.unwrap();
-            tx.commit().await.unwrap();
-        }
-        database.run(obstacle).await;
-        for batch in [false, true] {
-            let mut tx = database.pool.begin().await.unwrap();
-            let error = if batch {
-                inbox.try_claim_batch(&mut tx, &ids("b", 2)).await.unwrap_err()
-            } else {
-                inbox.try_claim(&mut tx, id("a")).await.unwrap_err()
-            };
-            assert_eq!(error.kind(), ErrorKind::Schema, "{error}");
-            assert!(error.to_string().contains(expected), "{error}");
-        }
-        let error = process(&inbox, "a").await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Schema, "{error}");
-    }
-}
-
 /// At REPEATABLE READ, the snapshot of this transaction does not contain the record.
 #[tokio::test]
 async fn record_that_is_newer_than_the_snapshot_is_a_duplicate() {

@@ -5,6 +5,7 @@ pub(crate) use inbox_mysql::sqlx::{self, MySqlPool as Pool};
 pub(crate) use inbox_mysql::{Builder, MySqlInbox as Store, MySqlTx};
 pub(crate) use inbox_test_servers::MySql as Server;
 use inbox_test_servers::{mysql_url, unique_name};
+use sqlx::mysql::MySqlSslMode;
 use sqlx::{AssertSqlSafe, raw_sql};
 
 pub(crate) use crate::sql::{id, ids, pool, process, proxy};
@@ -22,6 +23,8 @@ impl Database {
 
     pub(crate) async fn on(url: &str, connections: u32) -> Self {
         let (name, options) = (unique_name(), url.parse::<Options>().unwrap());
+        // Some tests have a proxy read the statements.
+        let options = options.ssl_mode(MySqlSslMode::Disabled);
         let create = format!("CREATE DATABASE {name}; CREATE TABLE {name}.effects (id VARCHAR(64))");
         let server = pool(options.clone(), 1).await;
         raw_sql(AssertSqlSafe(create)).execute(&server).await.unwrap();

@@ -5,7 +5,14 @@
 mod claims;
 mod conformance;
 mod database;
+mod early_ends;
+mod limits;
+mod messages;
+mod migration;
 mod outages;
+mod place;
+mod queues;
+mod settings;
 #[path = "../../../tests/sql/mod.rs"]
 mod sql;
 mod transactions;

@@ -1,14 +1,13 @@
 //! Begin, commit and rollback, and handlers that interfere with them.
 
-use std::time::Duration;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use inbox_core::{Delivery, ErrorKind, Outcome, Transactions};
 use inbox_mysql::{MySqlTx, sqlx};
 use sqlx::{Acquire, AssertSqlSafe, MySqlConnection, raw_sql};
-use tokio::sync::Barrier;
 
 use crate::database::{Database, id, process, write_effect};
-use crate::sql::lease;
+use crate::sql::{eventually, lease};
 
 #[tokio::test]
 async fn handler_that_ends_the_transaction_is_reported() {
@@ -43,12 +42,13 @@ async fn handler_that_ends_the_transaction_is_reported() {
 }
 
 /// Updates the rows 1 and 2 in opposite orders, until both transactions hold a lock.
-async fn update_both(tx: &mut MySqlConnection, first: i32, attempts: &Barrier) -> sqlx::Result<()> {
+async fn update_both(tx: &mut MySqlConnection, first: i32, locks: &AtomicU32) -> sqlx::Result<()> {
     for (id, wait) in [(first, true), (3 - first, false)] {
         let update = sqlx::query("UPDATE accounts SET cents = cents + 1 WHERE id = ?").bind(id);
         update.execute(&mut *tx).await?;
         if wait {
-            let _ = tokio::time::timeout(Duration::from_millis(200), attempts.wait()).await;
+            locks.fetch_add(1, Ordering::SeqCst);
+            eventually("both hold a lock", async || locks.load(Ordering::SeqCst) >= 2).await;
         }
     }
     Ok(())
@@ -62,10 +62,10 @@ async fn deadlocks_of_handlers_are_retried_and_never_ignored() {
     let database = Database::new(3).await;
     let inbox = database.inbox().await;
     database.run(ACCOUNTS).await;
-    let barrier = Barrier::new(2);
+    let locks = AtomicU32::new(0);
     let transfer = async |name: &str, first| {
         inbox
-            .process(id(name), async |tx| update_both(tx, first, &barrier).await)
+            .process(id(name), async |tx| update_both(tx, first, &locks).await)
             .await
     };
     let (one, other) = tokio::join!(transfer("a", 1), transfer("b", 2));
@@ -76,10 +76,10 @@ async fn deadlocks_of_handlers_are_retried_and_never_ignored() {
     assert_eq!(database.number("SELECT SUM(cents) FROM accounts").await, 4);
 
     // The server has rolled back the claim, but accepts further statements.
-    let barrier = Barrier::new(2);
+    let locks = AtomicU32::new(0);
     let ignore = async |name: &str, first| {
         let ignoring = async |tx: &mut MySqlTx| {
-            let _ = update_both(tx, first, &barrier).await;
+            let _ = update_both(tx, first, &locks).await;
             write_effect(tx, name).await
         };
         inbox.process(id(name), ignoring).await
@@ -98,11 +98,11 @@ async fn deadlocks_inside_savepoints_are_retried() {
     let inbox = database.inbox().await;
     database.run(ACCOUNTS).await;
     for (round, rolls_back) in [false, true].into_iter().enumerate() {
-        let barrier = Barrier::new(2);
+        let locks = AtomicU32::new(0);
         let transfer = async |delivery: Delivery, first| {
             let in_savepoint = async |tx: &mut MySqlTx| {
                 let mut savepoint = tx.begin().await?;
-                let updated = update_both(&mut savepoint, first, &barrier).await;
+                let updated = update_both(&mut savepoint, first, &locks).await;
                 if rolls_back && updated.is_err() {
                     savepoint.rollback().await?;
                     return updated;
@@ -148,4 +148,18 @@ async fn connections_in_an_unknown_state_are_replaced() {
     let before = connection().await;
     assert_eq!(process(&inbox, "b").await.unwrap(), Outcome::Processed(()));
     assert_ne!(connection().await, before);
+}
+
+#[tokio::test]
+async fn handlers_read_what_is_committed_and_connections_get_their_settings_back() {
+    let database = Database::new(1).await;
+    let (inbox, observer) = (database.inbox().await, database.observer().await);
+    let outcome = inbox.process(id("a"), async |tx| {
+        raw_sql("SELECT * FROM effects").execute(&mut **tx).await?;
+        observer.run("INSERT INTO effects VALUES ('later')").await;
+        raw_sql("SELECT * FROM effects").fetch_all(&mut **tx).await
+    });
+    assert_eq!(outcome.await.unwrap().map(|rows| rows.len()), Outcome::Processed(1));
+    assert_eq!(database.number("SELECT @@autocommit").await, 1);
+    assert_eq!(database.number("SELECT RELEASE_ALL_LOCKS()").await, 0);
 }

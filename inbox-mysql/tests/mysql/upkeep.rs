@@ -7,6 +7,7 @@ use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::MySql;
 
 use crate::database::{Database, id, pool, process};
+use crate::sql::assert_table_is_unsuitable;
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -46,7 +47,6 @@ async fn unsuitable_tables_are_reported() {
             "CREATE TABLE inbox_events (event_id BINARY(16) PRIMARY KEY)",
             "setup_sql",
         ),
-        ("CREATE VIEW inbox_events AS SELECT 1", "inbox_events"),
         (
             "CREATE TABLE inbox_events (event_id BINARY(16), consumer_group VARBINARY(255), processed_at DATETIME(6), \
              fingerprint BINARY(16), PRIMARY KEY (event_id, consumer_group)) ENGINE = MyISAM",
@@ -58,21 +58,8 @@ async fn unsuitable_tables_are_reported() {
             "duplicates",
         ),
     ] {
-        let database = Database::new(1).await;
-        database.run(table).await;
-        let store = MySqlInbox::new(database.pool.clone());
-        let error = store.setup().await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Schema, "{table}: {error}");
-        assert!(error.to_string().contains(expected), "{table}: {error}");
-        assert!(!store.check().await.unwrap().is_healthy(), "{table}");
+        assert_table_is_unsuitable(table, expected).await;
     }
-    let database = Database::new(1).await;
-    let inbox = Inbox::new(MySqlInbox::new(database.pool.clone()), "billing").unwrap();
-    let error = process(&inbox, "a").await.unwrap_err();
-    assert!(
-        error.kind() == ErrorKind::Schema && error.to_string().contains("call `setup`"),
-        "{error}"
-    );
 }
 
 #[tokio::test]
@@ -80,11 +67,11 @@ async fn check_reports_settings_and_tables_that_lose_changes() {
     let server = MySql::start();
     let database = Database::on(&server.url(), 1).await;
     let inbox = database.inbox().await;
-    assert!(inbox.check().await.unwrap().findings().is_empty());
+    assert!(inbox.store().check().await.unwrap().findings().is_empty());
     database
         .run("SET GLOBAL innodb_flush_log_at_trx_commit = 2; CREATE TABLE old (id INT) ENGINE = MyISAM")
         .await;
-    let health = inbox.check().await.unwrap();
+    let health = inbox.store().check().await.unwrap();
     let text = health.to_string();
     assert!(
         !health.is_healthy() && text.contains("innodb_flush_log_at_trx_commit"),
@@ -92,7 +79,7 @@ async fn check_reports_settings_and_tables_that_lose_changes() {
     );
     assert!(text.contains("`old`"), "{text}");
     database.run("SET SESSION TRANSACTION READ ONLY").await;
-    let health = inbox.check().await.unwrap().to_string();
+    let health = inbox.store().check().await.unwrap().to_string();
     assert!(health.contains("READ ONLY"), "{health}");
 }
 

@@ -53,7 +53,10 @@ impl MySql {
             .filter(|program| program.is_file());
         let mut server = Self::create(mysql);
         let statements = server.folder().join("start.sql");
-        write(&statements, "CREATE DATABASE IF NOT EXISTS test;\n");
+        write(
+            &statements,
+            "SET sql_log_bin = 0;\nCREATE DATABASE IF NOT EXISTS test;\n",
+        );
         server.configure(&format!("init-file = {}\n{options}", statements.display()));
         server.start_again();
         server
@@ -68,6 +71,8 @@ impl MySql {
             .command("cp")
             .arg("-R")
             .args([system_tables(&server, is_mysql), folder.path().join("data")]));
+        // MySQL keeps its identity there, and a replica needs another one than its primary.
+        let _ = std::fs::remove_file(folder.path().join("data/auto.cnf"));
         let (path, port) = (folder.path().display(), free_port());
         let mut arguments = vec![
             "env".to_owned(),

@@ -1,0 +1,145 @@
+//! Reports settings and tables with which effects can be lost or repeated.
+
+use inbox_core::{ErrorKind, Health, Result, Transactions};
+
+use crate::error;
+use crate::script::parse;
+use crate::server::Variables;
+use crate::setup::tables_of_other_engines;
+use crate::store::MySqlInbox;
+
+/// A day, in milliseconds. A shorter wait for a replica may end before somebody has repaired it.
+const SHORTEST_REPLICA_TIMEOUT: u64 = 86_400_000;
+
+/// Counts the connections of replicas. MySQL has no variable for it, and shows them only with the privilege PROCESS.
+const REPLICAS: &str = "SELECT COUNT(*) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'";
+
+pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
+    let mut tx = store.begin().await?;
+    let settings = Variables::settings(&mut tx.conn).await.map_err(error::of_statement)?;
+    let status = Variables::status(&mut tx.conn).await.map_err(error::of_statement)?;
+    let replicas: u64 = parse(&tx.script(vec![REPLICAS.to_owned()]).await?.rows[0], 0)?;
+    let others = tables_of_other_engines(&mut tx).await?;
+    let features = tx.session.features;
+    store.rollback(tx).await?;
+
+    let mut health = Health::new();
+    check_disk(&mut health, &settings);
+    if settings.is_on("wsrep_on") {
+        check_galera(&mut health, &settings, &status);
+    } else if !settings.get("group_replication_group_name").is_empty() {
+        health.warning(
+            "the server uses Group Replication, with which the inbox is not tested",
+            "use a single primary, and set group_replication_consistency to BEFORE_ON_PRIMARY_FAILOVER",
+        );
+    } else if let Some(prefix) = settings.semi_sync() {
+        check_semi_sync(&mut health, prefix, &settings, &status);
+    } else if replicas > 0 || status.number("slaves_connected") > 0 {
+        health.warning(
+            "commits do not wait for the server's replicas: a failover can lose the effects of acknowledged messages",
+            "use semi-synchronous replication if a replica can become the primary",
+        );
+    }
+    if !features.has_named_locks {
+        health.warning(
+            "the server refuses GET_LOCK, so the statement of a cancelled handler keeps its messages locked",
+            "limit the duration of statements on the server",
+        );
+    }
+    if !others.is_empty() {
+        health.warning(
+            format!(
+                "changes to these tables are not rolled back when a handler fails: {}",
+                others.join(", ")
+            ),
+            "run ALTER TABLE .. ENGINE = InnoDB on those that handlers write to",
+        );
+    }
+    match store.try_tables().await {
+        // The server answered, so this is not an outage.
+        Err(error) if error.kind() == ErrorKind::Schema || error::is_from_server(&error) => {
+            health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
+        }
+        tried => tried?,
+    }
+    Ok(health)
+}
+
+fn check_disk(health: &mut Health, settings: &Variables) {
+    if settings.number("innodb_flush_log_at_trx_commit") != 1 {
+        health.fault(
+            "innodb_flush_log_at_trx_commit is not 1: a crash of the server can lose the effects of acknowledged \
+             messages",
+            "set it to 1",
+        );
+    }
+    if settings.is_on("log_bin") && settings.number("sync_binlog") != 1 {
+        health.fault(
+            "sync_binlog is not 1: a crash of the server can lose commits that are not in the binary log yet",
+            "set it to 1",
+        );
+    }
+}
+
+fn check_galera(health: &mut Health, settings: &Variables, status: &Variables) {
+    for option in settings.get("wsrep_provider_options").split(';') {
+        if let Some((name @ ("pc.ignore_sb" | "pc.ignore_quorum"), value)) = option.trim().split_once(" = ")
+            && matches!(value.to_lowercase().as_str(), "true" | "yes" | "on" | "1")
+        {
+            health.fault(
+                format!("Galera's option {name} is on: nodes that lose each other can both process a message"),
+                "turn it off in wsrep_provider_options",
+            );
+        }
+    }
+    if !settings.is_on("wsrep_auto_increment_control") {
+        health.warning(
+            "wsrep_auto_increment_control is off: the store may take another Galera node's record for its own",
+            "turn it on, or write to one node only",
+        );
+    }
+    let nodes = status.number("wsrep_cluster_size");
+    if nodes < 3 {
+        health.warning(
+            format!("the size of the Galera cluster is {nodes}: it stops if a node fails"),
+            "run at least three nodes",
+        );
+    }
+}
+
+/// These are warnings, because the server works, and a readiness probe should not stop all consumers for them.
+fn check_semi_sync(health: &mut Health, prefix: &str, settings: &Variables, status: &Variables) {
+    const RISK: &str = "a failover can lose the effects of acknowledged messages";
+    if !status.is_on(&format!("{prefix}_status")) {
+        health.warning(
+            format!("semi-synchronous replication has stopped waiting for replicas: {RISK}"),
+            "reconnect a replica",
+        );
+    } else if status.number(&format!("{prefix}_clients")) == 0 {
+        health.warning(
+            "no semi-synchronous replica is connected, so commits wait",
+            "reconnect a replica",
+        );
+    }
+    let timeout = settings.number(&format!("{prefix}_timeout"));
+    if timeout < SHORTEST_REPLICA_TIMEOUT {
+        health.warning(
+            format!("commits succeed without a replica after {timeout} ms: {RISK}"),
+            format!("set {prefix}_timeout to 4294967295"),
+        );
+    }
+    for name in [format!("{prefix}_wait_no_slave"), format!("{prefix}_wait_no_replica")] {
+        if settings.get(&name) == "OFF" {
+            health.warning(
+                format!("commits succeed while no replica is connected: {RISK}"),
+                format!("set {name} to ON"),
+            );
+        }
+    }
+    if settings.get(&format!("{prefix}_wait_point")) != "AFTER_SYNC" {
+        health.warning(
+            "effects are visible before a replica has them, so they can disappear in a failover and happen again",
+            format!("set {prefix}_wait_point to AFTER_SYNC"),
+        );
+    }
+}

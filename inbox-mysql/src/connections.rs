@@ -1,0 +1,62 @@
+//! The application's pool, and spare connections for work that cannot wait for it.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use sqlx::pool::PoolConnection;
+use sqlx::{MySql, MySqlPool};
+
+/// One each for renewing leases, stopping a statement, and waiting for replicas.
+const SPARES: u32 = 3;
+
+const SPARE_IDLE_TIME: Duration = Duration::from_mins(1);
+
+/// How long urgent work waits for a pool that seems to have room.
+const HEAD_START: Duration = Duration::from_millis(100);
+
+pub(crate) struct Connections {
+    pool: MySqlPool,
+    spares: OnceLock<MySqlPool>,
+}
+
+impl Connections {
+    pub(crate) const fn new(pool: MySqlPool) -> Self {
+        Self {
+            pool,
+            spares: OnceLock::new(),
+        }
+    }
+
+    /// Returns a connection, even if handlers occupy the whole pool.
+    pub(crate) async fn acquire_urgently(&self) -> sqlx::Result<PoolConnection<MySql>> {
+        let spare = async {
+            if self.pool.num_idle() > 0 || self.pool.size() < self.pool.options().get_max_connections() {
+                tokio::time::sleep(HEAD_START).await;
+            }
+            self.spares().acquire().await
+        };
+        tokio::select! {
+            biased;
+            pooled = self.pool.acquire() => pooled,
+            // If the server refuses another connection, the pool may still get one back.
+            Ok(spare) = spare => Ok(spare),
+        }
+    }
+
+    fn spares(&self) -> &MySqlPool {
+        let address = (*self.pool.connect_options()).clone();
+        let spares = self.spares.get_or_init(|| {
+            // The options include the application's hooks.
+            self.pool
+                .options()
+                .clone()
+                .min_connections(0)
+                .max_connections(SPARES)
+                .idle_timeout(SPARE_IDLE_TIME)
+                .connect_lazy_with(address.clone())
+        });
+        // The application may have changed the password since then.
+        spares.set_connect_options(address);
+        spares
+    }
+}

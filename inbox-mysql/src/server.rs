@@ -1,0 +1,113 @@
+//! Finds out what kind of server the store is connected to.
+
+use std::collections::HashMap;
+
+use sqlx::{MySqlConnection, Row, raw_sql};
+
+use crate::error;
+
+/// Unlike `SELECT @@name`, this statement does not fail if the server lacks a variable.
+const SETTINGS: &str = "\
+SHOW VARIABLES WHERE variable_name LIKE 'rpl_semi_sync%' OR variable_name IN (
+    'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'group_replication_group_name',
+    'wsrep_on', 'wsrep_auto_increment_control', 'wsrep_provider_options')";
+
+const STATUS: &str = "\
+SHOW GLOBAL STATUS WHERE variable_name LIKE 'Rpl_semi_sync%'
+    OR variable_name IN ('wsrep_cluster_size', 'Slaves_connected')";
+
+/// Variables of the server, by their names in lower case.
+pub(crate) struct Variables(HashMap<String, String>);
+
+impl Variables {
+    pub(crate) async fn settings(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
+        Self::read(conn, SETTINGS).await
+    }
+
+    pub(crate) async fn status(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
+        Self::read(conn, STATUS).await
+    }
+
+    async fn read(conn: &mut MySqlConnection, show: &'static str) -> sqlx::Result<Self> {
+        let mut variables = HashMap::new();
+        for row in raw_sql(show).fetch_all(conn).await? {
+            let name: &str = row.try_get_unchecked(0)?;
+            let value: Option<String> = row.try_get_unchecked(1)?;
+            variables.insert(name.to_lowercase(), value.unwrap_or_default());
+        }
+        Ok(Self(variables))
+    }
+
+    /// Returns a value, which is empty if the server has no such variable.
+    pub(crate) fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    pub(crate) fn number(&self, name: &str) -> u64 {
+        self.get(name).parse().unwrap_or_default()
+    }
+
+    pub(crate) fn is_on(&self, name: &str) -> bool {
+        self.get(name) == "ON"
+    }
+
+    fn replication(&self) -> Replication {
+        if self.is_on("wsrep_on") {
+            Replication::Galera
+        } else if !self.is_on("log_bin") {
+            Replication::None
+        } else if self.semi_sync().is_some() {
+            Replication::SemiSync
+        } else {
+            Replication::Async
+        }
+    }
+
+    /// If commits wait for a replica, returns the prefix of the variables for that, which depends on the server.
+    pub(crate) fn semi_sync(&self) -> Option<&'static str> {
+        ["rpl_semi_sync_master", "rpl_semi_sync_source"]
+            .into_iter()
+            .find(|prefix| self.is_on(&format!("{prefix}_enabled")))
+    }
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Replication {
+    #[default]
+    None,
+    /// The server writes a binary log. If it has replicas, commits do not wait for them.
+    Async,
+    SemiSync,
+    Galera,
+}
+
+impl Replication {
+    /// Returns whether an administrator can change this without a restart.
+    pub(crate) const fn can_change(self) -> bool {
+        matches!(self, Self::Async | Self::SemiSync)
+    }
+}
+
+/// What a transaction must know about the server before it begins.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Features {
+    pub(crate) replication: Replication,
+    /// Some versions of Galera refuse `GET_LOCK`.
+    pub(crate) has_named_locks: bool,
+}
+
+impl Features {
+    pub(crate) async fn detect(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
+        let settings = Variables::settings(conn).await?;
+        let lock = raw_sql("SELECT GET_LOCK('inbox', 0), RELEASE_LOCK('inbox')");
+        let has_named_locks = match lock.execute(conn).await {
+            Ok(_) => true,
+            Err(error) if error::kind_of(&error).is_retryable() => return Err(error),
+            Err(_) => false,
+        };
+        Ok(Self {
+            replication: settings.replication(),
+            has_named_locks,
+        })
+    }
+}

@@ -1,0 +1,137 @@
+//! The settings that a connection has during a transaction of the store.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::uuid::Uuid;
+use parking_lot::Mutex;
+use sqlx::{AssertSqlSafe, MySqlConnection, MySqlPool, Row, raw_sql};
+
+use crate::connections::Connections;
+use crate::random;
+use crate::server::{Features, Replication};
+
+/// The *stamp* of a transaction: the current time, with microseconds that tell it from other transactions.
+///
+/// InnoDB does not show which transaction wrote a row, so a transaction writes its stamp to its records. The plain time
+/// would not do, because two consumers can begin in the same microsecond. `UUID_SHORT` counts on each server, and the
+/// nodes of a cluster interleave their counts, as they do for `AUTO_INCREMENT`. Each number of nodes up to 8 divides 840.
+const STAMP: &str = "UTC_TIMESTAMP(3) - INTERVAL \
+    (UUID_SHORT() % 840 * @@auto_increment_increment + @@auto_increment_offset) % 840 + 1 MICROSECOND";
+
+/// How often a server with a binary log is asked for its features, because its replication can change at any time.
+const FEATURES_LIFETIME: Duration = Duration::from_secs(10);
+
+/// What all transactions of a store share.
+pub(crate) struct Sessions {
+    pub(crate) connections: Connections,
+    /// How long a statement waits for a lock, in seconds.
+    pub(crate) longest_wait: u64,
+    features: Mutex<Option<(Features, Instant)>>,
+}
+
+impl Sessions {
+    pub(crate) const fn new(pool: MySqlPool, longest_wait: u64) -> Self {
+        Self {
+            connections: Connections::new(pool),
+            longest_wait,
+            features: Mutex::new(None),
+        }
+    }
+
+    /// Asks the server for its features, unless they are known.
+    pub(crate) async fn features(&self, conn: &mut MySqlConnection) -> sqlx::Result<Features> {
+        if let Some((known, read_at)) = *self.features.lock()
+            && (!known.replication.can_change() || read_at.elapsed() < FEATURES_LIFETIME)
+        {
+            return Ok(known);
+        }
+        let features = Features::detect(conn).await?;
+        *self.features.lock() = Some((features, Instant::now()));
+        Ok(features)
+    }
+}
+
+/// What [`Session::kill`] ends.
+#[derive(Clone, Copy)]
+pub(crate) enum Kill {
+    Query,
+    Connection,
+}
+
+/// The use of a connection by one transaction.
+#[derive(Clone)]
+pub(crate) struct Session {
+    shared: Arc<Sessions>,
+    pub(crate) features: Features,
+    /// The name of a lock that the connection holds, by which others can find it. Its id would cost a round trip, and
+    /// means another connection after a restart or on another node.
+    lock: Uuid,
+}
+
+impl Session {
+    pub(crate) fn new(shared: &Arc<Sessions>) -> Self {
+        Self {
+            shared: Arc::clone(shared),
+            features: Features::default(),
+            lock: random::uuid(),
+        }
+    }
+
+    /// Returns the statements that begin the transaction, and run `first` in it.
+    pub(crate) fn begin(&self, first: Option<&str>) -> String {
+        let features = self.features;
+        let wait = self.shared.longest_wait;
+        // The isolation level applies to the next transaction only. The comments are code for one of the servers,
+        // because they have different names for it. Without autocommit, nothing is stored if the handler ignores a
+        // deadlock: the server then begins another transaction.
+        let mut sql = format!(
+            "SET /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ = 'READ-COMMITTED', \
+                 @inbox_stamp = {STAMP}, @inbox_autocommit = @@autocommit, autocommit = 0, \
+                 @inbox_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = {wait}, \
+                 @inbox_table_wait = @@lock_wait_timeout, lock_wait_timeout = {wait}"
+        );
+        if features.has_named_locks {
+            sql = format!("{sql}, @inbox_lock = GET_LOCK('{}', 0)", self.lock);
+        }
+        if features.replication == Replication::Galera {
+            // START TRANSACTION then waits until this node has applied what the others have committed.
+            sql += ", @inbox_sync = @@wsrep_sync_wait, wsrep_sync_wait = @@wsrep_sync_wait | 1";
+        }
+        // Otherwise, the first statement starts the transaction.
+        if features.replication == Replication::Galera || first.is_none() {
+            sql += "; START TRANSACTION";
+        }
+        // The savepoint exists as long as the transaction does.
+        sql + "; SAVEPOINT inbox; " + first.unwrap_or_default()
+    }
+
+    /// Returns the statement that gives the connection its own settings back.
+    pub(crate) fn restore(&self) -> String {
+        let features = self.features;
+        let mut sql = "SET autocommit = @inbox_autocommit, innodb_lock_wait_timeout = @inbox_wait, \
+                       lock_wait_timeout = @inbox_table_wait"
+            .to_owned();
+        if features.has_named_locks {
+            sql = format!("{sql}, @inbox_lock = RELEASE_LOCK('{}')", self.lock);
+        }
+        if features.replication == Replication::Galera {
+            sql += ", wsrep_sync_wait = @inbox_sync";
+        }
+        sql
+    }
+
+    /// Stops what the server is doing for this session, through another connection. Users may kill their own
+    /// connections without a privilege.
+    pub(crate) async fn kill(&self, what: Kill) -> sqlx::Result<()> {
+        let mut conn = self.shared.connections.acquire_urgently().await?;
+        let find = format!("SELECT IS_USED_LOCK('{}')", self.lock);
+        let holder = raw_sql(AssertSqlSafe(find)).fetch_one(&mut *conn).await?;
+        let kill = match (holder.try_get_unchecked::<Option<u64>, _>(0)?, what) {
+            (None, _) => return Ok(()),
+            (Some(id), Kill::Query) => format!("KILL QUERY {id}"),
+            (Some(id), Kill::Connection) => format!("KILL CONNECTION {id}"),
+        };
+        raw_sql(AssertSqlSafe(kill)).execute(&mut *conn).await.map(drop)
+    }
+}

@@ -1,0 +1,186 @@
+//! Statements that create, read, change and delete pending messages.
+
+use std::time::Duration;
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Lease, PendingState, duration_to_micros};
+use sqlx::SqlStr;
+
+use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, is_group, is_message, literals, shared};
+
+const IS_LEASED: &str = "state IN ('running', 'leased')";
+
+pub(crate) struct Pending {
+    table: String,
+    /// The table, read by its primary key. Otherwise, in a small table, the server may read all rows, and wait for those
+    /// that other transactions have locked.
+    row: String,
+    /// The columns of a message, without its headers and payload. Times are in microseconds since 1970.
+    columns: String,
+    /// A token that is greater than all earlier tokens of the message, even if its row was deleted in between.
+    next_token: String,
+    pub(crate) remaining: SqlStr,
+    pub(crate) create_lease: SqlStr,
+    pub(crate) find_any_lease: SqlStr,
+    pub(crate) fail: SqlStr,
+    pub(crate) retry: SqlStr,
+    pub(crate) discard: SqlStr,
+    pub(crate) forget_discarded: SqlStr,
+    /// Finds discarded messages, whose records can then be deleted, too. After them, finds leases of messages that were
+    /// never redelivered.
+    pub(crate) lock_ended: SqlStr,
+    pub(crate) find: SqlStr,
+    pub(crate) list: SqlStr,
+    pub(crate) count: SqlStr,
+}
+
+impl Pending {
+    pub(super) fn new(table: &str) -> Self {
+        let row = format!("{table} p FORCE INDEX (PRIMARY)");
+        let columns = format!(
+            "event_id, state, attempts, token, message_id, error, subject, origin, ordering_key, \
+             TIMESTAMPDIFF(MICROSECOND, {EPOCH}, published_at), TIMESTAMPDIFF(MICROSECOND, {EPOCH}, created_at), \
+             TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at)"
+        );
+        let next_token = format!("GREATEST(token + 1, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, {NOW}))");
+        Self {
+            remaining: shared(format!(
+                "SELECT TIMESTAMPDIFF(MICROSECOND, {NOW}, available_at) FROM {row} WHERE {IS_KEY}"
+            )),
+            create_lease: shared(format!(
+                "INSERT INTO {table} (event_id, consumer_group, state, attempts, available_at, token) \
+                 VALUES (?, ?, 'leased', 0, {NOW}, 0)"
+            )),
+            find_any_lease: shared(format!("SELECT 1 FROM {row} WHERE {IS_KEY} AND {IS_LEASED}")),
+            fail: shared(format!(
+                "UPDATE {row} SET error = {BYTES}, available_at = {NOW} + INTERVAL ? MICROSECOND, \
+                     token = {next_token}, \
+                     state = CASE WHEN ? THEN 'dead' WHEN state = 'running' THEN 'waiting' ELSE state END \
+                 WHERE {IS_KEY} AND token = ? AND {IS_LEASED}"
+            )),
+            retry: shared(format!(
+                "UPDATE {row} SET state = 'waiting', attempts = 0, available_at = {NOW}, is_behind = FALSE \
+                 WHERE {IS_KEY} AND state IN ('waiting', 'dead', 'discarded')"
+            )),
+            discard: shared(format!(
+                "UPDATE {row} SET state = 'discarded', available_at = {NOW} \
+                 WHERE {IS_KEY} AND state IN ('waiting', 'dead')"
+            )),
+            forget_discarded: shared(format!("DELETE p FROM {row} WHERE {IS_KEY} AND state = 'discarded'")),
+            lock_ended: shared(format!(
+                "SELECT event_id FROM {table} FORCE INDEX (by_due_time) \
+                 WHERE consumer_group = ? AND state IN ('discarded', 'leased') \
+                     AND available_at < {NOW} - INTERVAL ? MICROSECOND \
+                 ORDER BY state LIMIT ? FOR UPDATE SKIP LOCKED"
+            )),
+            find: shared(format!("SELECT {columns}, headers, payload FROM {row} WHERE {IS_KEY}")),
+            list: shared(format!(
+                "SELECT {columns}, '[]', x'' FROM {table} WHERE consumer_group = ? AND state = COALESCE(?, state) \
+                     AND (created_at, event_id) > ({EPOCH} + INTERVAL ? MICROSECOND, ?) \
+                 ORDER BY created_at, event_id LIMIT ?"
+            )),
+            count: shared(format!(
+                "SELECT state, COUNT(*), TIMESTAMPDIFF(MICROSECOND, {EPOCH}, MIN(created_at)) \
+                 FROM {table} WHERE consumer_group = ? GROUP BY state"
+            )),
+            table: table.to_owned(),
+            row,
+            columns,
+            next_token,
+        }
+    }
+
+    /// Inserts this many messages, whose values must be bound.
+    pub(crate) fn park(&self, messages: usize) -> String {
+        let values = format!(
+            "(?, ?, ?, ?, {NOW} + INTERVAL ? MICROSECOND, ?, {EPOCH} + INTERVAL ? MICROSECOND, ?, \
+              IF(?, {BYTES}, NULL), {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES})"
+        );
+        format!(
+            "INSERT INTO {} (event_id, consumer_group, state, attempts, available_at, token, published_at, is_behind, \
+                             ordering_key, message_id, error, subject, origin, headers, payload) VALUES {}",
+            self.table,
+            vec![values; messages].join(", ")
+        )
+    }
+
+    /// Deletes a message's row, unless someone else holds a lease on it.
+    pub(crate) fn make_room(&self, group: &ConsumerGroup, id: Uuid, token: i64) -> String {
+        let delete = self.delete(group, id);
+        format!("{delete} AND (state IN ('waiting', 'dead') OR token = {token} OR available_at <= {NOW})")
+    }
+
+    pub(crate) fn delete(&self, group: &ConsumerGroup, id: Uuid) -> String {
+        format!("DELETE p FROM {} WHERE {}", self.row, is_message(group, id))
+    }
+
+    /// Locks a message and selects its id, if it is due, in this state, and not locked by another transaction.
+    pub(crate) fn lock_due(&self, group: &ConsumerGroup, id: Uuid, state: PendingState) -> String {
+        format!(
+            "SELECT event_id FROM {} WHERE {} AND state = '{}' AND available_at <= {NOW} FOR UPDATE SKIP LOCKED",
+            self.row,
+            is_message(group, id),
+            state.as_str()
+        )
+    }
+
+    pub(crate) fn lease(&self, group: &ConsumerGroup, id: Uuid, duration: Duration) -> String {
+        format!(
+            "UPDATE {} SET attempts = attempts + 1, token = {}, available_at = {NOW} + INTERVAL {} MICROSECOND, \
+                 state = IF(state = 'waiting', 'running', state) WHERE {}",
+            self.row,
+            self.next_token,
+            duration_to_micros(duration),
+            is_message(group, id)
+        )
+    }
+
+    /// Selects messages with their headers and payloads, in any order.
+    pub(crate) fn find_all(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+        format!(
+            "SELECT {}, headers, payload FROM {} WHERE event_id IN ({}) AND {}",
+            self.columns,
+            self.row,
+            literals(ids),
+            is_group(group)
+        )
+    }
+
+    pub(crate) fn settle(&self, group: &ConsumerGroup, lease: &Lease, state: PendingState) -> String {
+        let delete = self.delete(group, lease.id.as_uuid());
+        format!("{delete} AND token = {} AND state = '{}'", lease.token, state.as_str())
+    }
+
+    /// Selects the message's id if the lease is valid.
+    pub(crate) fn find_lease(&self, group: &ConsumerGroup, lease: &Lease) -> String {
+        format!("SELECT event_id FROM {} WHERE {}", self.row, is_valid(group, lease))
+    }
+
+    pub(crate) fn lock_lease(&self, group: &ConsumerGroup, lease: &Lease) -> String {
+        self.find_lease(group, lease) + " FOR UPDATE SKIP LOCKED"
+    }
+
+    pub(crate) fn renew(&self, group: &ConsumerGroup, lease: &Lease, duration: Duration) -> String {
+        format!(
+            "UPDATE {} SET available_at = {NOW} + INTERVAL {} MICROSECOND WHERE {}",
+            self.row,
+            duration_to_micros(duration),
+            is_valid(group, lease)
+        )
+    }
+
+    pub(crate) fn release(&self, group: &ConsumerGroup, lease: &Lease) -> String {
+        format!(
+            "UPDATE {} SET attempts = attempts - 1, available_at = {NOW}, token = {}, \
+                 state = IF(state = 'running', 'waiting', state) WHERE {}",
+            self.row,
+            self.next_token,
+            is_valid(group, lease)
+        )
+    }
+}
+
+fn is_valid(group: &ConsumerGroup, lease: &Lease) -> String {
+    let is_message = is_message(group, lease.id.as_uuid());
+    format!("{is_message} AND token = {} AND {IS_LEASED}", lease.token)
+}

@@ -1,0 +1,198 @@
+//! Statements for records.
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Delivery};
+use sqlx::{MySql, QueryBuilder, SqlStr};
+
+use super::fragments::{BYTES, EPOCH, IS_KEY, MySqlQuery, NOW, is_group, is_message, literal, literals, query, shared};
+
+/// The id of the server if it can have replicas, and otherwise NULL.
+const PRIMARY: &str = "CAST(IF(@@log_bin, @@server_id, NULL) AS SIGNED)";
+
+/// The time that a claim writes to its record.
+#[derive(Clone, Copy)]
+pub(crate) enum ClaimTime {
+    /// In a transaction of the store: its stamp, by which it can recognise its own records.
+    Stamp,
+    /// In the caller's transaction: a whole millisecond, which no stamp is.
+    Plain,
+}
+
+impl ClaimTime {
+    const fn as_sql(self) -> &'static str {
+        match self {
+            Self::Stamp => "@inbox_stamp",
+            Self::Plain => "UTC_TIMESTAMP(3)",
+        }
+    }
+}
+
+/// The lock with which a record is read. With a lock, the statement sees what is committed now, and not a snapshot that
+/// the transaction took earlier.
+#[derive(Clone, Copy)]
+pub(crate) enum ReadLock {
+    None,
+    Shared,
+    Exclusive,
+}
+
+pub(crate) struct Records {
+    table: String,
+    into: String,
+    /// A record whose message is pending must stay. Otherwise, a redelivery would be new.
+    is_not_pending: String,
+    claim_with_stamp: SqlStr,
+    claim_plain: SqlStr,
+    pub(crate) write_answer: SqlStr,
+    pub(crate) find_answer: SqlStr,
+    pub(crate) lock_old: SqlStr,
+    /// Counts the records that a purge would delete.
+    pub(crate) count_old: SqlStr,
+    pub(crate) groups: SqlStr,
+    /// Counts the newest records by their age in minutes.
+    pub(crate) count: SqlStr,
+    pub(crate) oldest: SqlStr,
+}
+
+impl Records {
+    pub(super) fn new(table: &str, pending: &str) -> Self {
+        let into = format!("INTO {table} (event_id, consumer_group, fingerprint, processed_at)");
+        let claim = |time: ClaimTime| shared(format!("INSERT {into} VALUES (?, ?, ?, {})", time.as_sql()));
+        let its_row =
+            format!("SELECT 1 FROM {pending} p WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group");
+        let is_old = format!("r.consumer_group = ? AND r.processed_at < {NOW} - INTERVAL ? MICROSECOND");
+        Self {
+            claim_with_stamp: claim(ClaimTime::Stamp),
+            claim_plain: claim(ClaimTime::Plain),
+            write_answer: shared(format!("UPDATE {table} SET answer = {BYTES} WHERE {IS_KEY}")),
+            find_answer: shared(format!("SELECT answer, {PRIMARY} FROM {table} WHERE {IS_KEY}")),
+            lock_old: shared(format!(
+                "SELECT r.event_id FROM {table} r FORCE INDEX (by_age) WHERE {is_old} AND NOT EXISTS ({its_row}) \
+                 ORDER BY r.processed_at LIMIT ? FOR UPDATE SKIP LOCKED"
+            )),
+            count_old: shared(format!(
+                "SELECT COUNT(*) FROM {table} r WHERE {is_old} AND NOT EXISTS ( \
+                     {its_row} AND (p.state <> 'discarded' OR p.available_at >= {NOW} - INTERVAL ? MICROSECOND))"
+            )),
+            groups: shared(format!(
+                "SELECT DISTINCT consumer_group FROM {table} \
+                 UNION SELECT DISTINCT consumer_group FROM {pending} ORDER BY 1"
+            )),
+            count: shared(format!(
+                "SELECT age, COUNT(*) FROM ( \
+                     SELECT TIMESTAMPDIFF(MINUTE, processed_at, {NOW}) AS age FROM {table} \
+                     WHERE consumer_group = ? ORDER BY processed_at DESC LIMIT ? \
+                 ) newest GROUP BY age ORDER BY age"
+            )),
+            oldest: shared(format!(
+                "SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, MIN(processed_at)) FROM {table} WHERE consumer_group = ?"
+            )),
+            is_not_pending: format!("NOT EXISTS ({its_row})"),
+            table: table.to_owned(),
+            into,
+        }
+    }
+
+    pub(crate) fn claim(&self, group: &ConsumerGroup, delivery: Delivery, time: ClaimTime) -> MySqlQuery {
+        let claim = match time {
+            ClaimTime::Stamp => &self.claim_with_stamp,
+            ClaimTime::Plain => &self.claim_plain,
+        };
+        query(claim)
+            .bind(delivery.id().as_uuid())
+            .bind(group.as_str().as_bytes())
+            .bind(fingerprint(delivery))
+    }
+
+    pub(crate) fn claim_all(&self, group: &ConsumerGroup, batch: &[Delivery], time: ClaimTime) -> QueryBuilder<MySql> {
+        let group = literal(group.as_str());
+        let has_fingerprints = batch.iter().any(|delivery| delivery.fingerprint().is_some());
+        let mut insert = QueryBuilder::new(format!("INSERT {} ", self.into));
+        insert.push_values(batch, |mut row, delivery| {
+            row.push_bind(delivery.id().as_uuid()).push(&group);
+            if has_fingerprints {
+                row.push_bind(fingerprint(*delivery));
+            } else {
+                row.push("NULL");
+            }
+            row.push(time.as_sql());
+        });
+        insert
+    }
+
+    /// The claim that shares its round trip with the beginning of a transaction.
+    pub(crate) fn claim_at_begin(&self, group: &ConsumerGroup, delivery: Delivery) -> String {
+        format!("INSERT {} {}", self.into, values(group, delivery, ClaimTime::Stamp))
+    }
+
+    /// A claim after which the server continues with the next statement, even if the message is a duplicate.
+    pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, delivery: Delivery, time: ClaimTime) -> String {
+        format!("INSERT IGNORE {} {}", self.into, values(group, delivery, time))
+    }
+
+    pub(crate) fn find(&self, group: &ConsumerGroup, id: Uuid, lock: ReadLock) -> String {
+        let lock = match lock {
+            ReadLock::None => "",
+            ReadLock::Shared => "LOCK IN SHARE MODE",
+            ReadLock::Exclusive => "FOR UPDATE",
+        };
+        format!(
+            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), fingerprint, {PRIMARY} \
+             FROM {} WHERE {} {lock}",
+            self.table,
+            is_message(group, id)
+        )
+    }
+
+    /// Sets the time of a record to the transaction's stamp.
+    pub(crate) fn stamp(&self, group: &ConsumerGroup, id: Uuid) -> String {
+        format!(
+            "UPDATE {} FORCE INDEX (PRIMARY) SET processed_at = @inbox_stamp WHERE {}",
+            self.table,
+            is_message(group, id)
+        )
+    }
+
+    /// Selects a row if the connection's last transaction has written one of these records.
+    pub(crate) fn find_own(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+        format!(
+            "SELECT 1 FROM {} WHERE event_id IN ({}) AND {} AND processed_at = @inbox_stamp LIMIT 1",
+            self.table,
+            literals(ids),
+            is_group(group)
+        )
+    }
+
+    /// Deletes a record, unless its message is pending.
+    pub(crate) fn delete(&self, group: &ConsumerGroup, id: Uuid) -> String {
+        format!(
+            "DELETE r FROM {} r FORCE INDEX (PRIMARY) WHERE {} AND {}",
+            self.table,
+            is_message(group, id),
+            self.is_not_pending
+        )
+    }
+
+    /// Selects a plan whose column `rows` estimates the number of a group's records.
+    pub(crate) fn estimate(&self, group: &ConsumerGroup) -> String {
+        format!(
+            "EXPLAIN FORMAT=TRADITIONAL SELECT 1 FROM {} WHERE {}",
+            self.table,
+            is_group(group)
+        )
+    }
+}
+
+fn values(group: &ConsumerGroup, delivery: Delivery, time: ClaimTime) -> String {
+    let id = literal(delivery.id().as_uuid());
+    let fingerprint = fingerprint(delivery).map_or("NULL".into(), literal);
+    format!(
+        "VALUES ({id}, {}, {fingerprint}, {})",
+        literal(group.as_str()),
+        time.as_sql()
+    )
+}
+
+fn fingerprint(delivery: Delivery) -> Option<[u8; 16]> {
+    delivery.fingerprint().map(Into::into)
+}

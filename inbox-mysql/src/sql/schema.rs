@@ -1,0 +1,140 @@
+//! The tables, their version, and the migration.
+
+use inbox_core::SchemaVersion;
+
+use super::fragments::literal;
+
+/// The comment of the table of pending messages, without the version's number. A comment changes in the same statement
+/// as the table, and reading it needs no further privilege.
+pub(crate) const VERSION_COMMENT: &str = "inbox schema version ";
+
+// What version 3 has added. Older programs keep working, because the column has a default and is only a hint.
+const IS_BEHIND: &str = "is_behind      BOOLEAN NOT NULL DEFAULT FALSE";
+const BY_TURN: &str = "KEY by_turn (consumer_group, state, is_behind, available_at, position)";
+
+pub(crate) struct Schema {
+    /// The table of records, quoted.
+    pub(crate) table: String,
+    /// The table of pending messages, quoted.
+    pub(crate) pending: String,
+    /// Selects the table of pending messages in `information_schema`.
+    is_pending: String,
+}
+
+impl Schema {
+    pub(super) fn new(table: &str) -> Self {
+        let pending = format!("{}_pending", table.strip_suffix("_events").unwrap_or(table));
+        Self {
+            table: quoted(table),
+            pending: quoted(&pending),
+            is_pending: format!("table_schema = DATABASE() AND table_name = {}", text(&pending)),
+        }
+    }
+
+    /// Creates the tables that are missing.
+    pub(crate) fn create(&self) -> String {
+        let Self { table, pending, .. } = self;
+        let version = SchemaVersion::CURRENT;
+        // VARBINARY compares groups byte for byte, including spaces at the end. Times are in UTC, whatever the session's
+        // time zone is. A TIMESTAMP would end in 2038. In one of MariaDB's modes, '' is NULL, but SPACE(0) is not.
+        //
+        // `position` is the order in which messages were parked. `blocked_key` is the ordering key while later messages
+        // with it must wait.
+        format!(
+            "\
+CREATE TABLE IF NOT EXISTS {table} (
+    event_id       BINARY(16) NOT NULL,
+    consumer_group VARBINARY(255) NOT NULL,
+    processed_at   DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    fingerprint    BINARY(16),
+    answer         MEDIUMBLOB,
+    PRIMARY KEY (event_id, consumer_group),
+    KEY by_age (consumer_group, processed_at)
+) ENGINE = InnoDB;
+CREATE TABLE IF NOT EXISTS {pending} (
+    event_id       BINARY(16) NOT NULL,
+    consumer_group VARBINARY(255) NOT NULL,
+    message_id     LONGTEXT NOT NULL DEFAULT (SPACE(0)),
+    state          ENUM ('waiting', 'running', 'dead', 'discarded', 'leased') NOT NULL,
+    attempts       BIGINT NOT NULL,
+    error          LONGTEXT NOT NULL DEFAULT (SPACE(0)),
+    available_at   DATETIME(6),
+    created_at     DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    published_at   DATETIME(6),
+    subject        LONGTEXT NOT NULL DEFAULT (SPACE(0)),
+    origin         LONGTEXT NOT NULL DEFAULT (SPACE(0)),
+    ordering_key   VARBINARY(2000),
+    position       BIGINT NOT NULL AUTO_INCREMENT,
+    token          BIGINT NOT NULL,
+    headers        LONGTEXT NOT NULL DEFAULT ('[]'),
+    payload        LONGBLOB NOT NULL DEFAULT (SPACE(0)),
+    blocked_key    VARBINARY(2000) AS (IF(state IN ('waiting', 'running'), ordering_key, NULL)) VIRTUAL,
+    {IS_BEHIND},
+    PRIMARY KEY (event_id, consumer_group),
+    UNIQUE KEY by_position (position),
+    KEY by_due_time (consumer_group, state, available_at),
+    KEY by_ordering_key (consumer_group, blocked_key, position),
+    {BY_TURN}
+) ENGINE = InnoDB DEFAULT CHARSET = utf8mb4 COMMENT = '{VERSION_COMMENT}{version}';
+"
+        )
+    }
+
+    /// Migrates version 2. This is one statement, so it happens completely or not at all.
+    pub(crate) fn migrate(&self) -> String {
+        format!(
+            "ALTER TABLE {}\n    ADD {IS_BEHIND},\n    ADD {BY_TURN},\n    COMMENT = '{VERSION_COMMENT}{}'",
+            self.pending,
+            SchemaVersion::CURRENT
+        )
+    }
+
+    /// Runs [`migrate`](Self::migrate) unless that was done. MySQL has no `ADD COLUMN IF NOT EXISTS`.
+    pub(crate) fn migrate_once(&self) -> String {
+        format!(
+            "SET @inbox_migration = IF({}, 'DO 0', {});\n\
+             PREPARE inbox_migration FROM @inbox_migration;\n\
+             EXECUTE inbox_migration;\n\
+             DEALLOCATE PREPARE inbox_migration;\n",
+            self.is_migrated(),
+            text(&self.migrate())
+        )
+    }
+
+    /// Selects the comment of the table of pending messages, and whether it has the column of version 3.
+    pub(crate) fn version(&self) -> String {
+        format!(
+            "SELECT table_comment, {} FROM information_schema.tables WHERE {}",
+            self.is_migrated(),
+            self.is_pending
+        )
+    }
+
+    /// Fails if the server is too old, or if an index is missing.
+    pub(crate) fn try_locks(&self) -> String {
+        format!(
+            "SELECT 1 FROM {} FORCE INDEX (by_turn, by_ordering_key) LIMIT 0 FOR UPDATE SKIP LOCKED",
+            self.pending
+        )
+    }
+
+    fn is_migrated(&self) -> String {
+        format!(
+            "EXISTS (\n    SELECT 1 FROM information_schema.columns\n    WHERE {} AND column_name = 'is_behind'\n)",
+            self.is_pending
+        )
+    }
+}
+
+fn quoted(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
+/// Returns a string literal. It is readable unless there is a backslash, whose meaning depends on `sql_mode`.
+fn text(text: &str) -> String {
+    if text.contains('\\') {
+        format!("_utf8mb4 {}", literal(text))
+    } else {
+        format!("'{}'", text.replace('\'', "''"))
+    }
+}

@@ -1,0 +1,67 @@
+//! Finds messages that are marked as behind another one, although they are the first of their ordering key.
+//!
+//! Programs for schema version 2 leave such marks, because they do not know them. So does a transaction that marks a
+//! message while another one removes the message before it. Each sweep reads a limited number of rows, and continues
+//! where the last one ended.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use inbox_core::{ConsumerGroup, Result};
+use parking_lot::Mutex;
+
+use crate::row::Entry;
+use crate::sql::Statements;
+use crate::tx::MySqlTx;
+
+const ROWS_PER_STEP: usize = 50;
+const STEPS: usize = 10;
+
+/// The time between two sweeps while there are other messages to take.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+struct LastSweep {
+    ended_at: Instant,
+    /// `None` if it reached the last key.
+    key: Option<Vec<u8>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Sweeps(Mutex<HashMap<ConsumerGroup, LastSweep>>);
+
+impl Sweeps {
+    pub(crate) fn is_due(&self, group: &ConsumerGroup) -> bool {
+        self.0
+            .lock()
+            .get(group)
+            .is_none_or(|last| last.ended_at.elapsed() >= INTERVAL)
+    }
+
+    /// Removes wrong marks from due messages. Returns whether there were any.
+    pub(crate) async fn run(&self, tx: &mut MySqlTx, sql: &Statements, group: &ConsumerGroup) -> Result<bool> {
+        let mut key = self.0.lock().get(group).and_then(|last| last.key.clone());
+        let mut locks = Vec::new();
+        for _ in 0..STEPS {
+            let step = sql.queue.of_next_keys(group, key.as_deref(), ROWS_PER_STEP);
+            let entries = Entry::select(tx, vec![step]).await?;
+            for queue in entries.chunk_by(|one, next| one.ordering_key == next.ordering_key) {
+                if queue[0].is_behind {
+                    locks.push(sql.pending.lock_due(group, queue[0].id, queue[0].state));
+                }
+            }
+            // The next step skips the remaining messages of the last key.
+            key = entries
+                .get(ROWS_PER_STEP - 1)
+                .and_then(|last| last.ordering_key.clone());
+            if key.is_none() {
+                break;
+            }
+        }
+        let wrong: Vec<_> = tx.script(locks).await?.ids()?;
+        let unmark = wrong.iter().map(|id| sql.queue.set_behind(group, *id, false)).collect();
+        tx.script(unmark).await?;
+        let ended_at = Instant::now();
+        self.0.lock().insert(group.clone(), LastSweep { ended_at, key });
+        Ok(!wrong.is_empty())
+    }
+}

@@ -1,0 +1,125 @@
+//! What the store reports if a transaction has ended before its commit or rollback.
+
+use inbox_core::{Delivery, EarlyEnd, Inbox, Outcome, Pending, Transactions};
+use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
+use sqlx::raw_sql;
+
+use crate::database::{Database, Server, id, ids, process, write_effect};
+use crate::messages::work;
+use crate::sql::lease;
+
+async fn with_accounts() -> (Database, Inbox<MySqlInbox>) {
+    let database = Database::new(3).await;
+    let rows: Vec<String> = (1..100).map(|id| format!("({id}, 0)")).collect();
+    database
+        .run("CREATE TABLE accounts (id INT PRIMARY KEY, cents INT)")
+        .await;
+    database
+        .run(&format!("INSERT INTO accounts VALUES {}", rows.join(", ")))
+        .await;
+    let inbox = database.inbox().await;
+    (database, inbox)
+}
+
+/// The server rolls back `tx`, because it has changed fewer rows than the other transaction.
+async fn lose_deadlock(database: &Database, tx: &mut MySqlTx) -> sqlx::Error {
+    const FIRST: &str = "UPDATE accounts SET cents = cents + 1 WHERE id = 1";
+    const OTHERS: &str = "UPDATE accounts SET cents = cents + 1 WHERE id > 10";
+    let mut winner = database.pool.begin().await.unwrap();
+    raw_sql(OTHERS).execute(&mut *winner).await.unwrap();
+    raw_sql(FIRST).execute(&mut **tx).await.unwrap();
+    let (won, lost) = tokio::join!(raw_sql(FIRST).execute(&mut *winner), raw_sql(OTHERS).execute(&mut **tx));
+    won.unwrap();
+    winner.rollback().await.unwrap();
+    lost.unwrap_err()
+}
+
+#[tokio::test]
+async fn message_that_another_consumer_processes_after_a_deadlock_is_a_duplicate() {
+    let (database, inbox) = with_accounts().await;
+    let outcome = inbox.process(id("a"), async |tx| {
+        write_effect(tx, "a").await?;
+        let deadlock = lose_deadlock(&database, tx).await;
+        assert_eq!(process(&inbox, "a").await.unwrap(), Outcome::Processed(()));
+        Err::<(), _>(deadlock)
+    });
+    let outcome = outcome.await;
+    assert!(matches!(outcome, Ok(Outcome::Duplicate(_))), "{outcome:?}");
+    assert_eq!(database.counts().await, (1, 1));
+}
+
+#[tokio::test]
+async fn retry_that_another_consumer_processes_after_a_deadlock_is_a_duplicate() {
+    let (database, inbox) = with_accounts().await;
+    let token = lease(&inbox, id("a")).await;
+    let outcome = inbox.process(Delivery::new(id("a")).with_lease(token), async |tx| {
+        let deadlock = lose_deadlock(&database, tx).await;
+        assert!(inbox.store().release(&inbox.key(id("a")), token).await.unwrap());
+        assert_eq!(work(&inbox, 1, 1).await.len(), 1);
+        Err::<(), _>(deadlock)
+    });
+    let outcome = outcome.await;
+    assert!(matches!(outcome, Ok(Outcome::Duplicate(_))), "{outcome:?}");
+    assert_eq!(database.counts().await, (1, 1));
+}
+
+#[tokio::test]
+async fn record_that_another_consumer_wrote_in_the_same_microsecond_is_no_proof() {
+    // Other transactions would advance the server's counter while this clock stands still.
+    let server = Server::start();
+    let database = Database::on(&server.url(), 1).await;
+    let other = database.observer().await;
+    let (ours, theirs) = (database.inbox().await, other.inbox().await);
+    database.run("SET timestamp = 1800000000").await;
+    other.run("SET timestamp = 1800000000").await;
+    let outcome = ours.process(id("a"), async |tx| {
+        raw_sql("ROLLBACK").execute(&mut **tx).await.unwrap();
+        process(&theirs, "a").await
+    });
+    assert_eq!(outcome.await.unwrap_err().early_end(), Some(EarlyEnd::RolledBack));
+}
+
+#[tokio::test]
+async fn early_commits_say_whether_later_changes_are_undone() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    let store = inbox.store();
+    for (sql, expected) in [
+        ("COMMIT", EarlyEnd::Committed),
+        ("COMMIT; SELECT * FROM missing", EarlyEnd::Committed),
+        ("CREATE TABLE IF NOT EXISTS others (id INT)", EarlyEnd::Committed),
+        (
+            "COMMIT; INSERT INTO effects VALUES ('undone')",
+            EarlyEnd::PartlyCommitted,
+        ),
+        (
+            "LOCK TABLES effects WRITE; INSERT INTO effects VALUES ('undone')",
+            EarlyEnd::PartlyCommitted,
+        ),
+    ] {
+        for (settles, commits) in [(false, false), (false, true), (true, false), (true, true)] {
+            let name = format!("{sql}, settles: {settles}, commits: {commits}");
+            let token = lease(&inbox, id(&name)).await;
+            let mut tx = store.begin().await.unwrap();
+            if settles {
+                store.settle(&mut tx, &inbox.key(id(&name)), token).await.unwrap();
+            } else {
+                let _ = inbox.try_claim_batch(&mut tx, &ids(&name, 6)).await.unwrap();
+            }
+            let _ = raw_sql(sql).execute(&mut *tx).await;
+            let end = if commits { store.commit(tx) } else { store.rollback(tx) };
+            assert_eq!(end.await.unwrap_err().early_end(), Some(expected), "{name}");
+        }
+    }
+    assert_eq!(database.counts().await.1, 0);
+}
+
+#[tokio::test]
+async fn deadlock_after_an_early_commit_has_undone_later_changes() {
+    let (database, inbox) = with_accounts().await;
+    let outcome = inbox.process(id("a"), async |tx| {
+        raw_sql("COMMIT").execute(&mut **tx).await?;
+        Err::<(), _>(lose_deadlock(&database, tx).await)
+    });
+    assert_eq!(outcome.await.unwrap_err().early_end(), Some(EarlyEnd::PartlyCommitted));
+}

@@ -1,0 +1,111 @@
+//! Takes messages with ordering keys: the cost, and marks that are missing or wrong.
+
+use std::time::Duration;
+
+use inbox_core::{Inbox, Pending, PendingMessage, Transactions};
+use inbox_mysql::{MySqlInbox, sqlx};
+use sqlx::{Row, raw_sql};
+
+use crate::database::{Database, id};
+use crate::messages::{HOUR, park, take, waiting, work};
+
+const MARKED: &str = "SELECT COUNT(*) FROM inbox_pending WHERE is_behind";
+
+fn messages(prefix: &str, count: usize, keys: usize) -> Vec<PendingMessage> {
+    let message = |number| waiting(&format!("{prefix}{number}"), &format!("{:05}", number % keys));
+    (0..count).map(message).collect()
+}
+
+/// Returns how many rows the pool's only connection has read.
+async fn rows_read(database: &Database) -> u64 {
+    let show =
+        raw_sql("SHOW SESSION STATUS WHERE variable_name LIKE 'Handler_read%' OR variable_name LIKE '%icp_att%'");
+    let counters = show.fetch_all(&database.pool).await.unwrap();
+    counters.iter().map(|row| row.get_unchecked::<u64, _>(1)).sum()
+}
+
+/// Checks that parking, looking up, taking and settling a few messages reads much less than the backlog of 5,000.
+async fn assert_is_cheap(database: &Database, inbox: &Inbox<MySqlInbox>) {
+    let before = rows_read(database).await;
+    park(inbox, &messages("more", 1, 1), Duration::ZERO).await;
+    let mut tx = inbox.store().begin().await.unwrap();
+    let blocked = inbox
+        .store()
+        .blocked_keys(&mut tx, inbox.group(), &["00000".into()])
+        .await;
+    assert_eq!(blocked.unwrap().len(), 1);
+    inbox.store().rollback(tx).await.unwrap();
+    assert!(!work(inbox, 10, 5).await.is_empty());
+    let rows = rows_read(database).await - before;
+    assert!(rows < 2_400, "{rows} rows");
+}
+
+#[tokio::test]
+async fn backlog_is_not_read() {
+    for keys in [1, 5_000] {
+        let database = Database::new(1).await;
+        let inbox = database.inbox().await;
+        park(&inbox, &messages("due", 5_000, keys), Duration::ZERO).await;
+        assert_is_cheap(&database, &inbox).await;
+    }
+}
+
+#[tokio::test]
+async fn blocked_messages_are_not_read() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    park(&inbox, &messages("first", 2_500, 2_500), HOUR).await;
+    park(&inbox, &messages("blocked", 2_500, 2_500), Duration::ZERO).await;
+    park(&inbox, &[waiting("free", "free")], Duration::ZERO).await;
+    assert_is_cheap(&database, &inbox).await;
+}
+
+#[tokio::test]
+async fn messages_without_marks_keep_their_order_and_get_marked() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    park(&inbox, &messages("first", 1, 1), HOUR).await;
+    park(&inbox, &messages("blocked", 1_500, 1), Duration::ZERO).await;
+    park(&inbox, &[waiting("free", "free")], Duration::ZERO).await;
+    database.run("UPDATE inbox_pending SET is_behind = FALSE").await;
+    assert_eq!(work(&inbox, 10, 10).await, ["free"]);
+    assert_eq!(database.number(MARKED).await, 1_500);
+
+    // Whoever ends a wait unmarks the next message, so no sweep is needed.
+    assert!(inbox.discard(id("first0")).await.unwrap());
+    assert_eq!(database.number(MARKED).await, 1_499);
+    assert_eq!(work(&inbox, 10, 2).await, ["blocked0", "blocked1"]);
+    assert_eq!(database.number(MARKED).await, 1_497);
+}
+
+#[tokio::test]
+async fn message_is_found_after_an_older_program_has_processed_the_one_before_it() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    park(&inbox, &messages("later", 1_200, 1_200), HOUR).await;
+    park(&inbox, &[waiting("a", "last"), waiting("b", "last")], Duration::ZERO).await;
+    database.run("DELETE FROM inbox_pending WHERE payload = 'a'").await;
+    let mut names = Vec::new();
+    for _ in 0..3 {
+        names.extend(work(&inbox, 10, 1).await);
+    }
+    assert_eq!(names, ["b"]);
+}
+
+#[tokio::test]
+async fn handler_does_not_lock_the_next_message() {
+    let database = Database::new(2).await;
+    let inbox = database.inbox().await;
+    park(&inbox, &messages("m", 3, 1), Duration::ZERO).await;
+    let first = take(&inbox, 1, 1).await.remove(0);
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox
+        .store()
+        .settle(&mut tx, &inbox.key(first.id), first.token)
+        .await
+        .unwrap();
+    assert!(inbox.discard(id("m1")).await.unwrap());
+    assert!(take(&inbox, 10, 10).await.is_empty());
+    inbox.store().commit(tx).await.unwrap();
+    assert_eq!(work(&inbox, 10, 10).await, ["m2"]);
+}

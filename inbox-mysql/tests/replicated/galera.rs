@@ -1,0 +1,140 @@
+//! Consumers on different nodes of a Galera cluster.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use inbox_core::{Acquired, Delivery, Inbox, Outcome, Pending, Transactions, Upkeep};
+use inbox_mysql::{MySqlInbox, sqlx};
+use inbox_test_servers::{Galera, Stop};
+use sqlx::{MySqlPool, raw_sql};
+
+use crate::messages::{HOUR, park, take, waiting, work};
+use crate::node::{Node, effects, eventually, id, process, run};
+use crate::place::Place;
+
+static CLUSTER: LazyLock<Galera> = LazyLock::new(Galera::start);
+
+mod conformance {
+    inbox_conformance::laws!(super::Place::on(&super::CLUSTER.urls()).await);
+}
+
+/// Returns an inbox on each node. All of them set up the tables at once.
+async fn nodes(cluster: &Galera) -> Vec<Node> {
+    let connect = |node| Inbox::new(MySqlInbox::new(MySqlPool::connect_lazy_with(node)), "billing").unwrap();
+    let nodes: Vec<Node> = Place::on(&cluster.urls())
+        .await
+        .nodes
+        .into_iter()
+        .map(connect)
+        .collect();
+    try_join_all(nodes.iter().map(Node::setup)).await.unwrap();
+    nodes
+}
+
+fn names(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("{number:04}")).collect()
+}
+
+#[tokio::test]
+async fn same_messages_on_all_nodes_have_one_effect_and_no_error() {
+    let (nodes, names) = (nodes(&CLUSTER).await, names(500));
+    for name in &names {
+        let outcomes = try_join_all(nodes.iter().map(|node| process(node, name)))
+            .await
+            .unwrap();
+        let processed = outcomes.iter().filter(|outcome| **outcome == Outcome::Processed(()));
+        assert_eq!(processed.count(), 1, "{name}: {outcomes:?}");
+    }
+    assert_eq!(effects(&nodes[0]).await, names);
+}
+
+#[tokio::test]
+async fn handler_that_another_node_overtakes_gets_a_duplicate() {
+    let nodes = nodes(&CLUSTER).await;
+    for name in ["notices", "does not notice"] {
+        let outcome = nodes[0].process(id(name), async |tx| {
+            assert_eq!(process(&nodes[1], name).await.unwrap(), Outcome::Processed(()));
+            assert!(nodes[0].find(id(name)).await.unwrap().is_some());
+            if name == "notices" {
+                raw_sql("SELECT * FROM effects").execute(&mut **tx).await?;
+            }
+            Ok::<_, sqlx::Error>(())
+        });
+        let outcome = outcome.await;
+        assert!(matches!(outcome, Ok(Outcome::Duplicate(_))), "{name}: {outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn one_node_gets_each_lease() {
+    let nodes = nodes(&CLUSTER).await;
+    for name in names(50) {
+        let key = nodes[0].key(id(&name));
+        let answers = try_join_all(nodes.iter().map(|node| node.store().acquire(&key, HOUR)))
+            .await
+            .unwrap();
+        let leases = answers.iter().filter(|answer| matches!(answer, Acquired::Leased(_)));
+        assert_eq!(leases.count(), 1, "{answers:?}");
+    }
+}
+
+#[tokio::test]
+async fn messages_that_all_nodes_park_and_take_run_once_and_in_order() {
+    let (nodes, names) = (nodes(&CLUSTER).await, names(90));
+    for (names, node) in names.chunks(5).zip(nodes.iter().cycle()) {
+        let messages: Vec<_> = names.iter().map(|name| waiting(name, "key")).collect();
+        park(node, &messages, Duration::ZERO).await;
+    }
+    eventually("all are processed", async || {
+        join_all(nodes.iter().map(|node| work(node, 10, 3))).await;
+        effects(&nodes[0]).await.len() >= names.len()
+    })
+    .await;
+    assert_eq!(effects(&nodes[0]).await, names);
+}
+
+/// Another node does not see the lock of the transaction that has settled the message.
+#[tokio::test]
+async fn holder_of_an_expired_lease_cannot_commit_after_another_node_has_taken_it() {
+    let nodes = nodes(&CLUSTER).await;
+    let (store, message) = (nodes[0].store(), waiting("a", "key"));
+    park(&nodes[0], std::slice::from_ref(&message), Duration::ZERO).await;
+    let token = store.take(&message.group, 1, Duration::ZERO).await.unwrap()[0]
+        .message
+        .token;
+    let mut tx = store.begin().await.unwrap();
+    assert!(store.settle(&mut tx, &message.key(), token).await.unwrap().is_some());
+    assert_eq!(take(&nodes[1], 1, 1).await.len(), 1);
+    assert!(store.commit(tx).await.unwrap_err().is_retryable());
+    let again = nodes[0].process(Delivery::new(id("a")).with_lease(token), async |_| {
+        Ok::<_, sqlx::Error>(())
+    });
+    assert!(!again.await.unwrap().may_acknowledge());
+}
+
+#[tokio::test]
+async fn node_can_crash_and_check_reports_what_is_unsafe() {
+    let mut cluster = Galera::start();
+    let nodes = nodes(&cluster).await;
+    assert_eq!(nodes[0].store().check().await.unwrap().to_string(), "healthy");
+    assert_eq!(process(&nodes[2], "a").await.unwrap(), Outcome::Processed(()));
+    cluster.stop(2, Stop::Immediate);
+    eventually("the others continue", async || match process(&nodes[0], "b").await {
+        Err(error) if error.is_retryable() => false,
+        outcome => outcome.unwrap().may_acknowledge(),
+    })
+    .await;
+    assert!(matches!(process(&nodes[0], "a").await, Ok(Outcome::Duplicate(_))));
+    assert_eq!(effects(&nodes[1]).await, ["a", "b"]);
+
+    run(&nodes[0], "SET GLOBAL wsrep_provider_options = 'pc.ignore_sb=true'").await;
+    run(&nodes[0], "SET GLOBAL wsrep_auto_increment_control = OFF").await;
+    let health = nodes[0].store().check().await.unwrap();
+    assert!(!health.is_healthy());
+    for expected in ["pc.ignore_sb", "wsrep_auto_increment_control", "at least three nodes"] {
+        assert!(health.to_string().contains(expected), "{health}");
+    }
+    run(&nodes[1], "SET GLOBAL wsrep_reject_queries = ALL").await;
+    assert!(nodes[1].probe().await.unwrap_err().is_retryable());
+}
