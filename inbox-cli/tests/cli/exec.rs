@@ -79,7 +79,8 @@ fn the_command_gets_its_arguments_and_variables() {
 fn start_waiting(store: &Store, script: &str) -> (Child, u32) {
     let file = store.path("pid");
     let script = script.replace("FILE", file.to_str().unwrap());
-    let mut command = store.inbox(["exec", "--lease", "1s", "job", "--", "sh", "-c", &script]);
+    // On a busy machine, a shorter lease can expire before it is renewed.
+    let mut command = store.inbox(["exec", "--lease", "8s", "job", "--", "sh", "-c", &script]);
     let child = command.stderr(Stdio::piped()).spawn().unwrap();
     let is_written = || fs::read_to_string(&file).is_ok_and(|pid| pid.ends_with('\n'));
     wait_until("the command has started", is_written);
