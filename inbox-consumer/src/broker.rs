@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use inbox_core::{Error, Message, Result};
 
 /// A message broker that delivers each message at least once.
@@ -25,6 +26,9 @@ pub trait Broker: Send + Sync + 'static {
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<Self::Receipt>>>;
 
     /// Acknowledges a message, and waits for the broker's confirmation if it sends one.
+    ///
+    /// Acknowledgements come in any order. A broker that commits offsets may do so later, at the latest in
+    /// [`close`](Self::close).
     ///
     /// # Errors
     ///
@@ -50,6 +54,80 @@ pub trait Broker: Send + Sync + 'static {
     /// Returns how long the broker waits for an acknowledgement before it redelivers a message. [`extend`](Self::extend)
     /// restarts this time. Returns `None` if the broker waits as long as this client is connected.
     fn ack_deadline(&self) -> Option<Duration>;
+
+    /// Like [`fetch`](Self::fetch), but also limits the bytes. The consumer calls this method, one call at a time. The
+    /// default implementation ignores the bytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`fetch`](Self::fetch).
+    async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Self::Receipt>>> {
+        self.fetch(limit.messages).await
+    }
+
+    /// Acknowledges several messages. Returns one result per message, in the same order. The default implementation
+    /// calls [`ack`](Self::ack) for all of them at the same time.
+    async fn ack_batch(&self, deliveries: Vec<Committed<Self::Receipt>>) -> Vec<Result<()>> {
+        join_all(deliveries.into_iter().map(|delivery| self.ack(delivery))).await
+    }
+
+    /// Asks the broker to deliver messages in order from now on, and returns what it promises. A consumer with
+    /// [ordering keys](crate::Consumer::in_order_of) calls this once, before its first fetch.
+    fn keep_order(&self) -> DeliveryOrder {
+        DeliveryOrder::Unknown
+    }
+
+    /// Returns `false` if the broker has taken a delivery back, for example with its partition or channel. The consumer
+    /// then skips the message, unless it has begun to process it. The default implementation returns `true`.
+    fn is_current(&self, delivery: &Self::Receipt) -> bool {
+        let _ = delivery;
+        true
+    }
+
+    /// Ends the subscription, after the consumer has acknowledged or returned all its messages. The default
+    /// implementation does nothing.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return an error if the broker did not answer. The consumer logs it.
+    async fn close(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// How much one [fetch](Broker::fetch_within) may return.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FetchLimit {
+    /// The maximum number of messages.
+    pub messages: usize,
+    /// The maximum size of their payloads and headers. The first message may be larger, so that it does not block the
+    /// others.
+    pub bytes: usize,
+}
+
+impl FetchLimit {
+    /// Creates a limit.
+    pub const fn new(messages: usize, bytes: usize) -> Self {
+        Self { messages, bytes }
+    }
+}
+
+/// What a broker promises about the order of its deliveries. See [`Broker::keep_order`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DeliveryOrder {
+    /// Later messages may overtake a lost delivery. The consumer reports each redelivery as out of order.
+    Unknown,
+    /// A fetch returns a message only if each earlier one of its stream or partition is acknowledged, or was returned
+    /// by this client before.
+    Kept,
+    /// Like [`Kept`](Self::Kept), but clients that share the subscription would hold each other up. So consumers take a
+    /// lease in the store, and only its holder fetches.
+    KeptForOneClient {
+        /// The name of the subscription, which is the same in all processes that share it. Not blank.
+        subscription: String,
+    },
 }
 
 /// One delivery of a message. Create it with [`new`](Self::new), and then set the other fields.
@@ -65,6 +143,11 @@ pub struct Fetched<R> {
     /// The reason why the message cannot be processed, such as a missing id. The message then becomes a dead letter. If
     /// it has no id, derive its [`id`](Message::id) from its position at the broker.
     pub invalid: Option<Error>,
+    /// Whether the message may have crashed a process. For brokers that do not count deliveries: the store then takes the
+    /// message over and counts its attempts.
+    pub is_suspect: bool,
+    /// Whether the broker could not [keep the order](Broker::keep_order) at this message. The consumer reports that.
+    pub is_out_of_order: bool,
 }
 
 impl<R> Fetched<R> {
@@ -75,6 +158,8 @@ impl<R> Fetched<R> {
             receipt,
             deliveries: 1,
             invalid: None,
+            is_suspect: false,
+            is_out_of_order: false,
         }
     }
 }

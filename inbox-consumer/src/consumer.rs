@@ -2,16 +2,20 @@
 
 use std::fmt;
 use std::num::NonZeroU32;
-use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{BoxError, Error, Inbox, Message, Purge, Result, RetryPolicy, Transactions, Upkeep, meter};
+use futures_util::future::BoxFuture;
+use inbox_core::{BoxError, Error, Inbox, Message, Result, Transactions, Upkeep};
 
-use crate::engine::Engine;
-use crate::{Broker, ConsumerCounts, LiveCounts};
-
-/// How often the consumer deletes old records.
-const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+use crate::broker::Broker;
+use crate::counts::{ConsumerCounts, LiveCounts};
+use crate::handler::application::{AnyError, BatchClosure, Closures, Parallel, Single};
+use crate::handler::{BatchHandler, Handler};
+use crate::options::{Options, Selector, Step};
+use crate::parts::Parts;
+use crate::retention::Retention;
+use crate::run::Run;
 
 /// Fetches messages from a [`Broker`], processes each in a transaction of the store, and acknowledges it after the
 /// commit.
@@ -67,50 +71,27 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// With the feature `metrics`, it also reports metrics. The page *Monitoring* of the guide explains them.
 #[must_use = "a consumer does nothing until it runs"]
 pub struct Consumer<B, S> {
-    pub(crate) broker: B,
-    pub(crate) inbox: Inbox<S>,
-    pub(crate) options: Options,
-    pub(crate) shutdown: Task,
-    /// Deletes old records. An error if the retention is invalid.
-    pub(crate) purging: Option<Result<Task>>,
-    pub(crate) counts: LiveCounts,
-}
-
-type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
-type OrderingKey = Box<dyn Fn(&Message) -> String + Send + Sync>;
-
-pub(crate) struct Options {
-    pub(crate) batch: usize,
-    pub(crate) concurrency: usize,
-    /// The retry policy for failed messages.
-    pub(crate) retry: RetryPolicy,
-    pub(crate) handler_timeout: Duration,
-    pub(crate) shutdown_timeout: Duration,
-    /// Whether a step runs before the transaction.
-    pub(crate) prepares: bool,
-    /// The lease on a message while its step runs, if the step needs one.
-    pub(crate) lease: Option<Duration>,
-    pub(crate) ordering_key: Option<OrderingKey>,
+    broker: B,
+    /// One per shard.
+    inboxes: Vec<Inbox<S>>,
+    options: Options,
+    shutdown: BoxFuture<'static, ()>,
+    retention: Option<Retention<S>>,
+    counts: LiveCounts,
 }
 
 impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Creates a consumer of `broker` for the inbox's group, with the default options.
+    ///
+    /// The consumer has its own [attempts](Self::attempts) and [time limit](Self::handler_timeout), and does not use
+    /// those of the inbox.
     pub fn new(broker: B, inbox: Inbox<S>) -> Self {
         Self {
             broker,
-            inbox,
-            options: Options {
-                batch: 1,
-                concurrency: 1,
-                retry: RetryPolicy::default().with_pauses(Duration::from_millis(500), Duration::from_secs(60)),
-                handler_timeout: Duration::from_secs(60),
-                shutdown_timeout: Duration::from_secs(30),
-                prepares: false,
-                lease: None,
-                ordering_key: None,
-            },
+            inboxes: vec![inbox],
+            options: Options::default(),
             shutdown: Box::pin(std::future::pending()),
-            purging: None,
+            retention: None,
             counts: LiveCounts::default(),
         }
     }
@@ -123,8 +104,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Processes up to this many messages in one transaction. The default is 1.
     ///
-    /// The handler still gets one message at a time. If it fails for a message, the others are processed without that
-    /// message.
+    /// The handler still gets one message at a time, unless you call [`run_batches`](Self::run_batches). If it fails for
+    /// a message, the others are processed without that message.
     pub fn batch(mut self, size: usize) -> Self {
         self.options.batch = size.max(1);
         self
@@ -132,12 +113,32 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Runs up to this many transactions at the same time. The default is 1.
     ///
-    /// Meanwhile, the consumer fetches one more batch. Retries need one more database connection, or this many more if
-    /// there is a [step before the transaction](Self::prepare).
+    /// New messages and retries share these workers evenly. Give the pool one more connection than this, so that the
+    /// consumer can ask for due retries meanwhile.
     ///
-    /// All handlers run in the consumer's task. To use several processor cores, run several consumers.
+    /// All handlers run in the consumer's task. To use several processor cores, call
+    /// [`run_parallel`](Self::run_parallel).
     pub fn concurrency(mut self, transactions: usize) -> Self {
         self.options.concurrency = transactions.max(1);
+        self
+    }
+
+    /// Fetches up to this many messages more than the workers can process at the same time. The default is one
+    /// [batch](Self::batch).
+    ///
+    /// A larger prefetch needs fewer requests, and lets other [ordering keys](Self::in_order_of) pass a busy one. But
+    /// other consumers cannot process these messages, and a crash raises the delivery count of each.
+    pub fn prefetch(mut self, messages: usize) -> Self {
+        self.options.prefetch = Some(messages);
+        self
+    }
+
+    /// Fetches nothing while the payloads and headers of the unfinished messages have this many bytes. The default is
+    /// 64 MiB. A larger message is still processed.
+    ///
+    /// Retries have a separate limit of the same size, which one request to the store can exceed.
+    pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
+        self.options.prefetch_bytes = bytes.max(1);
         self
     }
 
@@ -155,7 +156,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Cancels a handler that takes longer than this for one message. The default is 60 s.
+    /// Cancels a handler that takes longer than this for one call. The default is 60 s.
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.options.handler_timeout = timeout;
         self
@@ -175,26 +176,46 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// If a message fails, later messages with its key wait in the store until it is processed or becomes a dead
     /// letter. Messages with other keys continue. If `key` panics, the message becomes a dead letter.
     ///
-    /// The order is kept within one consumer, which then runs one transaction at a time. If the group has several
-    /// consumers, configure the broker to send all messages with the same key to the same consumer. This requires a
-    /// store that keeps [pending messages](inbox_core::Pending), with the default [`WaitPolicy`](inbox_core::WaitPolicy).
+    /// Different keys use all [workers](Self::concurrency). With a broker that [keeps its order](Broker::keep_order),
+    /// the order also survives crashes and lost deliveries, and several processes can share the subscription. Otherwise,
+    /// the consumer [reports](ConsumerCounts::out_of_order) messages that may have been overtaken.
+    ///
+    /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn in_order_of(mut self, key: impl Fn(&Message) -> String + Send + Sync + 'static) -> Self {
-        self.options.ordering_key = Some(Box::new(key));
+        self.options.ordering_key = Some(Selector(Box::new(key)));
+        self
+    }
+
+    /// Processes each message in one of several inboxes, instead of the one that was passed to [`new`](Self::new). Use
+    /// this for the shards of a database, or of a Redis cluster.
+    ///
+    /// `shard` returns the position of a message's inbox. It must return **the same position for every delivery** of a
+    /// message, because the other inboxes do not have its record, and for all messages of an ordering key. If it panics
+    /// or there is no such inbox, the message becomes a dead letter in the first inbox.
+    ///
+    /// While one shard is unavailable, the consumer fetches nothing. [`run`](Self::run) returns an error if there are no
+    /// inboxes.
+    pub fn sharded(
+        mut self,
+        inboxes: Vec<Inbox<S>>,
+        shard: impl Fn(&Message) -> usize + Send + Sync + 'static,
+    ) -> Self {
+        self.inboxes = inboxes;
+        self.options.shard = Some(Selector(Box::new(shard)));
         self
     }
 
     /// Deletes the group's records that are older than `retention`, every few minutes in the background. By default,
-    /// the consumer deletes nothing.
+    /// the consumer deletes nothing. A store whose records expire, such as Redis, keeps them at least this long.
     ///
     /// **Keep records for longer than the broker can redeliver a message**, including replays and dead letters; see
-    /// [`Purge::older_than`](field@Purge::older_than). [`run`](Self::run) returns an error if `retention` is zero. All
-    /// consumers of a group can do this at the same time; see [`Inbox::purge_every`].
+    /// [`Purge::older_than`](field@inbox_core::Purge::older_than). [`run`](Self::run) returns an error if `retention` is
+    /// zero. All consumers of a group can do this at the same time; see [`Inbox::purge_every`].
     pub fn retention(mut self, retention: Duration) -> Self
     where
         S: Upkeep,
     {
-        let purging = self.inbox.purge_every(PURGE_INTERVAL, Purge::older_than(retention));
-        self.purging = Some(purging.map(|purging| Box::pin(purging) as Task));
+        self.retention = Some(Retention::new(retention));
         self
     }
 
@@ -231,7 +252,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         P: AsyncFnOnce(&Message) -> Result<T, E> + Clone,
         E: Into<BoxError> + 'static,
     {
-        self.options.prepares = true;
+        self.options.step = Step::Plain;
         Prepared { consumer: self, step }
     }
 
@@ -256,15 +277,88 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         H: AsyncFnOnce(&mut S::Tx, &Message) -> Result<(), E> + Clone,
         E: Into<BoxError> + 'static,
     {
-        let (consumer, step) = (self, async |_: &Message| Ok::<_, Error>(()));
+        let step = async |_: &Message| Ok::<_, Error>(());
         let handler = async |tx: &mut S::Tx, message: &Message, (): &()| handler.clone()(tx, message).await;
-        Prepared { consumer, step }.run(handler).await
+        Prepared { consumer: self, step }.run(handler).await
+    }
+
+    /// Runs the consumer like [`run`](Self::run), with a handler `async |tx, messages| { .. }` that gets all new messages
+    /// of a [batch](Self::batch). It can write their effects in one statement, which is much faster.
+    ///
+    /// If the handler knows which messages failed, it returns [`FailedAt`](inbox_core::FailedAt), and the others run
+    /// again without them. After any other error, the consumer halves the batch until it has found the cause.
+    ///
+    /// ```
+    /// # use inbox_consumer::{Consumer, MemoryBroker};
+    /// # use inbox_core::{FailedAt, Inbox, MemoryInbox};
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// # let (broker, inbox) = (MemoryBroker::new(), Inbox::new(MemoryInbox::with_state(0), "billing")?);
+    /// # broker.publish("orders", "order-17", "250");
+    /// # let drained = broker.clone();
+    /// Consumer::new(broker, inbox)
+    /// #   .until(async move { drained.drained().await })
+    ///     .batch(250)
+    ///     .run_batches(async |tx, messages| {
+    ///         let mut sum = 0;
+    ///         for (position, message) in messages.iter().enumerate() {
+    ///             let cents = String::from_utf8_lossy(&message.payload).parse::<u64>();
+    ///             sum += cents.map_err(|error| FailedAt::new([position], error))?;
+    ///         }
+    ///         tx.apply(move |total| *total += sum);
+    ///         Ok::<_, FailedAt>(())
+    ///     })
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
+    pub async fn run_batches<H, E>(self, handler: H) -> Result<ConsumerCounts>
+    where
+        H: AsyncFnOnce(&mut S::Tx, &[&Message]) -> Result<(), E> + Clone,
+        E: Into<BoxError> + 'static,
+    {
+        let handler =
+            async |tx: &mut S::Tx, messages: &[&Message]| handler.clone()(tx, messages).await.map_err(AnyError::new);
+        self.start().in_this_task(BatchClosure(handler)).await
+    }
+
+    /// Runs the consumer like [`run`](Self::run), but each [transaction](Self::concurrency) in a task of its own. On a
+    /// multi-threaded runtime, handlers then use all processor cores. See [`Handler`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
+    pub async fn run_parallel(self, handler: impl Handler<S::Tx>) -> Result<ConsumerCounts> {
+        self.start().in_parallel(Parallel::<_, 1>(Single(handler))).await
+    }
+
+    /// Combines [`run_batches`](Self::run_batches) and [`run_parallel`](Self::run_parallel).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
+    pub async fn run_batches_parallel(self, handler: impl BatchHandler<S::Tx>) -> Result<ConsumerCounts> {
+        self.start().in_parallel(Parallel::<_, { usize::MAX }>(handler)).await
+    }
+
+    fn start(self) -> Run<B, S> {
+        Run {
+            parts: Arc::new(Parts::new(self.broker, self.inboxes, self.options, self.counts)),
+            retention: self.retention,
+            until: self.shutdown,
+        }
     }
 }
 
 impl<B, S> fmt::Debug for Consumer<B, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Consumer").finish_non_exhaustive()
+        f.debug_struct("Consumer")
+            .field("broker", &std::any::type_name::<B>())
+            .field("inboxes", &self.inboxes)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
     }
 }
 
@@ -293,7 +387,7 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn leased(mut self, lease: Duration) -> Self {
-        self.consumer.options.lease = Some(lease);
+        self.consumer.options.step = Step::Leased(lease);
         self
     }
 
@@ -310,18 +404,10 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
         F: Into<BoxError> + 'static,
     {
         let Self { consumer, step } = self;
-        let (inbox, prepares) = (consumer.inbox.clone(), consumer.options.prepares);
-        let prepare = async |message: &Message| {
-            let _time = prepares.then(|| meter::time(inbox.group(), "prepare"));
-            let result = step.clone()(message).await;
-            result.map_err(|error| inbox.handler_error(error))
-        };
+        let step = async |message: &Message| step.clone()(message).await.map_err(AnyError::new);
         let handler = async |tx: &mut S::Tx, message: &Message, prepared: &T| {
-            let _time = meter::time(inbox.group(), "handle");
-            let result = handler.clone()(tx, message, prepared).await;
-            result.map_err(|error| inbox.handler_error(error))
+            handler.clone()(tx, message, prepared).await.map_err(AnyError::new)
         };
-        // Boxed, because it would add tens of kilobytes to the caller's future.
-        Box::pin(Engine::run(consumer, prepare, handler)).await
+        consumer.start().in_this_task(Closures { step, handler }).await
     }
 }

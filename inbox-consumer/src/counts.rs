@@ -1,8 +1,12 @@
-//! [`ConsumerCounts`], and [`LiveCounts`], which reads them while the consumer runs.
+//! [`ConsumerCounts`], and [`LiveCounts`], which counts and logs what happens to messages.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use inbox_core::{ConsumerGroup, Error, Outcome, Result, meter};
+use inbox_core::for_consumers::meter;
+use inbox_core::{Error, InFlight, Outcome, Processed};
+use tracing::Span;
+
+use crate::job::Job;
 
 /// The messages that a [`Consumer`](crate::Consumer) has handled so far, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -20,6 +24,12 @@ pub struct ConsumerCounts {
     pub dead: u64,
     /// Acknowledgements that the broker did not confirm. It may redeliver these messages.
     pub unconfirmed: u64,
+    /// Messages from the store that another consumer may have taken while this one worked on them.
+    pub lost_leases: u64,
+    /// Times that the [order](crate::Consumer::in_order_of) of messages could not be kept.
+    pub out_of_order: u64,
+    /// Times that the store refused to take a message over, for example because of its size. The broker keeps it.
+    pub not_stored: u64,
 }
 
 /// Reads the counts of a [`Consumer`](crate::Consumer) while it runs.
@@ -32,18 +42,57 @@ impl LiveCounts {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a message by its outcome, also in the metrics.
-    pub(crate) fn add_message(&self, group: &ConsumerGroup, outcome: Result<&Outcome<()>, &Error>) {
-        meter::message(group, outcome);
-        self.add(|counts| match outcome {
-            Ok(Outcome::Processed(())) => counts.processed += 1,
-            Ok(Outcome::Duplicate(_)) => counts.duplicates += 1,
-            Ok(Outcome::InFlight(_)) => counts.in_flight += 1,
-            Err(_) => counts.failed += 1,
-        });
+    pub(crate) fn processed<T>(&self, job: &Job<T>) {
+        self.add(|counts| counts.processed += 1);
+        meter::message(&job.pending.group, Ok(&Outcome::Processed(())));
     }
 
-    pub(crate) fn add(&self, add: impl FnOnce(&mut ConsumerCounts)) {
+    pub(crate) fn duplicate<T>(&self, job: &Job<T>) {
+        self.add(|counts| counts.duplicates += 1);
+        meter::message::<()>(&job.pending.group, Ok(&Outcome::Duplicate(Processed::new(None, None))));
+    }
+
+    pub(crate) fn in_flight<T>(&self, job: &Job<T>) {
+        self.add(|counts| counts.in_flight += 1);
+        meter::message::<()>(&job.pending.group, Ok(&Outcome::InFlight(InFlight::new())));
+    }
+
+    pub(crate) fn failed<T>(&self, job: &Job<T>, error: &Error) {
+        self.add(|counts| counts.failed += 1);
+        meter::message::<()>(&job.pending.group, Err(error));
+        tracing::warn!(parent: &job.span, error = error.details(), "the message failed");
+    }
+
+    pub(crate) fn dead<T>(&self, job: &Job<T>) {
+        self.add(|counts| counts.dead += 1);
+        meter::dead_letter(&job.pending.group);
+        tracing::error!(parent: &job.span, error = job.pending.error, "the message became a dead letter");
+    }
+
+    pub(crate) fn lost_lease<T>(&self, job: &Job<T>) {
+        self.add(|counts| counts.lost_leases += 1);
+        meter::lost_leases(&job.pending.group, 1);
+        tracing::warn!(parent: &job.span, "the lease is lost; cancelling the work");
+    }
+
+    pub(crate) fn out_of_order<T>(&self, job: &Job<T>, reason: &str) {
+        self.add(|counts| counts.out_of_order += 1);
+        meter::out_of_order(&job.pending.group);
+        tracing::warn!(parent: &job.span, reason, "the message may be processed out of order");
+    }
+
+    pub(crate) fn not_stored<T>(&self, job: &Job<T>, error: &Error) {
+        self.add(|counts| counts.not_stored += 1);
+        meter::not_stored(&job.pending.group);
+        tracing::error!(parent: &job.span, error = error.details(), "cannot store the message; the broker keeps it");
+    }
+
+    pub(crate) fn unconfirmed(&self, span: &Span, error: &Error) {
+        self.add(|counts| counts.unconfirmed += 1);
+        tracing::warn!(parent: span, %error, "no confirmation from the broker; it may redeliver the message");
+    }
+
+    fn add(&self, add: impl FnOnce(&mut ConsumerCounts)) {
         add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
 }

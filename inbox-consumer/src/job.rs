@@ -1,59 +1,146 @@
 //! [`Job`]: a message that the consumer works on.
 
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use inbox_core::{Delivery, Error, PendingMessage, Result};
+use inbox_core::{Delivery, Error, Message, PendingMessage};
+use tokio::time::Instant;
 use tracing::Span;
 
-use crate::deliveries::Number;
-
-/// A message that the consumer works on.
+/// A message that the consumer works on. `T` is the result of the step before the transaction.
 pub(crate) struct Job<T> {
     /// The message, as the store keeps it or would keep it.
-    pub(crate) pending: PendingMessage,
-    /// The broker's delivery. `None` if the message is from the store.
-    pub(crate) delivery: Option<Number>,
-    /// Whether the message runs alone, because it may have crashed its process or the store.
-    pub(crate) is_suspect: bool,
-    pub(crate) next: Next<T>,
-    /// How often the handler has started.
-    pub(crate) runs: AtomicU32,
+    pub(crate) pending: Box<PendingMessage>,
+    pub(crate) origin: Origin,
+    /// The position of the message's inbox among those of the consumer.
+    pub(crate) shard: usize,
+    /// The position in the order of arrival. The scheduler sets it.
+    pub(crate) arrival: u64,
+    pub(crate) task: Task,
+    pub(crate) company: Company,
+    /// The job, and later ones with its ordering key, wait until this time.
+    pub(crate) not_before: Option<Instant>,
+    /// Kept if the transaction has to run again, because the step can be slow or have effects.
+    pub(crate) prepared: Option<T>,
+    pub(crate) progress: Progress,
+    /// How many transactions of this attempt have conflicted with others.
+    pub(crate) conflicts: u32,
+    /// How often the store failed in this attempt while it worked on the message.
+    pub(crate) interruptions: u32,
     /// The span for all log events about the message.
     pub(crate) span: Span,
 }
 
-/// What happens next with a message.
-pub(crate) enum Next<T> {
-    /// The step before the transaction runs.
-    Prepare,
-    /// The handler runs with the result of the step.
-    Handle(T),
-    /// The attempt fails without running the handler.
+/// Where a message is from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The broker waits for an ack of this delivery.
+    Broker(DeliveryNumber),
+    /// The consumer has the [lease](Message::lease) of a pending message.
+    Store,
+}
+
+/// Identifies an unacknowledged delivery within this consumer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DeliveryNumber(pub(crate) u64);
+
+/// What a worker has to do with a message.
+#[derive(Debug)]
+pub(crate) enum Task {
+    /// Run the handler, unless the message has to wait in the store for an earlier one.
+    Handle,
+    /// Fail the attempt without running the handler.
     Fail(Error),
-    /// The store takes the message over from the broker. It is due after this time.
-    Park(Duration),
+    /// Let the store take the message over from the broker.
+    Park(Parking),
+}
+
+/// Why the store takes a message over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Parking {
+    /// It failed, and is due again after this time.
+    Retry(Duration),
+    Dead,
+    /// It may crash its process, so the store has to count its attempts.
+    Suspect,
+    /// It runs from the store, because it needs a lease or has to wait for an earlier message.
+    Unattempted,
+}
+
+/// Which other messages may be processed together with a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Company {
+    /// Nothing else runs in this consumer, because the message may crash its process or the store.
+    Alone,
+    /// Its batch has at most this many messages.
+    AtMost(usize),
+}
+
+/// How far a message has come in its current transaction.
+#[derive(Debug, Clone)]
+pub(crate) enum Progress {
+    Untouched,
+    /// The claim found a record, which may be one of this transaction.
+    Duplicate,
+    /// Another consumer is processing the message, perhaps for this long.
+    InFlight(Option<Duration>),
+    Claimed,
+    /// The store was asked to take the message over.
+    Parked(Parking),
+    /// A handler for whole batches has started, and has not succeeded.
+    Started,
+    Handled,
+    Failed(Error),
+    LeaseLost,
+    /// The lease has ended because the message is processed, for example by a commit whose answer was lost.
+    AlreadySettled,
+    /// A handler ended the transaction, the message has a record, and the store cannot tell whose it is.
+    Recorded(Error),
+    /// The broker has taken the delivery back.
+    Revoked,
+}
+
+impl Progress {
+    pub(crate) const fn has_run(&self) -> bool {
+        matches!(self, Self::Started | Self::Handled | Self::Failed(_))
+    }
 }
 
 impl<T> Job<T> {
-    pub(crate) fn new(pending: PendingMessage, delivery: Option<Number>) -> Self {
+    pub(crate) fn new(pending: PendingMessage, origin: Origin, batch: usize) -> Self {
         Self {
             span: pending.message.span(&pending.group),
-            pending,
-            delivery,
-            is_suspect: false,
-            next: Next::Prepare,
-            runs: AtomicU32::new(0),
+            pending: Box::new(pending),
+            origin,
+            shard: 0,
+            arrival: 0,
+            task: Task::Handle,
+            company: Company::AtMost(batch),
+            not_before: None,
+            prepared: None,
+            progress: Progress::Untouched,
+            conflicts: 0,
+            interruptions: 0,
         }
     }
 
-    /// Returns the delivery to claim, or an error if the attempt fails without a transaction.
-    pub(crate) fn claim(&self) -> Result<Delivery> {
-        let message = &self.pending.message;
-        match (&self.next, self.delivery) {
-            (Next::Fail(error), _) => Err(error.clone()),
-            (_, Some(_)) => Ok(Delivery::new(message.id)),
-            (_, None) => Ok(Delivery::new(message.id).with_lease(message.token)),
+    pub(crate) const fn message(&self) -> &Message {
+        &self.pending.message
+    }
+
+    pub(crate) fn key(&self) -> Option<&str> {
+        self.pending.ordering_key.as_deref()
+    }
+
+    pub(crate) const fn delivery(&self) -> Delivery {
+        let delivery = Delivery::new(self.message().id);
+        match self.origin {
+            Origin::Broker(_) => delivery,
+            Origin::Store => delivery.with_lease(self.message().token),
         }
+    }
+
+    /// Returns whether the broker may redeliver the message later. With an ordering key, others would overtake it.
+    pub(crate) fn can_return(&self) -> bool {
+        self.origin != Origin::Store && self.key().is_none()
     }
 }

@@ -21,19 +21,35 @@
 //! | for | see |
 //! | --- | --- |
 //! | applications | [`Consumer`], [`ConsumerCounts`] |
+//! | handlers that run on all cores | [`Handler`], [`BatchHandler`] |
 //! | unit tests | [`MemoryBroker`] |
 //! | authors of broker crates | [`Broker`], [`Fetched`], [`Committed`] |
 
+// Messages move one way: `source` → `scheduler` → `worker` → `acks`. `run` connects these parts.
+mod acks;
 mod broker;
 mod consumer;
 mod counts;
-mod deliveries;
-mod engine;
+mod decision;
+mod dispatch;
+mod handler;
+mod ids;
 mod job;
+mod leases;
 mod memory_broker;
-mod process;
+mod options;
+mod outage;
+mod parts;
+mod retention;
+mod run;
+mod scheduler;
+mod source;
+mod standby;
+mod worker;
 
-pub use broker::{Broker, Committed, Fetched};
+pub use broker::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
 pub use consumer::{Consumer, Prepared};
 pub use counts::{ConsumerCounts, LiveCounts};
+pub use handler::{BatchHandler, Handler};
+pub use ids::IdSource;
 pub use memory_broker::{BrokerEvent, MemoryBroker};

@@ -1,29 +1,51 @@
 //! [`MemoryBroker`], an in-memory broker for unit tests.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::{Headers, Message, MessageId, Result};
 use tokio::time::{Instant, sleep};
 
-use crate::{Broker, Committed, Fetched};
+use crate::broker::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
 
 /// An in-memory broker for unit tests of handlers in a [`Consumer`](crate::Consumer).
 ///
 /// Like real brokers, it delivers each message at least once. Clones share their messages. See
 /// [`Consumer`](crate::Consumer) for an example.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub struct MemoryBroker {
     stream: Arc<Mutex<Stream>>,
     ack_deadline: Option<Duration>,
+    /// Identifies this clone, if it keeps the order.
+    ordered_client: OnceLock<Arc<()>>,
+}
+
+impl Clone for MemoryBroker {
+    fn clone(&self) -> Self {
+        Self {
+            stream: Arc::clone(&self.stream),
+            ack_deadline: self.ack_deadline,
+            ordered_client: OnceLock::new(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// The last delivery of each message, and when the next one is due. `None` after the acknowledgement.
-    messages: Vec<(Fetched<usize>, Option<Instant>)>,
+    published: usize,
+    /// By their positions.
+    unacknowledged: BTreeMap<usize, Unacknowledged>,
     events: Vec<(usize, BrokerEvent)>,
+}
+
+#[derive(Debug)]
+struct Unacknowledged {
+    last_delivery: Fetched<usize>,
+    due: Instant,
+    /// The ordered client that has the message. If that is dropped, the message is due, so that it does not block others.
+    holder: Option<Weak<()>>,
 }
 
 /// An event that happened to a message in a [`MemoryBroker`].
@@ -61,7 +83,8 @@ impl MemoryBroker {
     /// Publishes a message with these headers.
     pub fn publish_with_headers(&self, subject: &str, headers: Headers, payload: impl Into<Vec<u8>>) {
         let mut stream = self.lock();
-        let position = stream.messages.len();
+        let position = stream.published;
+        stream.published += 1;
         let origin = format!("message {position}");
         let original_id = headers.get("Message-Id").unwrap_or_default();
         let id = MessageId::new(original_id);
@@ -77,7 +100,12 @@ impl MemoryBroker {
         message.published_at = Some(SystemTime::now());
         let mut delivery = Fetched::new(message, position);
         (delivery.deliveries, delivery.invalid) = (0, id.err());
-        stream.messages.push((delivery, Some(Instant::now())));
+        let message = Unacknowledged {
+            last_delivery: delivery,
+            due: Instant::now(),
+            holder: None,
+        };
+        stream.unacknowledged.insert(position, message);
     }
 
     /// Returns all events so far, in order. Each event has the position of its message, starting at 0.
@@ -87,7 +115,7 @@ impl MemoryBroker {
 
     /// Returns the number of unacknowledged messages.
     pub fn unacknowledged(&self) -> usize {
-        self.lock().messages.iter().filter(|(_, due)| due.is_some()).count()
+        self.lock().unacknowledged.len()
     }
 
     /// Waits until all messages are acknowledged. Failed messages may still wait in the store.
@@ -106,13 +134,10 @@ impl MemoryBroker {
         after(self.ack_deadline.unwrap_or(Duration::MAX))
     }
 
-    fn update(&self, position: usize, event: BrokerEvent, due: Option<Instant>) {
+    fn record(&self, position: usize, event: BrokerEvent) -> MutexGuard<'_, Stream> {
         let mut stream = self.lock();
         stream.events.push((position, event));
-        // The broker never redelivers an acknowledged message, even if another consumer returns it later.
-        if let Some((_, next @ Some(_))) = stream.messages.get_mut(position) {
-            *next = due;
-        }
+        stream
     }
 }
 
@@ -121,32 +146,67 @@ impl Broker for MemoryBroker {
     type Receipt = usize;
 
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<usize>>> {
+        self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
+    }
+
+    async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<usize>>> {
         tokio::task::yield_now().await;
-        let (now, mut stream) = (Instant::now(), self.lock());
-        let Stream { messages, events } = &mut *stream;
-        let due = messages.iter_mut().filter(|(_, due)| due.is_some_and(|due| due <= now));
-        let delivered = due.take(limit).map(|(delivery, due)| {
-            delivery.deliveries += 1;
-            *due = Some(self.deadline());
-            events.push((delivery.receipt, BrokerEvent::Delivered(delivery.deliveries)));
-            delivery.clone()
-        });
-        Ok(delivered.collect())
+        let now = Instant::now();
+        let client = self.ordered_client.get().map(Arc::downgrade);
+        let Stream {
+            unacknowledged, events, ..
+        } = &mut *self.lock();
+        let mut fetched = Vec::new();
+        let mut bytes = 0;
+        for (&position, message) in unacknowledged {
+            let holder = message.holder.as_ref();
+            if now < message.due && holder.is_none_or(|holder| holder.strong_count() > 0) {
+                match &client {
+                    Some(client) if holder.is_none_or(|holder| !holder.ptr_eq(client)) => break,
+                    _ => continue,
+                }
+            }
+            bytes += message.last_delivery.message.size();
+            if fetched.len() == limit.messages || (bytes > limit.bytes && !fetched.is_empty()) {
+                break;
+            }
+            message.last_delivery.deliveries += 1;
+            message.due = self.deadline();
+            message.holder.clone_from(&client);
+            events.push((position, BrokerEvent::Delivered(message.last_delivery.deliveries)));
+            fetched.push(message.last_delivery.clone());
+        }
+        Ok(fetched)
     }
 
     async fn ack(&self, delivery: Committed<usize>) -> Result<()> {
-        self.update(*delivery.receipt(), BrokerEvent::Acked, None);
+        let position = delivery.receipt();
+        self.record(*position, BrokerEvent::Acked)
+            .unacknowledged
+            .remove(position);
         Ok(())
     }
 
     async fn nack(&self, delivery: &usize, delay: Duration) -> Result<()> {
-        self.update(*delivery, BrokerEvent::Nacked(delay), Some(after(delay)));
+        let mut stream = self.record(*delivery, BrokerEvent::Nacked(delay));
+        if let Some(message) = stream.unacknowledged.get_mut(delivery) {
+            message.due = after(delay);
+            message.holder = None;
+        }
         Ok(())
     }
 
     async fn extend(&self, delivery: &usize) -> Result<()> {
-        self.update(*delivery, BrokerEvent::Extended, Some(self.deadline()));
+        let mut stream = self.record(*delivery, BrokerEvent::Extended);
+        if let Some(message) = stream.unacknowledged.get_mut(delivery) {
+            message.due = self.deadline();
+        }
         Ok(())
+    }
+
+    fn keep_order(&self) -> DeliveryOrder {
+        self.ordered_client.get_or_init(Arc::default);
+        DeliveryOrder::Kept
     }
 
     fn ack_deadline(&self) -> Option<Duration> {

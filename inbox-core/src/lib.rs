@@ -49,6 +49,7 @@
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
 //! | unit tests | [`MemoryInbox`] |
 //! | authors of stores | [`InboxStore`], [`Transactions`], [`ClaimIn`], [`Upkeep`], [`Pending`] |
+//! | authors of consumers | [`for_consumers`] |
 //! | errors | [`Error`], [`ErrorKind`] |
 
 mod deprecated;
@@ -69,8 +70,9 @@ pub use deprecated::{
 pub use error::{BoxError, EarlyEnd, Error, ErrorKind, Result};
 pub use inbox::Inbox;
 pub use inbox::answer::Answer;
+pub use inbox::for_consumers;
 pub use inbox::operators::{ErrorCount, GroupStats, RetryOutcome};
-pub use inbox::process::batch::FailedAt;
+pub use inbox::process::batch::{BatchOptions, BatchResult, FailedAt};
 pub use inbox::process::handler_error::boxed;
 pub use memory::{MemoryInbox, MemoryTx};
 pub use message::delivery::{Delivery, Fingerprint};

@@ -1,34 +1,29 @@
 //! [`JetStream`], the [`Broker`] for JetStream pull consumers.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_nats::jetstream::AckKind;
-use async_nats::jetstream::consumer::pull::Batch;
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer};
-use async_nats::jetstream::context::ConsumerInfoErrorKind;
-use async_nats::{Client, Request, Subject};
 use async_trait::async_trait;
-use futures_util::StreamExt;
-use inbox_consumer::{Broker, Committed, Fetched};
-use inbox_core::{BoxError, Error, ErrorKind, Result};
-use tokio::time::{Instant, timeout, timeout_at};
+use futures_util::future::try_join_all;
+use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
+use inbox_core::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
 use crate::message::convert;
-
-/// How long a request waits for a message.
-const WAIT: Duration = Duration::from_millis(500);
-
-/// The time limit for a reply from the server.
-const REPLY: Duration = Duration::from_secs(2);
+use crate::order::{Recovery, Sequencer};
+use crate::pull::{Puller, WAIT};
+use crate::receipt::Receipt;
 
 /// Connects a JetStream pull consumer to a [`Consumer`](inbox_consumer::Consumer).
 #[derive(Debug)]
 pub struct JetStream {
-    consumer: PullConsumer,
-    id_header: String,
-    /// Until this time, messages are fetched one by one.
-    one_by_one_until: Mutex<Instant>,
+    puller: Puller,
+    ids: IdSource,
+    /// Set if the consumer has ordering keys.
+    sequencer: OnceLock<Mutex<Sequencer>>,
 }
 
 impl JetStream {
@@ -61,9 +56,9 @@ impl JetStream {
             );
         }
         Ok(Self {
-            consumer,
-            id_header: "Nats-Msg-Id".into(),
-            one_by_one_until: Mutex::new(Instant::now()),
+            puller: Puller::new(consumer),
+            ids: IdSource::header("Nats-Msg-Id"),
+            sequencer: OnceLock::new(),
         })
     }
 
@@ -71,73 +66,54 @@ impl JetStream {
     ///
     /// A message without this header, or with several different values of it, becomes a dead letter.
     #[must_use]
-    pub fn id_header(mut self, name: impl Into<String>) -> Self {
-        self.id_header = name.into();
+    pub fn id_header(self, name: impl Into<String>) -> Self {
+        self.ids(IdSource::header(name))
+    }
+
+    /// Sets where message ids come from. A message without a usable id becomes a dead letter.
+    #[must_use]
+    pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
+        self.ids = source.into();
         self
     }
 
-    /// Reads the messages of a request that the server ends after `wait`.
-    async fn read(&self, mut batch: Batch, wait: Duration) -> Result<Vec<Fetched<Receipt>>> {
-        let mut messages = Vec::new();
-        let mut deadline = Instant::now() + wait + REPLY;
+    async fn pull(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        let messages = self.puller.pull(limit).await?;
+        Ok(messages
+            .iter()
+            .filter_map(|message| convert(message, &self.ids))
+            .collect())
+    }
+
+    /// Returns messages that no lost delivery precedes. Returns none if it is still waiting for lost ones.
+    async fn fetch_in_order(&self, sequencer: &Mutex<Sequencer>, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        let started = Instant::now();
         loop {
-            match timeout_at(deadline, batch.next()).await {
-                Ok(Some(Ok(message))) => {
-                    messages.extend(convert(&message, &self.id_header));
-                    deadline = Instant::now() + wait + REPLY;
-                }
-                Ok(Some(Err(error))) if messages.is_empty() => return Err(self.diagnose(error).await),
-                Ok(Some(Err(_)) | None) => return Ok(messages),
-                Err(elapsed) => {
-                    // The connection broke. async-nats closes it if a message has a header that is not UTF-8. Fetch
-                    // messages one by one for some time, so that such a message does not block the others.
-                    let one_by_one_until = Instant::now() + 2 * self.ack_wait() + REPLY;
-                    *self.one_by_one_until.lock().unwrap_or_else(PoisonError::into_inner) = one_by_one_until;
-                    return if messages.is_empty() {
-                        Err(self.diagnose(elapsed.into()).await)
-                    } else {
-                        Ok(messages)
-                    };
+            let released = sequencer.lock().release(limit);
+            if !released.is_empty() || started.elapsed() >= WAIT {
+                return Ok(released);
+            }
+            let round = Instant::now();
+            let pulled = if sequencer.lock().is_full(limit) {
+                // Lost messages only return to a client that pulls. They come before new ones, so one is enough.
+                sleep(2 * WAIT).await;
+                self.pull(FetchLimit::new(1, limit.bytes)).await?
+            } else {
+                self.pull(limit).await?
+            };
+            sequencer.lock().receive(pulled);
+            if sequencer.lock().needs_info() {
+                let info = self.puller.info().await?;
+                let recovery = sequencer.lock().recover(&info, round.elapsed());
+                match recovery {
+                    // A message that cannot be read would break the connection again.
+                    Recovery::Recall(lost) if !self.puller.is_one_by_one() => {
+                        Receipt::send_all(&lost.iter().collect::<Vec<_>>(), AckKind::Nak(None)).await?;
+                    }
+                    Recovery::Recall(_) | Recovery::Continue => {}
                 }
             }
         }
-    }
-
-    /// Finds out why a request for messages failed.
-    async fn diagnose(&self, error: BoxError) -> Error {
-        let info = self.consumer.cached_info();
-        let (stream, consumer) = (&info.stream_name, &info.name);
-        match self.consumer.get_info().await {
-            Err(deleted)
-                if matches!(
-                    deleted.kind(),
-                    ConsumerInfoErrorKind::NotFound | ConsumerInfoErrorKind::StreamNotFound
-                ) =>
-            {
-                let message = format!("the consumer {consumer} of stream {stream} was deleted; create it again");
-                Error::new(ErrorKind::Broker, message).with_source(deleted)
-            }
-            Err(unavailable) => Error::new(
-                ErrorKind::Unavailable,
-                format!("the NATS server is unavailable: {unavailable}"),
-            )
-            .with_source(unavailable),
-            Ok(_) => {
-                let message = format!(
-                    "the server did not deliver messages: {error}; check that this user may publish to \
-                     $JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer} and subscribe to _INBOX.>, and delete messages whose \
-                     headers are not UTF-8"
-                );
-                Error::new(ErrorKind::Unavailable, message).with_source(error)
-            }
-        }
-    }
-
-    /// Returns how long the server waits for an acknowledgement. If the consumer has a backoff, the server ignores
-    /// `ack_wait`.
-    fn ack_wait(&self) -> Duration {
-        let config = &self.consumer.cached_info().config;
-        config.backoff.iter().min().copied().unwrap_or(config.ack_wait)
     }
 }
 
@@ -146,47 +122,33 @@ impl Broker for JetStream {
     type Receipt = Receipt;
 
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<Receipt>>> {
-        let one_by_one_until = *self.one_by_one_until.lock().unwrap_or_else(PoisonError::into_inner);
-        let limit = if Instant::now() < one_by_one_until { 1 } else { limit };
-        let failed = |error| Error::new(ErrorKind::Unavailable, format!("cannot request messages: {error}"));
-        let available = self
-            .consumer
-            .fetch()
-            .max_messages(limit)
-            .messages()
-            .await
-            .map_err(failed)?;
-        let messages = self.read(available, Duration::ZERO).await?;
-        if !messages.is_empty() {
-            return Ok(messages);
+        self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
+    }
+
+    async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        match self.sequencer.get() {
+            Some(sequencer) => self.fetch_in_order(sequencer, limit).await,
+            None => self.pull(limit).await,
         }
-        // Request only one message, because the server would wait until it has all requested messages.
-        let next = self
-            .consumer
-            .batch()
-            .max_messages(1)
-            .expires(WAIT)
-            .messages()
-            .await
-            .map_err(failed)?;
-        self.read(next, WAIT).await
     }
 
     async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
-        let Receipt { client, reply } = delivery.receipt();
-        // Do not use `double_ack`, because it treats the server's "no responders" as a confirmation.
-        let ack = Request::new().payload(AckKind::Ack.into()).timeout(Some(REPLY));
-        let confirmed = client.send_request(reply.clone(), ack).await;
-        confirmed.map(drop).map_err(|error| {
-            Error::new(
-                ErrorKind::Unavailable,
-                format!("the server did not confirm an acknowledgement: {error}"),
-            )
-            .with_source(error)
-        })
+        self.ack_batch(vec![delivery]).await.into_iter().collect()
+    }
+
+    /// Asks the server to confirm only the last acknowledgement, because it reads them in order.
+    async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
+        let receipts: Vec<&Receipt> = deliveries.iter().map(Committed::receipt).collect();
+        if let Some(sequencer) = self.sequencer.get() {
+            sequencer.lock().acknowledged(&receipts);
+        }
+        vec![Receipt::send_all(&receipts, AckKind::Ack).await; receipts.len()]
     }
 
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
+        if let Some(sequencer) = self.sequencer.get() {
+            sequencer.lock().returned(delivery);
+        }
         delivery.send(AckKind::Nak((!delay.is_zero()).then_some(delay))).await
     }
 
@@ -195,29 +157,25 @@ impl Broker for JetStream {
     }
 
     fn ack_deadline(&self) -> Option<Duration> {
-        Some(self.ack_wait())
+        Some(*self.puller.ack_waits().start())
     }
-}
 
-/// Identifies a delivery when it is acknowledged.
-#[derive(Debug, Clone)]
-pub struct Receipt {
-    pub(crate) client: Client,
-    pub(crate) reply: Subject,
-}
+    fn keep_order(&self) -> DeliveryOrder {
+        self.sequencer
+            .get_or_init(|| Mutex::new(Sequencer::new(*self.puller.ack_waits().end())));
+        DeliveryOrder::KeptForOneClient {
+            subscription: self.puller.name(),
+        }
+    }
 
-impl Receipt {
-    async fn send(&self, kind: AckKind) -> Result<()> {
-        let sent = async {
-            self.client.publish(self.reply.clone(), kind.into()).await?;
-            self.client.flush().await.map_err(BoxError::from)
-        };
-        let sent = timeout(REPLY, sent).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        sent.map_err(|error| {
-            Error::new(
-                ErrorKind::Unavailable,
-                format!("cannot send an acknowledgement to the NATS server: {error}"),
-            )
-        })
+    async fn close(&self) -> Result<()> {
+        let held_back = self
+            .sequencer
+            .get()
+            .map(|sequencer| sequencer.lock().take_held_back())
+            .unwrap_or_default();
+        try_join_all(held_back.iter().map(|receipt| receipt.send(AckKind::Nak(None))))
+            .await
+            .map(drop)
     }
 }

@@ -48,14 +48,19 @@
 //! `ack_wait` is how long the server waits before it redelivers the messages of a crashed process.
 //!
 //! The NATS user needs permission to publish to `$JS.API.CONSUMER.MSG.NEXT.STREAM.CONSUMER`,
-//! `$JS.API.CONSUMER.INFO.STREAM.CONSUMER` and `$JS.ACK.STREAM.CONSUMER.>`, and to subscribe to `_INBOX.>`.
+//! `$JS.API.CONSUMER.INFO.STREAM.CONSUMER`, `$JS.ACK.STREAM.CONSUMER.>` and `$JS.ACK.*.*.STREAM.CONSUMER.>` (the form
+//! that newer servers can use), and to subscribe to `_INBOX.>`.
 //!
 //! For TLS and credentials, enable features of async-nats in your own `Cargo.toml`.
 
 mod broker;
 mod message;
+mod order;
+mod pull;
+mod receipt;
 
 /// The NATS client.
 #[doc(no_inline)]
 pub use async_nats;
-pub use broker::{JetStream, Receipt};
+pub use broker::JetStream;
+pub use receipt::Receipt;

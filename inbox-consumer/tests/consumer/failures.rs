@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId, PendingState};
+use inbox_core::{BoxError, EarlyEnd, Error, ErrorKind, Message, MessageId, PendingState};
 use tokio::time::Instant;
 
 use crate::store::{Commit, DriverError, Setup, Store, Tx, handle, write};
@@ -255,4 +255,44 @@ async fn store_without_pending_messages_returns_failed_messages_to_the_broker() 
     let counts = counts.await.unwrap();
     assert_eq!((counts.processed, counts.failed, counts.dead), (3, 15, 0), "{counts:?}");
     assert_eq!(setup.deliveries(1), 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn early_commit_affects_only_messages_whose_effects_are_uncertain() {
+    for (end, dead) in [(EarlyEnd::Committed, 1), (EarlyEnd::PartlyCommitted, 3)] {
+        let mut store = Store::new();
+        store.early_end = Some(end);
+        let setup = Setup::with(store);
+        let names = ["0", "1", "commits", "3", "4", "5"];
+        setup.publish(names);
+        let counts = setup.consumer().batch(6).run(async |tx: &mut Tx, message: &Message| {
+            write(tx, message);
+            if message.payload == b"commits" {
+                setup.store().commit_in_handler(tx).await;
+                return Err("and then fails");
+            }
+            Ok(())
+        });
+        let counts = counts.await.unwrap();
+        assert_eq!((counts.processed, counts.dead), (6 - dead, dead));
+        assert_eq!(setup.pending().await.dead, dead);
+        assert_eq!(setup.store().effects(), names);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_cannot_be_parked_is_retried_from_the_broker() {
+    let setup = Setup::new();
+    setup.publish(["huge", "one", "two"]);
+    let runs = AtomicU32::new(0);
+    let counts = setup.consumer().batch(3).run(async |tx: &mut Tx, message: &Message| {
+        write(tx, message);
+        if message.payload == b"huge" && runs.fetch_add(1, Ordering::Relaxed) < 5 {
+            Err("not yet")
+        } else {
+            Ok(())
+        }
+    });
+    assert!(counts.await.unwrap().not_stored >= 5);
+    assert_eq!(setup.store().effects(), ["one", "two", "huge"]);
 }

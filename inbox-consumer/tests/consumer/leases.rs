@@ -114,6 +114,7 @@ async fn step_is_cancelled_when_its_lease_is_lost() {
     });
     let counts = counts.await.unwrap();
     assert_eq!((counts.processed, counts.failed), (1, 0), "{counts:?}");
+    assert_eq!(counts.lost_leases, 1);
     assert_eq!(payments.calls.lock().unwrap().len(), 2);
 }
 

@@ -9,7 +9,7 @@ use crate::chaos::Random;
 use crate::store::{Commit, DriverError, Setup, Tx, handle, write};
 
 /// Returns the ordering key of a message with the payload `KEY NUMBER`.
-fn key(message: &Message) -> String {
+pub(crate) fn key(message: &Message) -> String {
     String::from_utf8_lossy(&message.payload)
         .split(' ')
         .next()
@@ -176,6 +176,7 @@ async fn order_is_kept_whatever_fails() {
         });
         let consumer = setup.consumer().batch(1 + random.below(20) as usize).attempts(1_000);
         let consumer = consumer.backoff(Duration::from_millis(10), Duration::from_millis(500));
+        let consumer = consumer.concurrency(1 + random.below(4) as usize);
         let counts = consumer.in_order_of(key).run(async |tx: &mut Tx, message: &Message| {
             tokio::time::sleep(random.millis(10)).await;
             write(tx, message);
@@ -194,5 +195,91 @@ async fn order_is_kept_whatever_fails() {
             let expected: Vec<String> = (0..50).map(|n| format!("{key} {n}")).collect();
             assert_eq!(of_key, expected.iter().collect::<Vec<_>>(), "seed {seed}, {counts:?}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn order_is_kept_by_two_consumers_that_crash() {
+    for seed in 0..10 {
+        let (setup, random) = (Setup::new(), Random::new(seed));
+        let published: Vec<String> = (0..300).map(|n| format!("{} {n}", n % 7)).collect();
+        setup.publish(&published);
+        let process = async || loop {
+            let consumer = setup
+                .consumer()
+                .batch(1 + random.below(9) as usize)
+                .concurrency(3)
+                .attempts(1_000);
+            let running = consumer.in_order_of(key).run(async |tx: &mut Tx, message: &Message| {
+                tokio::time::sleep(random.millis(30)).await;
+                write(tx, message);
+                if random.below(20) == 0 {
+                    Err("test failure")
+                } else {
+                    Ok(())
+                }
+            });
+            if let Ok(counts) = tokio::time::timeout(random.millis(600), running).await {
+                return assert_eq!(counts.unwrap().out_of_order, 0);
+            }
+        };
+        tokio::join!(process(), process());
+        let by_key = |mut names: Vec<String>| {
+            names.sort_by_key(|name| name.as_bytes()[0]);
+            names
+        };
+        assert_eq!(by_key(setup.store().effects()), by_key(published), "seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_key_returns_to_the_direct_path_after_a_failure() {
+    let setup = Setup::new();
+    let publisher = setup.clone();
+    let publishing = async move {
+        for n in 0..3_000 {
+            publisher.publish([format!("a {n}")]);
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        publisher.done().await;
+    };
+    let from_the_store = Mutex::new(0);
+    let consumer = setup.consumer().until(publishing).batch(100).in_order_of(key);
+    let counts = consumer.run(async |tx: &mut Tx, message: &Message| {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        *from_the_store.lock().unwrap() += usize::from(message.token != 0);
+        write(tx, message);
+        if message.payload == b"a 5" && message.attempt == 1 {
+            Err("test failure")
+        } else {
+            Ok(())
+        }
+    });
+    assert_eq!(counts.await.unwrap().failed, 1);
+    assert_eq!(
+        setup.store().effects(),
+        (0..3_000).map(|n| format!("a {n}")).collect::<Vec<_>>()
+    );
+    // The pause before the retry lasts for at most 500 messages.
+    let from_the_store = *from_the_store.lock().unwrap();
+    assert!(from_the_store < 1_000, "{from_the_store}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_cannot_be_parked_blocks_only_its_key() {
+    for batch in [1, 10] {
+        let setup = Setup::new();
+        setup.publish(["a huge", "a 1", "a 2", "a 3", "b 0"]);
+        let consumer = setup.consumer().batch(batch).in_order_of(key);
+        let counts = consumer.run(async |tx: &mut Tx, message: &Message| {
+            write(tx, message);
+            if message.payload == b"a huge" && message.attempt <= 3 {
+                Err("test failure")
+            } else {
+                Ok(())
+            }
+        });
+        assert_eq!(counts.await.unwrap().not_stored, 3);
+        assert_eq!(setup.store().effects(), ["b 0", "a huge", "a 1", "a 2", "a 3"]);
     }
 }

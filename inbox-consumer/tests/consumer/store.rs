@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use inbox_consumer::{BrokerEvent, Consumer, MemoryBroker};
 use inbox_core::{
-    Acquired, BoxError, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore, Key, MemoryInbox,
-    MemoryTx, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result, Transactions,
-    async_trait,
+    Acquired, BoxError, Claim, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, Inbox, InboxStore, Key,
+    MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
+    Transactions, async_trait,
 };
 
 /// The payloads of the messages whose effects are committed, in order.
@@ -30,6 +30,8 @@ pub(crate) struct Store {
     /// The results of the next commits. Later commits succeed.
     commits: Arc<Mutex<VecDeque<Commit>>>,
     keeps_pending: bool,
+    /// What the store says about a transaction that a handler has ended.
+    pub(crate) early_end: Option<EarlyEnd>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -50,6 +52,7 @@ impl Store {
             ended: Arc::default(),
             commits: Arc::default(),
             keeps_pending: true,
+            early_end: None,
         }
     }
 
@@ -141,10 +144,8 @@ impl Transactions for Store {
             .ended
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |ended| ended.checked_sub(1));
         if ended.is_ok() {
-            return Err(Error::new(
-                ErrorKind::TransactionEnded,
-                "the handler has ended the transaction",
-            ));
+            let error = Error::new(ErrorKind::TransactionEnded, "the handler has ended the transaction");
+            return Err(self.early_end.into_iter().fold(error, Error::with_early_end));
         }
         self.up()?.rollback(tx).await
     }
@@ -161,7 +162,14 @@ impl Transactions for Store {
 #[async_trait]
 impl Pending for Store {
     async fn park(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
+        if message.message.payload.ends_with(b"huge") {
+            return Err(Error::new(ErrorKind::InvalidInput, "test: the message is too large"));
+        }
         self.up()?.park(tx, message, delay).await
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.up()?.take_batch(group, take).await
     }
 
     async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {

@@ -106,6 +106,7 @@ impl<S: Transactions> Inbox<S> {
             // Another consumer may be processing the message.
             _ = lost => {
                 meter::lost_leases(self.group(), 1);
+                tracing::warn!(group = %self.group(), message_id = %leased.id, "the lease is lost; cancelling the work");
                 return Ok(Outcome::InFlight(InFlight::new()));
             }
         };
@@ -156,6 +157,7 @@ impl<S: Transactions> Inbox<S> {
             }
             _ = lost => {
                 meter::lost_leases(self.group(), leases.len());
+                tracing::warn!(group = %self.group(), "the lease is lost; cancelling the work");
                 None
             }
         }
@@ -183,30 +185,21 @@ impl<S: Transactions> Inbox<S> {
         let mut ends = Instant::now() + duration;
         loop {
             tokio::time::sleep(duration / 3).await;
-            let (asked, mut lost) = (Instant::now(), 0);
-            let renewed = async {
-                for lease in leases {
-                    lost += usize::from(!store.renew(&self.key(lease.id), lease.token, duration).await?);
-                }
-                Ok::<_, Error>(())
-            };
-            match tokio::time::timeout_at(ends, renewed).await {
-                Ok(Ok(())) if lost == leases.len() => return,
-                Ok(Ok(())) => ends = asked + duration,
+            let asked = Instant::now();
+            match tokio::time::timeout_at(ends, store.renew_batch(self.group(), leases, duration)).await {
+                Ok(Ok(valid)) if valid.contains(&true) => ends = asked + duration,
                 Ok(Err(error)) if asked < ends => tracing::debug!(%error, "cannot renew leases; trying again"),
                 _ => return,
             }
         }
     }
 
-    /// Ends leases without counting the attempts. For the crate `inbox-consumer`.
+    /// Ends leases without counting the attempts. See [`for_consumers::release`](crate::for_consumers::release).
     #[doc(hidden)]
     pub async fn release(&self, leases: &[Lease]) {
         let Ok(store) = self.pending() else { return };
-        for lease in leases {
-            if let Err(error) = store.release(&self.key(lease.id), lease.token).await {
-                tracing::debug!(%error, "cannot release a lease; it will expire");
-            }
+        if let Err(error) = store.release_batch(self.group(), leases).await {
+            tracing::debug!(%error, "cannot release leases; they will expire");
         }
     }
 

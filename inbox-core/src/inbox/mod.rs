@@ -2,6 +2,7 @@
 
 pub(crate) mod answer;
 mod claim;
+pub mod for_consumers;
 mod lease;
 pub(crate) mod operators;
 mod probe;
@@ -50,10 +51,6 @@ pub struct Inbox<S> {
     pub(crate) retry: RetryPolicy,
     pub(crate) time_limit: Duration,
     counters: Arc<Counters>,
-    /// Whether [`process_batch`](Self::process_batch) records metrics about messages and handlers.
-    pub(crate) is_metered: bool,
-    /// Whether [`process_batch`](Self::process_batch) stops at the first message that fails.
-    pub(crate) is_ordered: bool,
 }
 
 impl<S: InboxStore> Inbox<S> {
@@ -75,8 +72,6 @@ impl<S: InboxStore> Inbox<S> {
             retry: RetryPolicy::default(),
             time_limit: Duration::from_secs(60),
             counters: Arc::default(),
-            is_metered: true,
-            is_ordered: false,
         })
     }
 
@@ -122,15 +117,11 @@ impl<S: InboxStore> Inbox<S> {
         self
     }
 
-    /// For the crate `inbox-consumer`. It records metrics about messages and handlers itself, because its batches also
-    /// contain messages that it only moves to the store.
-    ///
-    /// If `is_ordered` is `true`, [`process_batch`](Self::process_batch) stops at the first message that fails. It then
-    /// returns outcomes only up to the first message that it has not processed.
+    /// Returns the inbox as it is.
     #[doc(hidden)]
     #[must_use]
-    pub fn for_consumer(mut self, is_ordered: bool) -> Self {
-        (self.is_metered, self.is_ordered) = (false, is_ordered);
+    #[deprecated = "has no effect; pass `BatchOptions` to `process_batch_with`"]
+    pub fn for_consumer(self, _is_ordered: bool) -> Self {
         self
     }
 
@@ -163,8 +154,6 @@ impl<S> Inbox<S> {
             retry: self.retry,
             time_limit: self.time_limit,
             counters: Arc::clone(&self.counters),
-            is_metered: self.is_metered,
-            is_ordered: self.is_ordered,
         }
     }
 }

@@ -21,7 +21,7 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Returns the record of a message if the message needs no more work. For the crate `inbox-consumer`.
+    /// Returns the record of a message if the message needs no more work.
     #[doc(hidden)]
     pub async fn find_processed(&self, delivery: Delivery) -> Result<Option<Processed>> {
         let mut tx = self.store.begin().await?;

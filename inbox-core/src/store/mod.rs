@@ -202,6 +202,8 @@ pub trait Transactions: InboxStore {
     ///
     /// - [`ErrorKind::TransactionEnded`] if the handler had already ended the transaction, so that its changes may be
     ///   stored. Say what is stored with [`Error::with_early_end`].
+    /// - [`ErrorKind::Conflict`] if the database had already rolled back because of a conflict. The handler's error is
+    ///   then only a consequence, and the transaction runs again.
     /// - Driver errors. The database then rolls back when the connection is closed.
     async fn rollback(&self, tx: Self::Tx) -> Result<()>;
 

@@ -10,6 +10,7 @@ pub use on::*;
 
 #[cfg(feature = "metrics")]
 mod on {
+    use std::collections::BTreeMap;
     use std::sync::Arc;
     use std::time::{Duration, SystemTime};
 
@@ -28,6 +29,8 @@ mod on {
     const PENDING_AGE: &str = "inbox.pending.age";
     const DEAD_LETTERS: &str = "inbox.dead_letters";
     const LOST_LEASES: &str = "inbox.lost_leases";
+    const OUT_OF_ORDER: &str = "inbox.out_of_order";
+    const NOT_STORED: &str = "inbox.not_stored";
     const PURGED: &str = "inbox.purged_records";
 
     const GROUP: &str = "messaging.consumer.group.name";
@@ -67,7 +70,17 @@ mod on {
             "Leases that ended while a consumer still worked on the message"
         );
         describe_counter!(PURGED, Unit::Count, "Old records that were deleted");
-        for rare in [DEAD_LETTERS, LOST_LEASES, PURGED] {
+        describe_counter!(
+            OUT_OF_ORDER,
+            Unit::Count,
+            "Times that the order of messages could not be kept"
+        );
+        describe_counter!(
+            NOT_STORED,
+            Unit::Count,
+            "Times that the store refused to take a message over"
+        );
+        for rare in [DEAD_LETTERS, LOST_LEASES, OUT_OF_ORDER, NOT_STORED, PURGED] {
             counter!(rare, GROUP => name(group)).increment(0);
         }
     }
@@ -85,15 +98,28 @@ mod on {
         counter.increment(1);
     }
 
+    /// Counts a message that became a dead letter.
     pub fn dead_letter(group: &ConsumerGroup) {
         counter!(DEAD_LETTERS, GROUP => name(group)).increment(1);
     }
 
-    pub(crate) fn retry(group: &ConsumerGroup, kind: ErrorKind) {
+    /// Counts a transaction that runs again.
+    pub fn retry(group: &ConsumerGroup, kind: ErrorKind) {
         counter!(RETRIES, GROUP => name(group), ERROR => format!("{kind:?}")).increment(1);
     }
 
-    pub(crate) fn lost_leases(group: &ConsumerGroup, count: usize) {
+    /// Counts a message that may be processed out of order.
+    pub fn out_of_order(group: &ConsumerGroup) {
+        counter!(OUT_OF_ORDER, GROUP => name(group)).increment(1);
+    }
+
+    /// Counts a message that the store refused to take over from the broker.
+    pub fn not_stored(group: &ConsumerGroup) {
+        counter!(NOT_STORED, GROUP => name(group)).increment(1);
+    }
+
+    /// Counts leases that ended while a consumer worked on their messages.
+    pub fn lost_leases(group: &ConsumerGroup, count: usize) {
         counter!(LOST_LEASES, GROUP => name(group)).increment(count as u64);
     }
 
@@ -132,9 +158,17 @@ mod on {
 
     /// Records the pending messages regularly, in an endless loop.
     pub async fn keep_recording_pending<S: Transactions>(inbox: Inbox<S>) {
-        start(inbox.group());
+        keep_recording_shards(vec![inbox]).await;
+    }
+
+    /// Like [`keep_recording_pending`], for the sum of several inboxes of one group.
+    pub async fn keep_recording_shards<S: Transactions>(inboxes: Vec<Inbox<S>>) {
+        let Some(group) = inboxes.first().map(Inbox::group) else {
+            return;
+        };
+        start(group);
         loop {
-            if let Ok(Err(error)) = timeout(INTERVAL, inbox.record_pending()).await {
+            if let Ok(Err(error)) = timeout(INTERVAL, record_pending(group, &inboxes)).await {
                 tracing::debug!(%error, "cannot count the pending messages; trying again");
             }
             sleep(INTERVAL).await;
@@ -153,10 +187,15 @@ mod on {
         /// Returns the errors of [`Pending::count_pending`](crate::Pending::count_pending). The metrics then keep their
         /// last values.
         pub async fn record_pending(&self) -> Result<()> {
-            let Some(store) = self.store.pending() else {
-                return Ok(());
-            };
-            let counts = store.count_pending(self.group()).await?;
+            record_pending(self.group(), std::slice::from_ref(self)).await
+        }
+    }
+
+    async fn record_pending<S: Transactions>(group: &ConsumerGroup, inboxes: &[Inbox<S>]) -> Result<()> {
+        let mut totals: BTreeMap<PendingState, (u64, Duration)> = BTreeMap::new();
+        for inbox in inboxes {
+            let Some(store) = inbox.store.pending() else { continue };
+            let counts = store.count_pending(inbox.group()).await?;
             for (state, count, oldest) in [
                 (PendingState::Waiting, counts.waiting, counts.oldest_waiting),
                 (PendingState::Running, counts.running, counts.oldest_running),
@@ -164,13 +203,17 @@ mod on {
                 (PendingState::Leased, counts.leased, None),
             ] {
                 let age = oldest.and_then(|oldest| SystemTime::now().duration_since(oldest).ok());
-                let (group, state) = (name(self.group()), state.as_str());
-                #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 messages")]
-                gauge!(PENDING, GROUP => group.clone(), STATE => state).set(count as f64);
-                gauge!(PENDING_AGE, GROUP => group, STATE => state).set(age.unwrap_or_default());
+                let (total, greatest_age) = totals.entry(state).or_default();
+                *total += count;
+                *greatest_age = age.unwrap_or_default().max(*greatest_age);
             }
-            Ok(())
         }
+        for (state, (count, age)) in totals {
+            #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 messages")]
+            gauge!(PENDING, GROUP => name(group), STATE => state.as_str()).set(count as f64);
+            gauge!(PENDING_AGE, GROUP => name(group), STATE => state.as_str()).set(age);
+        }
+        Ok(())
     }
 
     fn name(group: &ConsumerGroup) -> SharedString {
@@ -179,6 +222,7 @@ mod on {
 }
 
 #[cfg(not(feature = "metrics"))]
+#[allow(missing_docs, reason = "the same items are documented in `on`")]
 mod off {
     use std::future::{Ready, ready};
 
@@ -190,8 +234,10 @@ mod off {
     pub fn start(_: &ConsumerGroup) {}
     pub fn message<T>(_: &ConsumerGroup, _: Result<&Outcome<T>, &Error>) {}
     pub fn dead_letter(_: &ConsumerGroup) {}
-    pub(crate) fn retry(_: &ConsumerGroup, _: ErrorKind) {}
-    pub(crate) fn lost_leases(_: &ConsumerGroup, _: usize) {}
+    pub fn retry(_: &ConsumerGroup, _: ErrorKind) {}
+    pub fn out_of_order(_: &ConsumerGroup) {}
+    pub fn not_stored(_: &ConsumerGroup) {}
+    pub fn lost_leases(_: &ConsumerGroup, _: usize) {}
     pub(crate) fn purged(_: &ConsumerGroup, _: u64) {}
 
     pub fn time(_: &ConsumerGroup, _: &'static str) -> Timer {
@@ -200,6 +246,10 @@ mod off {
 
     pub(crate) fn time_commit(_: &ConsumerGroup) -> Timer {
         Timer
+    }
+
+    pub fn keep_recording_shards<S>(_: Vec<Inbox<S>>) -> Ready<()> {
+        ready(())
     }
 
     pub fn keep_recording_pending<S>(_: Inbox<S>) -> Ready<()> {

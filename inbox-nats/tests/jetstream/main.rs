@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod limits;
+mod order;
+
 use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;
 

@@ -21,7 +21,7 @@ pub(crate) struct Deadline {
 }
 
 impl Deadline {
-    fn after(limit: Duration, longest_wait: Duration) -> Self {
+    pub(crate) fn after(limit: Duration, longest_wait: Duration) -> Self {
         Self {
             at: Instant::now() + limit.min(YEAR),
             limit,

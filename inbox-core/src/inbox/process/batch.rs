@@ -4,7 +4,9 @@ use std::fmt;
 
 use super::attempts::Deadline;
 use super::failure::Failure;
-use crate::{BoxError, Claim, Delivery, Error, ErrorKind, Inbox, Outcome, Result, Transactions, boxed, meter};
+use crate::{
+    BoxError, Claim, Delivery, EarlyEnd, Error, ErrorKind, Inbox, Outcome, Result, Transactions, boxed, meter,
+};
 
 impl<S: Transactions> Inbox<S> {
     /// Processes several messages in one transaction: claims all of them at once, runs `handler` once with the new
@@ -62,7 +64,67 @@ impl<S: Transactions> Inbox<S> {
         F: AsyncFnOnce(&mut S::Tx, &[&M]) -> Result<(), E> + Clone,
         E: Into<BoxError> + 'static,
     {
-        // `None` if a message was not processed.
+        let outcomes = self
+            .run_batch(BatchOptions::new(), messages, delivery_of, handler)
+            .await;
+        // With these options, every message is attempted.
+        outcomes.into_iter().map_while(|outcome| outcome).collect()
+    }
+
+    /// Like [`process_batch`](Self::process_batch), with options. Returns one result per message, in the same order.
+    ///
+    /// ```
+    /// # use inbox_core::{BatchOptions, BatchResult, Inbox, MemoryInbox, MessageId};
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// # let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
+    /// let ids = [MessageId::new("good")?, MessageId::new("bad")?, MessageId::new("later")?];
+    /// let options = BatchOptions::new().stop_at_failure();
+    /// let results = inbox.process_batch_with(options, &ids, |id| *id, async |_tx, new| {
+    ///     if new.contains(&&ids[1]) { Err("no such customer") } else { Ok(()) }
+    /// }).await;
+    /// assert!(matches!(results[..], [BatchResult::Finished(_), BatchResult::Failed(_), BatchResult::NotAttempted]));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// The same as for [`process_batch`](Self::process_batch).
+    pub async fn process_batch_with<M, D, E, F>(
+        &self,
+        options: BatchOptions,
+        messages: &[M],
+        delivery_of: impl Fn(&M) -> D,
+        handler: F,
+    ) -> Vec<BatchResult>
+    where
+        D: TryInto<Delivery>,
+        Error: From<D::Error>,
+        F: AsyncFnOnce(&mut S::Tx, &[&M]) -> Result<(), E> + Clone,
+        E: Into<BoxError> + 'static,
+    {
+        let outcomes = self.run_batch(options, messages, delivery_of, handler).await;
+        let results = outcomes.into_iter().map(|outcome| match outcome {
+            Some(Ok(outcome)) => BatchResult::Finished(outcome),
+            Some(Err(error)) => BatchResult::Failed(error),
+            None => BatchResult::NotAttempted,
+        });
+        results.collect()
+    }
+
+    /// Returns `None` for a message that was not attempted.
+    async fn run_batch<M, D, E, F>(
+        &self,
+        options: BatchOptions,
+        messages: &[M],
+        delivery_of: impl Fn(&M) -> D,
+        handler: F,
+    ) -> Vec<Option<Result<Outcome<()>>>>
+    where
+        D: TryInto<Delivery>,
+        Error: From<D::Error>,
+        F: AsyncFnOnce(&mut S::Tx, &[&M]) -> Result<(), E> + Clone,
+        E: Into<BoxError> + 'static,
+    {
         let mut outcomes: Vec<Option<Result<Outcome<()>>>> = messages.iter().map(|_| None).collect();
         let mut batch = Vec::with_capacity(messages.len());
         for (position, message) in messages.iter().enumerate() {
@@ -70,7 +132,7 @@ impl<S: Transactions> Inbox<S> {
                 Ok(delivery) => batch.push((position, delivery)),
                 Err(error) => {
                     outcomes[position] = Some(Err(error.into()));
-                    if self.is_ordered {
+                    if options.stops_at_failure {
                         break;
                     }
                 }
@@ -117,7 +179,7 @@ impl<S: Transactions> Inbox<S> {
             let middle = failure.failed.first().map_or(part[part.len() / 2].0, |first| *first);
             part.retain(|(position, _)| !failure.failed.contains(position));
             let mut after = part.split_off(part.partition_point(|(position, _)| *position < middle));
-            if self.is_ordered && !(failure.failed.is_empty() && failure.recorded.is_empty()) {
+            if options.stops_at_failure && !(failure.failed.is_empty() && failure.recorded.is_empty()) {
                 // Leave the later messages to the caller, except those that may have a record now.
                 parts.clear();
                 if failure.recorded.is_empty() {
@@ -126,11 +188,8 @@ impl<S: Transactions> Inbox<S> {
             }
             parts.extend([after, part]);
         }
-        let outcomes: Vec<Result<Outcome<()>>> = outcomes.into_iter().map_while(|outcome| outcome).collect();
-        if self.is_metered {
-            for outcome in &outcomes {
-                meter::message(self.group(), outcome.as_ref());
-            }
+        for outcome in outcomes.iter().flatten() {
+            meter::message(self.group(), outcome.as_ref());
         }
         outcomes
     }
@@ -161,20 +220,19 @@ impl<S: Transactions> Inbox<S> {
             let new_messages: Vec<&M> = new.iter().map(|position| &messages[*position]).collect();
             let mut failed = Vec::new();
             let run = async {
-                let _time = self.is_metered.then(|| meter::time(self.group(), "handle"));
-                let result = handler(&mut tx, &new_messages).await.map_err(boxed);
-                result.map_err(|error| match error.downcast::<FailedAt>() {
-                    Ok(at) => {
-                        failed = at.positions;
-                        self.handler_error(at.error)
-                    }
-                    Err(error) => self.handler_error(error),
+                let _time = meter::time(self.group(), "handle");
+                handler(&mut tx, &new_messages).await.map_err(|error| {
+                    let (positions, cause) = FailedAt::split(error);
+                    failed = positions;
+                    self.handler_error(cause)
                 })
             };
             let result = deadline.wait(run).await;
             if let Err(mut failure) = self.end(tx, result, deadline).await {
                 failure.failed = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
-                if failure.error.kind() == ErrorKind::TransactionEnded {
+                if failure.error.kind() == ErrorKind::TransactionEnded
+                    && failure.error.early_end() != Some(EarlyEnd::RolledBack)
+                {
                     failure.recorded = new;
                 }
                 return Err(failure);
@@ -191,6 +249,41 @@ impl<S: Transactions> Inbox<S> {
         }
         Ok(outcomes)
     }
+}
+
+/// The options of [`Inbox::process_batch_with`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct BatchOptions {
+    stops_at_failure: bool,
+}
+
+impl BatchOptions {
+    /// Creates the options of [`Inbox::process_batch`]: if a message fails, the others are processed without it.
+    pub const fn new() -> Self {
+        Self {
+            stops_at_failure: false,
+        }
+    }
+
+    /// Leaves the messages after one whose handler fails [unprocessed](BatchResult::NotAttempted), so that they do not
+    /// overtake it.
+    #[must_use]
+    pub const fn stop_at_failure(mut self) -> Self {
+        self.stops_at_failure = true;
+        self
+    }
+}
+
+/// What [`Inbox::process_batch_with`] did with one message.
+#[derive(Debug, Clone)]
+#[must_use = "acknowledge a message only if its outcome allows it"]
+pub enum BatchResult {
+    /// The message has this outcome.
+    Finished(Outcome<()>),
+    /// The message failed. Do not acknowledge it.
+    Failed(Error),
+    /// An earlier message failed, and nothing is stored of this one. Do not acknowledge it.
+    NotAttempted,
 }
 
 /// An error that tells [`Inbox::process_batch`] which messages of the batch failed.
@@ -222,6 +315,16 @@ impl FailedAt {
         Self {
             positions: positions.into(),
             error: error.into(),
+        }
+    }
+
+    /// Returns the positions that a batch handler's error names, and its cause. Any other error names no positions.
+    ///
+    /// For consumers that run handlers themselves.
+    pub fn split<E: Into<BoxError> + 'static>(error: E) -> (Vec<usize>, BoxError) {
+        match boxed(error).downcast::<Self>() {
+            Ok(at) => (at.positions, at.error),
+            Err(error) => (Vec::new(), error),
         }
     }
 }

@@ -1,14 +1,18 @@
 //! Begins, commits and rolls back the transaction of one attempt.
 
+use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use super::attempts::Deadline;
 use super::failure::Failure;
-use crate::{Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Outcome, PendingState, Result, Transactions, meter};
+use crate::{
+    Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Lease, Outcome, PendingState, Result, Transactions, meter,
+};
 
 impl<S: Transactions> Inbox<S> {
     /// Begins a transaction and claims the messages in it.
-    pub(super) async fn begin(
+    pub(crate) async fn begin(
         &self,
         deliveries: &[Delivery],
         deadline: Deadline,
@@ -31,32 +35,30 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Claims a message. If the delivery has a lease, ends the lease in the same transaction.
-    async fn claim_or_settle(&self, tx: &mut S::Tx, delivery: Delivery) -> Result<Claim> {
-        let Some(token) = delivery.token() else {
-            return self.try_claim(tx, delivery).await;
-        };
-        match self.pending()?.settle(tx, &self.key(delivery.id()), token).await? {
-            None => {
-                meter::lost_leases(self.group(), 1);
-                Ok(Claim::InFlight(InFlight::new()))
-            }
-            Some(PendingState::Leased) => self.try_claim(tx, delivery).await,
-            // The message already has a record, from when the store took it over.
-            Some(_) => Ok(Claim::New),
-        }
-    }
-
+    /// Claims messages. If a delivery has a lease, ends the lease in the same transaction.
     async fn claim_or_settle_all(&self, tx: &mut S::Tx, deliveries: &[Delivery]) -> Result<Vec<Result<Claim>>> {
-        if deliveries.iter().all(|delivery| delivery.token().is_none()) {
+        let mut leases: Vec<Lease> = deliveries.iter().filter_map(lease_of).collect();
+        if leases.is_empty() {
             return self.try_claim_batch(tx, deliveries).await;
         }
+        // Of several leases on a message, only the newest can be valid.
+        leases.sort_by_key(|lease| (lease.id, Reverse(lease.token)));
+        leases.dedup_by_key(|lease| lease.id);
+        let states = self.pending()?.settle_batch(tx, self.group(), &leases).await?;
+        let mut settled: HashMap<Lease, Option<PendingState>> = leases.into_iter().zip(states).collect();
+
         let mut claims = Vec::with_capacity(deliveries.len());
         for &delivery in deliveries {
-            claims.push(match self.claim_or_settle(tx, delivery).await {
+            let claim = match lease_of(&delivery).map(|lease| settled.remove(&lease).flatten()) {
+                None | Some(Some(PendingState::Leased)) => self.try_claim(tx, delivery).await,
+                // The message already has a record, from when the store took it over.
+                Some(Some(_)) => Ok(Claim::New),
+                Some(None) => Ok(Claim::InFlight(InFlight::new())),
+            };
+            match claim {
                 Err(error) if error.kind() != ErrorKind::PayloadMismatch => return Err(error),
-                claim => claim,
-            });
+                claim => claims.push(claim),
+            }
         }
         Ok(claims)
     }
@@ -65,6 +67,7 @@ impl<S: Transactions> Inbox<S> {
     /// processed. For example, an earlier attempt may have committed without getting an answer.
     pub(super) async fn in_flight<T>(&self, delivery: Delivery, in_flight: InFlight, deadline: Deadline) -> Outcome<T> {
         if delivery.token().is_some() {
+            meter::lost_leases(self.group(), 1);
             let processed = deadline.answer(self.find_processed(delivery), ErrorKind::Busy).await;
             if let Ok(Some(processed)) = processed {
                 return Outcome::Duplicate(processed);
@@ -81,7 +84,7 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    async fn commit(&self, tx: S::Tx, deadline: Deadline) -> Result<(), Failure> {
+    pub(crate) async fn commit(&self, tx: S::Tx, deadline: Deadline) -> Result<(), Failure> {
         let _time = meter::time_commit(self.group());
         let committed = deadline.answer(self.store.commit(tx), ErrorKind::TimedOut).await;
         committed.map_err(|error| {
@@ -112,7 +115,7 @@ impl<S: Transactions> Inbox<S> {
         }
         match deadline.wait(self.roll_back(tx)).await {
             Ok(()) => failure,
-            Err(error) if error.kind() == ErrorKind::TransactionEnded => {
+            Err(error) if matches!(error.kind(), ErrorKind::TransactionEnded | ErrorKind::Conflict) => {
                 Failure::of_the_message(error.with_source(failure.error))
             }
             Err(error) => Failure {
@@ -139,4 +142,12 @@ impl<S: Transactions> Inbox<S> {
         }
         rolled_back
     }
+}
+
+fn lease_of(delivery: &Delivery) -> Option<Lease> {
+    Some(Lease {
+        id: delivery.id(),
+        token: delivery.token()?,
+        attempt: 0,
+    })
 }

@@ -1,0 +1,186 @@
+//! [`Acknowledger`]: keeps the receipts of open deliveries, and answers the broker off the workers' path.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use inbox_core::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tracing::Span;
+
+use crate::broker::{Broker, Committed};
+use crate::counts::LiveCounts;
+use crate::job::DeliveryNumber;
+
+/// How long acks wait for more acks, if other messages are being processed.
+const LINGER: Duration = Duration::from_millis(2);
+
+/// This many acks are sent without waiting for more.
+const FULL_BATCH: usize = 100;
+
+/// While this many acks wait, the consumer fetches nothing.
+const MAX_BACKLOG: usize = 10_000;
+
+/// The time limit for the confirmation of a batch.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What the broker learns about a delivery.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Reply {
+    /// Only for a message with a committed record.
+    Ack,
+    /// The broker redelivers the message after this time.
+    Nack(Duration),
+    /// Nothing, because the broker has taken the delivery back.
+    None,
+}
+
+pub(crate) struct Acknowledger<B: Broker> {
+    broker: Arc<B>,
+    counts: LiveCounts,
+    state: Mutex<State<B::Receipt>>,
+    has_replies: Notify,
+    /// Held while replies are on their way.
+    sending: tokio::sync::Mutex<()>,
+}
+
+struct State<R> {
+    last_number: u64,
+    open: BTreeMap<DeliveryNumber, R>,
+    acks: Vec<(Committed<R>, Span)>,
+    nacks: Vec<(R, Duration, Span)>,
+}
+
+impl<B: Broker> Acknowledger<B> {
+    pub(crate) fn new(broker: Arc<B>, counts: LiveCounts) -> Self {
+        let state = State {
+            last_number: 0,
+            open: BTreeMap::new(),
+            acks: Vec::new(),
+            nacks: Vec::new(),
+        };
+        Self {
+            broker,
+            counts,
+            state: Mutex::new(state),
+            has_replies: Notify::new(),
+            sending: tokio::sync::Mutex::new(()),
+        }
+    }
+
+    /// Keeps the receipt of a delivery until its reply.
+    pub(crate) fn open(&self, receipt: B::Receipt) -> DeliveryNumber {
+        let mut state = self.state.lock();
+        state.last_number += 1;
+        let number = DeliveryNumber(state.last_number);
+        state.open.insert(number, receipt);
+        number
+    }
+
+    pub(crate) fn is_current(&self, number: DeliveryNumber) -> bool {
+        let state = self.state.lock();
+        state
+            .open
+            .get(&number)
+            .is_some_and(|receipt| self.broker.is_current(receipt))
+    }
+
+    pub(crate) fn has_room(&self) -> bool {
+        let state = self.state.lock();
+        state.acks.len() + state.nacks.len() < MAX_BACKLOG
+    }
+
+    /// Queues replies, and returns at once.
+    pub(crate) fn reply(&self, replies: Vec<(DeliveryNumber, Reply, Span)>) {
+        let mut state = self.state.lock();
+        for (number, reply, span) in replies {
+            match (state.open.remove(&number), reply) {
+                (Some(receipt), Reply::Ack) => state.acks.push((Committed::new(receipt), span)),
+                (Some(receipt), Reply::Nack(delay)) => state.nacks.push((receipt, delay, span)),
+                (None, _) | (_, Reply::None) => {}
+            }
+        }
+        if state.acks.len() + state.nacks.len() > 0 {
+            self.has_replies.notify_one();
+        }
+    }
+
+    /// Sends the queued replies, in an endless loop.
+    pub(crate) async fn keep_sending(self: Arc<Self>) {
+        loop {
+            self.has_replies.notified().await;
+            if self.expects_more() {
+                sleep(LINGER).await;
+            }
+            self.flush().await;
+        }
+    }
+
+    fn expects_more(&self) -> bool {
+        let state = self.state.lock();
+        !state.open.is_empty() && state.acks.len() < FULL_BATCH
+    }
+
+    /// Sends the queued replies, and waits until the broker has confirmed them and all earlier ones.
+    pub(crate) async fn flush(&self) {
+        let _sending = self.sending.lock().await;
+        let (acks, mut spans): (Vec<_>, Vec<_>) = mem::take(&mut self.state.lock().acks).into_iter().unzip();
+        let nacks = mem::take(&mut self.state.lock().nacks);
+        spans.extend(nacks.iter().map(|(.., span)| span.clone()));
+
+        let acked = async {
+            if acks.is_empty() {
+                Vec::new()
+            } else {
+                self.broker.ack_batch(acks).await
+            }
+        };
+        let nacked = join_all(
+            nacks
+                .iter()
+                .map(|(receipt, delay, _)| self.broker.nack(receipt, *delay)),
+        );
+        let results: Vec<Result<()>> = match timeout(CONFIRMATION_TIMEOUT, join(acked, nacked)).await {
+            Ok((acked, nacked)) => acked.into_iter().chain(nacked).collect(),
+            Err(_elapsed) => vec![Err(Error::new(ErrorKind::Unavailable, "the broker did not answer")); spans.len()],
+        };
+        for (result, span) in results.iter().zip(&spans) {
+            if let Err(error) = result {
+                self.counts.unconfirmed(span, error);
+            }
+        }
+    }
+
+    /// Extends the deadlines of open deliveries, in an endless loop.
+    pub(crate) async fn keep_extending(self: Arc<Self>) {
+        let Some(deadline) = self.broker.ack_deadline() else {
+            return;
+        };
+        let pause = (deadline / 3).max(Duration::from_millis(10));
+        loop {
+            sleep(pause).await;
+            let open: Vec<B::Receipt> = self.state.lock().open.values().cloned().collect();
+            let extended = timeout(pause, join_all(open.iter().map(|receipt| self.broker.extend(receipt)))).await;
+            if let Some(error) = extended.into_iter().flatten().find_map(Result::err) {
+                tracing::debug!(%error, "cannot extend the deadline of a message");
+            }
+        }
+    }
+
+    /// Sends the last replies, returns all open deliveries to the broker, and closes it.
+    pub(crate) async fn close(&self) {
+        let open = mem::take(&mut self.state.lock().open);
+        let returned = join_all(open.values().map(|receipt| self.broker.nack(receipt, Duration::ZERO)));
+        join(self.flush(), returned).await;
+        if let Err(error) = self.broker.close().await {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "cannot close the broker; it may redeliver messages"
+            );
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! The consumer's loop: it moves jobs from the sources to the scheduler, and batches from there to the workers.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use inbox_core::{Error, Lease, Result, Transactions};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::broker::{Broker, DeliveryOrder, Fetched};
+use crate::job::Company;
+use crate::options::POLL_INTERVAL;
+use crate::parts::Parts;
+use crate::scheduler::{Batch, Draining, Finished, Scheduler, Source};
+use crate::source::store::Taken;
+use crate::source::{broker, store};
+use crate::standby::Role;
+
+/// How often the loop looks at conditions that do not wake it, such as the end of an outage.
+const TICK: Duration = Duration::from_millis(100);
+
+pub(crate) struct Dispatcher<'p, B: Broker, S, T> {
+    parts: &'p Parts<B, S>,
+    order: DeliveryOrder,
+    role: watch::Receiver<Role>,
+    scheduler: Scheduler<T>,
+    requests: FuturesUnordered<BoxFuture<'p, Result<Answer<B::Receipt>>>>,
+    is_fetching: bool,
+    taking: Taking,
+    /// The shard that the next take asks first.
+    next_shard: usize,
+}
+
+/// The answer of a source.
+enum Answer<R> {
+    Fetched(Vec<Fetched<R>>),
+    Taken(Taken, Draining),
+    Released,
+}
+
+/// When the consumer takes messages from the store next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Taking {
+    /// At this time, or earlier if a message is known to be due.
+    At(Instant),
+    Now,
+    /// After a suspect has run. If it crashes the process, that would cost other taken messages an attempt.
+    AfterSuspect,
+}
+
+impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
+    pub(crate) fn new(parts: &'p Parts<B, S>, order: DeliveryOrder, role: watch::Receiver<Role>) -> Self {
+        Self {
+            parts,
+            order,
+            role,
+            scheduler: Scheduler::new(&parts.options),
+            requests: FuturesUnordered::new(),
+            is_fetching: false,
+            taking: Taking::At(Instant::now()),
+            next_shard: 0,
+        }
+    }
+
+    /// Runs until the shutdown has begun and all workers and requests have finished. Passes errors to `stop`.
+    pub(crate) async fn run<W>(mut self, start_worker: impl Fn(Batch<T>) -> W, stop: impl Fn(Error))
+    where
+        W: Future<Output = Result<Finished<T>>>,
+    {
+        let mut workers = FuturesUnordered::new();
+        let mut shutdown = pin!(self.parts.shutdown.cancelled());
+        let mut timer = pin!(sleep(TICK));
+        loop {
+            let is_running = !self.parts.shutdown.is_cancelled();
+            if is_running {
+                let now = Instant::now();
+                let next_take = self.take(now);
+                while let Some(batch) = self.scheduler.next_batch(now) {
+                    workers.push(start_worker(batch));
+                }
+                self.fetch();
+                let wake = next_take
+                    .into_iter()
+                    .chain(self.scheduler.next_wake())
+                    .fold(now + TICK, Instant::min);
+                if timer.is_elapsed() || wake < timer.deadline() {
+                    timer.as_mut().reset(wake);
+                }
+            }
+            let result = tokio::select! {
+                biased;
+                Some(answer) = self.requests.next() => answer.map(|answer| self.receive(answer)),
+                Some(finished) = workers.next() => finished.map(|finished| self.finish(finished)),
+                () = &mut shutdown, if is_running => Ok(()),
+                () = &mut timer, if is_running => Ok(()),
+                Ok(()) = self.role.changed(), if is_running => Ok(()),
+                else => return,
+            };
+            result.unwrap_or_else(&stop);
+            // A store and a handler that never wait would otherwise keep the shutdown from being noticed.
+            tokio::task::consume_budget().await;
+        }
+    }
+
+    fn is_active(&self) -> bool {
+        *self.role.borrow() == Role::Active
+    }
+
+    /// Asks the broker for messages if there is room.
+    fn fetch(&mut self) {
+        if self.is_fetching || !self.is_active() {
+            return;
+        }
+        let parts = self.parts;
+        if let Some(limit) = broker::limit(parts, &self.scheduler) {
+            self.is_fetching = true;
+            self.requests.push(Box::pin(async move {
+                broker::fetch(parts, limit).await.map(Answer::Fetched)
+            }));
+        }
+    }
+
+    /// Asks the store for messages if there is room. If it is too early for that, returns the right time.
+    fn take(&mut self, now: Instant) -> Option<Instant> {
+        let parts = self.parts;
+        let time = match self.taking {
+            Taking::Now => return None,
+            Taking::At(poll) => Some(parts.due.next().map_or(poll, |due| due.min(poll))),
+            Taking::AfterSuspect => (self.scheduler.held(Source::Store).messages == 0).then_some(now),
+        };
+        let draining = self.scheduler.draining();
+        let limit = store::limit(parts, &self.scheduler).filter(|_| self.is_active());
+        let Some(take) = limit.filter(|_| time.is_some_and(|time| time <= now)) else {
+            self.scheduler.resume(draining);
+            return limit.and(time);
+        };
+        parts.due.forget_until(now);
+        self.taking = Taking::Now;
+        let first = self.next_shard;
+        self.requests.push(Box::pin(async move {
+            Ok(Answer::Taken(store::take(parts, first, take).await?, draining))
+        }));
+        None
+    }
+
+    fn receive(&mut self, answer: Answer<B::Receipt>) {
+        match answer {
+            Answer::Fetched(deliveries) => {
+                self.is_fetching = false;
+                for fetched in deliveries {
+                    self.scheduler.add(broker::job(self.parts, &self.order, fetched));
+                }
+            }
+            Answer::Taken(Taken { shard, messages }, draining) => {
+                let pause = if messages.is_empty() {
+                    POLL_INTERVAL
+                } else {
+                    Duration::ZERO
+                };
+                self.taking = Taking::At(Instant::now() + pause);
+                self.next_shard = shard + 1;
+                for pending in messages {
+                    let job = store::job(self.parts, shard, pending);
+                    if job.company == Company::Alone {
+                        self.taking = Taking::AfterSuspect;
+                    }
+                    self.scheduler.add(job);
+                }
+                self.scheduler.resume(draining);
+            }
+            Answer::Released => {}
+        }
+    }
+
+    fn finish(&mut self, finished: Finished<T>) {
+        let parts = self.parts;
+        if finished.turn.source == Source::Store {
+            // The next messages of its keys are due now.
+            parts.due.add(Duration::ZERO);
+        }
+        let mut followers: BTreeMap<usize, Vec<Lease>> = BTreeMap::new();
+        for job in self.scheduler.finish(finished) {
+            followers.entry(job.shard).or_default().push(job.message().lease());
+        }
+        for (shard, leases) in followers {
+            self.requests.push(Box::pin(async move {
+                store::release(parts, shard, leases).await.map(|()| Answer::Released)
+            }));
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Runs the application's code with a time limit, and turns its panics into errors.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use inbox_core::{BoxError, Error, ErrorKind, Inbox, Result, Transactions};
+use tokio::time::timeout;
+use tracing::{Instrument, Span};
+
+/// Runs a step or a handler in `span`.
+pub(crate) async fn guarded<R>(
+    limit: Duration,
+    span: Span,
+    call: impl Future<Output = Result<R, BoxError>>,
+) -> Result<R, BoxError> {
+    // The call is dropped inside this block, so that a panic during the drop is caught too.
+    let call = async { timeout(limit, call).await }.instrument(span);
+    match AssertUnwindSafe(call).catch_unwind().await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_elapsed)) => {
+            let text = format!("the handler was cancelled because it took longer than {limit:?}");
+            Err(Error::new(ErrorKind::Handler, text).into())
+        }
+        Err(panic) => Err(panicked(&*panic).into()),
+    }
+}
+
+/// Runs a function that derives an ordering key or a shard.
+pub(crate) fn without_panic<R>(call: impl FnOnce() -> R) -> Result<R> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| panicked(&*panic))
+}
+
+fn panicked(panic: &(dyn Any + Send)) -> Error {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+    Error::new(
+        ErrorKind::Handler,
+        format!("the handler panicked: {}", text.unwrap_or("no message")),
+    )
+}
+
+/// Converts the error of a step or a handler. A temporary error becomes the cause of the result, because it may be from
+/// another service than the store. Only a conflict stays retryable.
+pub(crate) fn classify<S: Transactions>(inbox: &Inbox<S>, error: BoxError) -> Error {
+    let error = inbox.handler_error(error);
+    if error.is_retryable() && error.kind() != ErrorKind::Conflict {
+        return Error::of_handler(ErrorKind::Handler, error);
+    }
+    error
+}

@@ -1,0 +1,61 @@
+//! [`Handler`] and [`BatchHandler`], for handlers that run on all cores.
+
+pub(crate) mod application;
+pub(crate) mod guard;
+
+use inbox_core::{BoxError, Message};
+
+/// A handler that can run on any thread. See [`Consumer::run_parallel`](crate::Consumer::run_parallel).
+///
+/// This is a trait because Rust cannot require that the future of an async closure is `Send`.
+///
+/// ```
+/// use inbox_consumer::{Consumer, Handler, MemoryBroker};
+/// use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message};
+///
+/// struct Billing;
+///
+/// impl Handler<MemoryTx<u64>> for Billing {
+///     type Error = BoxError;
+///
+///     async fn handle(&self, tx: &mut MemoryTx<u64>, message: &Message) -> Result<(), BoxError> {
+///         let cents: u64 = std::str::from_utf8(&message.payload)?.parse()?;
+///         tx.apply(move |total| *total += cents);
+///         Ok(())
+///     }
+/// }
+///
+/// # #[tokio::main] async fn main() -> inbox_core::Result<()> {
+/// # let (broker, inbox) = (MemoryBroker::new(), Inbox::new(MemoryInbox::with_state(0), "billing")?);
+/// # broker.publish("orders", "order-17", "250");
+/// # let drained = broker.clone();
+/// # let shutdown = async move { drained.drained().await };
+/// Consumer::new(broker, inbox).concurrency(8).until(shutdown).run_parallel(Billing).await?;
+/// # Ok(()) }
+/// ```
+pub trait Handler<Tx>: Send + Sync + 'static {
+    /// The error of a failed attempt.
+    type Error: Into<BoxError> + 'static;
+
+    /// Writes the effects of a message through `tx`. Must not commit or roll back. The consumer drops the future after
+    /// its [time limit](crate::Consumer::handler_timeout).
+    ///
+    /// # Errors
+    ///
+    /// After an error, the consumer rolls back and retries the message later.
+    fn handle(&self, tx: &mut Tx, message: &Message) -> impl Future<Output = Result<(), Self::Error>> + Send;
+}
+
+/// Like [`Handler`], for whole batches. See [`Consumer::run_batches_parallel`](crate::Consumer::run_batches_parallel).
+pub trait BatchHandler<Tx>: Send + Sync + 'static {
+    /// The error of a failed batch.
+    type Error: Into<BoxError> + 'static;
+
+    /// Writes the effects of at least one message through `tx`. Must not commit or roll back.
+    ///
+    /// # Errors
+    ///
+    /// Return [`FailedAt`](inbox_core::FailedAt) to name the messages that failed. After any other error, the consumer
+    /// splits the batch to find them.
+    fn handle_batch(&self, tx: &mut Tx, messages: &[&Message]) -> impl Future<Output = Result<(), Self::Error>> + Send;
+}

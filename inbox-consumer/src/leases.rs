@@ -1,0 +1,107 @@
+//! [`Leases`]: renews the leases on the messages that the consumer has taken from one store.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Inbox, Lease, MessageId, Transactions, for_consumers};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+pub(crate) struct Leases<S> {
+    inbox: Inbox<S>,
+    duration: Duration,
+    held: Mutex<BTreeMap<MessageId, Held>>,
+    /// Wakes those that wait for the loss of a lease.
+    changed: Notify,
+}
+
+struct Held {
+    lease: Lease,
+    ends: Instant,
+}
+
+impl<S: Transactions> Leases<S> {
+    pub(crate) fn new(inbox: Inbox<S>, duration: Duration) -> Self {
+        Self {
+            inbox,
+            duration,
+            held: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Renews a lease from now on, instead of an earlier one on the same message.
+    pub(crate) fn hold(&self, lease: Lease) {
+        let ends = Instant::now() + self.duration;
+        if self.held.lock().insert(lease.id, Held { lease, ends }).is_some() {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Stops renewing a lease.
+    pub(crate) fn forget(&self, lease: Lease) {
+        let mut held = self.held.lock();
+        if held.get(&lease.id).is_some_and(|held| held.lease == lease) {
+            held.remove(&lease.id);
+        }
+    }
+
+    /// Returns when a lease ends, or `None` if another consumer may have the message already.
+    pub(crate) fn ends(&self, lease: Lease) -> Option<Instant> {
+        let held = self.held.lock();
+        let held = held.get(&lease.id)?;
+        (held.lease == lease && Instant::now() < held.ends).then_some(held.ends)
+    }
+
+    /// Waits until another consumer may have the message.
+    pub(crate) async fn lost(&self, lease: Lease) {
+        loop {
+            let changed = self.changed.notified();
+            let Some(ends) = self.ends(lease) else { return };
+            let _ = timeout_at(ends, changed).await;
+        }
+    }
+
+    /// Renews the leases until `stop`, and then releases them.
+    pub(crate) async fn keep_renewing(self: Arc<Self>, stop: CancellationToken) {
+        stop.run_until_cancelled(async {
+            loop {
+                sleep((self.duration / 3).max(Duration::from_millis(1))).await;
+                let _ = timeout(self.duration, self.renew()).await;
+            }
+        })
+        .await;
+        let leases: Vec<Lease> = mem::take(&mut *self.held.lock())
+            .values()
+            .map(|held| held.lease)
+            .collect();
+        if !leases.is_empty() {
+            if let Err(error) = for_consumers::release(&self.inbox, &leases).await {
+                tracing::debug!(%error, "cannot release leases; they will expire");
+            }
+        }
+    }
+
+    async fn renew(&self) {
+        let leases: Vec<Lease> = self.held.lock().values().map(|held| held.lease).collect();
+        let Some(store) = self.inbox.store().pending().filter(|_| !leases.is_empty()) else {
+            return;
+        };
+        let asked = Instant::now();
+        let valid = match store.renew_batch(self.inbox.group(), &leases, self.duration).await {
+            Ok(valid) => valid,
+            Err(error) => return tracing::debug!(%error, "cannot renew leases; trying again"),
+        };
+        let mut held = self.held.lock();
+        for (lease, is_valid) in leases.iter().zip(valid) {
+            if let Some(held) = held.get_mut(&lease.id).filter(|held| held.lease == *lease) {
+                held.ends = if is_valid { asked + self.duration } else { asked };
+            }
+        }
+        self.changed.notify_waiters();
+    }
+}

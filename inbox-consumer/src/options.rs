@@ -1,0 +1,95 @@
+//! The settings of a consumer, and the limits that follow from them.
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::{Message, RetryPolicy};
+
+/// How often an idle consumer asks the store for due messages.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
+pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+#[derive(Debug)]
+pub(crate) struct Options {
+    pub(crate) batch: usize,
+    pub(crate) concurrency: usize,
+    pub(crate) prefetch: Option<usize>,
+    pub(crate) prefetch_bytes: usize,
+    /// The retry policy for failed messages.
+    pub(crate) retry: RetryPolicy,
+    pub(crate) handler_timeout: Duration,
+    pub(crate) shutdown_timeout: Duration,
+    pub(crate) step: Step,
+    pub(crate) ordering_key: Option<Selector<String>>,
+    pub(crate) shard: Option<Selector<usize>>,
+}
+
+/// What runs before the transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    None,
+    Plain,
+    /// A step that runs only under a lease of this duration.
+    Leased(Duration),
+}
+
+/// A function of the application that derives a value from a message.
+pub(crate) struct Selector<T>(pub(crate) Box<dyn Fn(&Message) -> T + Send + Sync>);
+
+impl<T> fmt::Debug for Selector<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            batch: 1,
+            concurrency: 1,
+            prefetch: None,
+            prefetch_bytes: 64 << 20,
+            retry: RetryPolicy::default().with_pauses(Duration::from_millis(500), Duration::from_secs(60)),
+            handler_timeout: Duration::from_secs(60),
+            shutdown_timeout: Duration::from_secs(30),
+            step: Step::None,
+            ordering_key: None,
+            shard: None,
+        }
+    }
+}
+
+impl Options {
+    pub(crate) const fn is_leased(&self) -> bool {
+        matches!(self.step, Step::Leased(_))
+    }
+
+    /// Returns the duration of the leases on messages from the store.
+    pub(crate) fn lease(&self) -> Duration {
+        match self.step {
+            Step::Leased(lease) => lease.min(YEAR),
+            Step::None | Step::Plain => Duration::from_secs(30),
+        }
+    }
+
+    /// Returns how many messages from the broker may wait for a worker.
+    pub(crate) fn prefetch(&self) -> usize {
+        self.prefetch.unwrap_or(self.batch)
+    }
+
+    /// Returns the batch size for messages from the store. A step can be slow, and must not delay other retries.
+    pub(crate) fn store_batch(&self) -> usize {
+        if self.step == Step::None { self.batch } else { 1 }
+    }
+
+    /// Returns how many messages from the store may wait for a worker. Another consumer could start a slow step sooner.
+    pub(crate) fn store_prefetch(&self) -> usize {
+        if self.step == Step::None {
+            self.batch.max(self.concurrency)
+        } else {
+            0
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! [`Parts`]: what the sources and the workers of a running consumer share.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Inbox, Transactions};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::acks::Acknowledger;
+use crate::broker::Broker;
+use crate::counts::LiveCounts;
+use crate::leases::Leases;
+use crate::options::{Options, YEAR};
+use crate::outage::StoreHealth;
+
+pub(crate) struct Parts<B: Broker, S> {
+    pub(crate) options: Options,
+    pub(crate) broker: Arc<B>,
+    pub(crate) acks: Arc<Acknowledger<B>>,
+    /// At least one.
+    pub(crate) shards: Vec<Shard<S>>,
+    pub(crate) due: DueTimes,
+    pub(crate) health: StoreHealth,
+    pub(crate) counts: LiveCounts,
+    /// Cancelled when the shutdown begins.
+    pub(crate) shutdown: CancellationToken,
+}
+
+pub(crate) struct Shard<S> {
+    pub(crate) inbox: Inbox<S>,
+    pub(crate) leases: Arc<Leases<S>>,
+}
+
+impl<B: Broker, S: Transactions> Parts<B, S> {
+    pub(crate) fn new(broker: B, inboxes: Vec<Inbox<S>>, options: Options, counts: LiveCounts) -> Self {
+        let broker = Arc::new(broker);
+        let shutdown = CancellationToken::new();
+        let shard = |inbox: Inbox<S>| Shard {
+            leases: Arc::new(Leases::new(inbox.clone(), options.lease())),
+            inbox,
+        };
+        Self {
+            acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
+            shards: inboxes.into_iter().map(shard).collect(),
+            due: DueTimes::default(),
+            health: StoreHealth::new(shutdown.clone()),
+            options,
+            broker,
+            counts,
+            shutdown,
+        }
+    }
+
+    pub(crate) fn keeps_pending(&self) -> bool {
+        self.shards.iter().all(|shard| shard.inbox.store().pending().is_some())
+    }
+}
+
+/// The next times at which messages are known to become due in the store. They then need not wait for a poll.
+#[derive(Default)]
+pub(crate) struct DueTimes(Mutex<BTreeSet<Instant>>);
+
+impl DueTimes {
+    const CAPACITY: usize = 256;
+
+    pub(crate) fn add(&self, delay: Duration) {
+        let mut times = self.0.lock();
+        times.insert(Instant::now() + delay.min(YEAR));
+        if times.len() > Self::CAPACITY {
+            times.pop_last();
+        }
+    }
+
+    pub(crate) fn next(&self) -> Option<Instant> {
+        self.0.lock().first().copied()
+    }
+
+    pub(crate) fn forget_until(&self, now: Instant) {
+        self.0.lock().retain(|time| *time > now);
+    }
+}

@@ -1,0 +1,39 @@
+//! [`Retention`]: how long a consumer keeps records.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use inbox_core::{Inbox, Purge, Result, Upkeep};
+
+/// How often the consumer deletes old records.
+const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// Holds functions, because only a consumer with a retention requires that its store implements [`Upkeep`].
+pub(crate) struct Retention<S> {
+    duration: Duration,
+    keep: fn(&Inbox<S>, Duration) -> BoxFuture<'_, Result<()>>,
+    purge: fn(&Inbox<S>, Purge) -> Result<BoxFuture<'static, ()>>,
+}
+
+impl<S> Retention<S> {
+    pub(crate) fn new(duration: Duration) -> Self
+    where
+        S: Upkeep,
+    {
+        Self {
+            duration,
+            keep: |inbox, duration| inbox.store().keep_records_for(inbox.group(), duration),
+            purge: |inbox, purge| Ok(Box::pin(inbox.purge_every(PURGE_INTERVAL, purge)?)),
+        }
+    }
+
+    /// Stops the store from deleting records earlier by itself.
+    pub(crate) async fn keep_records(&self, inbox: &Inbox<S>) -> Result<()> {
+        (self.keep)(inbox, self.duration).await
+    }
+
+    /// Returns a future that deletes old records until it is dropped, or an error if the retention is zero.
+    pub(crate) fn purging(&self, inbox: &Inbox<S>) -> Result<BoxFuture<'static, ()>> {
+        (self.purge)(inbox, Purge::older_than(self.duration))
+    }
+}

@@ -1,0 +1,206 @@
+//! Starts the parts of a consumer, and shuts them down.
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join, join_all};
+use inbox_core::for_consumers::meter;
+use inbox_core::{Error, ErrorKind, Result, Transactions};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::broker::{Broker, DeliveryOrder};
+use crate::counts::ConsumerCounts;
+use crate::dispatch::Dispatcher;
+use crate::handler::BatchHandler;
+use crate::handler::application::{Application, Parallel};
+use crate::parts::Parts;
+use crate::retention::Retention;
+use crate::scheduler::{Batch, Finished};
+use crate::standby::{Election, Role};
+use crate::worker;
+
+/// A consumer that is about to run.
+pub(crate) struct Run<B: Broker, S> {
+    pub(crate) parts: Arc<Parts<B, S>>,
+    pub(crate) retention: Option<Retention<S>>,
+    pub(crate) until: BoxFuture<'static, ()>,
+}
+
+impl<B: Broker, S: Transactions> Run<B, S> {
+    /// Runs all workers in the caller's task.
+    pub(crate) async fn in_this_task<T, A: Application<S::Tx, Prepared = T>>(
+        self,
+        application: A,
+    ) -> Result<ConsumerCounts> {
+        let parts = Arc::clone(&self.parts);
+        // Boxed, because it would add kilobytes to the caller's future.
+        Box::pin(self.run(|batch| worker::process(&parts, &application, batch))).await
+    }
+
+    /// Runs each worker in a task of its own.
+    pub(crate) async fn in_parallel<H: BatchHandler<S::Tx>, const N: usize>(
+        self,
+        application: Parallel<H, N>,
+    ) -> Result<ConsumerCounts> {
+        let shared = Arc::new((Arc::clone(&self.parts), application));
+        let spawn = |batch| {
+            let shared = Arc::clone(&shared);
+            // A set, because that cancels its task when it is dropped.
+            let mut task = JoinSet::new();
+            task.spawn(async move {
+                // Until this thread is idle, others cannot take over the tasks that it has just run, such as the loop.
+                tokio::task::yield_now().await;
+                worker::process(&shared.0, &shared.1, batch).await
+            });
+            async { task.join_all().await.remove(0) }
+        };
+        Box::pin(self.run(spawn)).await
+    }
+
+    async fn run<T, W>(self, start_worker: impl Fn(Batch<T>) -> W) -> Result<ConsumerCounts>
+    where
+        W: Future<Output = Result<Finished<T>>>,
+    {
+        let Self {
+            parts,
+            retention,
+            until,
+        } = self;
+        check(&parts)?;
+        let mut background = Background::start(&parts, retention.as_ref())?;
+        let error = OnceLock::new();
+        let stop = |cause| {
+            // Errors during the shutdown only say that the consumer has stopped waiting for the store.
+            if !parts.shutdown.is_cancelled() {
+                let _ = error.set(cause);
+                parts.shutdown.cancel();
+            }
+        };
+
+        let work = async {
+            // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
+            // delivery counts.
+            for shard in &parts.shards {
+                parts.health.wait_for(&shard.inbox).await?;
+                if let Some(retention) = &retention {
+                    parts.health.ask(|| retention.keep_records(&shard.inbox)).await?;
+                }
+            }
+            let order = match parts.options.ordering_key {
+                Some(_) => parts.broker.keep_order(),
+                None => DeliveryOrder::Unknown,
+            };
+            let role = background.elect(&parts, &order)?;
+            // Let the tasks start, because other threads cannot take over the one that was spawned last.
+            tokio::task::yield_now().await;
+            Dispatcher::new(&parts, order, role).run(start_worker, &stop).await;
+            parts.acks.flush().await;
+            Ok(())
+        };
+        let tenth = parts.options.shutdown_timeout / 10;
+        let time_is_up = async {
+            parts.shutdown.run_until_cancelled(until).await;
+            parts.shutdown.cancel();
+            sleep(9 * tenth).await;
+        };
+        tokio::select! {
+            result = work => result.unwrap_or_else(&stop),
+            () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
+        }
+
+        // All handlers are dropped now. Return the unfinished messages to the broker and the store.
+        let _ = timeout(tenth, join(parts.acks.close(), background.release_leases())).await;
+        error.into_inner().map_or_else(|| Ok(parts.counts.get()), Err)
+    }
+}
+
+fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<()> {
+    if parts.shards.is_empty() {
+        return Err(Error::new(
+            ErrorKind::InvalidInput,
+            "the consumer has no inbox; pass at least one to `sharded`",
+        ));
+    }
+    if (parts.options.ordering_key.is_some() || parts.options.is_leased()) && !parts.keeps_pending() {
+        let message = "ordering keys and leases require a store that keeps pending messages";
+        return Err(Error::new(ErrorKind::Unsupported, message));
+    }
+    Ok(())
+}
+
+/// Work in separate tasks, so that it continues while a handler blocks its thread. It ends with this value.
+struct Background {
+    tasks: JoinSet<()>,
+    /// Tasks that release their leases after `stop`, even if the consumer is dropped.
+    lease_holders: Vec<JoinHandle<()>>,
+    stop: CancellationToken,
+    _waking: mpsc::Sender<()>,
+}
+
+impl Background {
+    fn start<B: Broker, S: Transactions>(parts: &Parts<B, S>, retention: Option<&Retention<S>>) -> Result<Self> {
+        let mut this = Self {
+            tasks: JoinSet::new(),
+            lease_holders: Vec::new(),
+            stop: CancellationToken::new(),
+            _waking: keep_waking(),
+        };
+        this.tasks.spawn(Arc::clone(&parts.acks).keep_sending());
+        this.tasks.spawn(Arc::clone(&parts.acks).keep_extending());
+        let inboxes = parts.shards.iter().map(|shard| shard.inbox.clone());
+        this.tasks.spawn(meter::keep_recording_shards(inboxes.collect()));
+        for shard in &parts.shards {
+            if let Some(retention) = retention {
+                this.tasks.spawn(retention.purging(&shard.inbox)?);
+            }
+            let renewing = Arc::clone(&shard.leases).keep_renewing(this.stop.clone());
+            this.lease_holders.push(tokio::spawn(renewing));
+        }
+        Ok(this)
+    }
+
+    /// Returns the consumer's role, which changes only if the broker needs a single active consumer.
+    fn elect<B: Broker, S: Transactions>(
+        &mut self,
+        parts: &Parts<B, S>,
+        order: &DeliveryOrder,
+    ) -> Result<watch::Receiver<Role>> {
+        let DeliveryOrder::KeptForOneClient { subscription } = order else {
+            return Ok(watch::channel(Role::Active).1);
+        };
+        let election = Election::new(parts.shards[0].inbox.clone(), subscription, parts.broker.ack_deadline())?;
+        let (sender, role) = watch::channel(Role::Undecided);
+        self.lease_holders
+            .push(tokio::spawn(election.run(sender, self.stop.clone())));
+        Ok(role)
+    }
+
+    async fn release_leases(&mut self) {
+        self.stop.cancel();
+        join_all(self.lease_holders.drain(..)).await;
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+/// Wakes the runtime regularly until the returned sender is dropped. If a handler blocks the thread that drives the
+/// timers, another thread takes over, but only when something wakes it.
+fn keep_waking() -> mpsc::Sender<()> {
+    let (sender, stopped) = mpsc::channel();
+    let runtime = Handle::current();
+    std::thread::spawn(move || {
+        while stopped.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout) {
+            runtime.spawn(async {});
+        }
+    });
+    sender
+}

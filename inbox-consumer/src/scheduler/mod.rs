@@ -1,0 +1,352 @@
+//! [`Scheduler`]: owns the queue, and chooses the next batch. It does no I/O and reads no clock.
+//!
+//! It promises that:
+//!
+//! - the jobs of an ordering key and source start in the order of their arrival;
+//! - a key is in at most one running batch;
+//! - a job that must run [alone](Company::Alone) does so;
+//! - the broker and the store share the workers evenly while both have jobs;
+//! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room`].
+
+mod key_queue;
+mod load;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use self::key_queue::KeyQueue;
+use self::load::BySource;
+pub(crate) use self::load::{Load, Source};
+use crate::job::{Company, Job, Task};
+use crate::options::Options;
+
+/// Up to this many delayed jobs do not count as prefetched, so that other keys continue.
+const DELAYED_ALLOWANCE: Load = Load {
+    messages: 10_000,
+    bytes: 256 << 20,
+};
+
+type Key = Arc<str>;
+
+/// Entries that can run now, for each shard, by their arrival. No shard's map is empty.
+type Ready<T> = BTreeMap<usize, BTreeMap<u64, Entry<T>>>;
+
+/// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Turn`], or a [`Draining`].
+pub(crate) struct Scheduler<T> {
+    workers: usize,
+    capacity: BySource<Load>,
+    /// The jobs that wait or run.
+    held: BySource<Load>,
+    arrivals: u64,
+    keys: HashMap<Key, KeyQueue<T>>,
+    ready: BySource<Ready<T>>,
+    delayed: BTreeMap<(Instant, u64), Entry<T>>,
+    draining: Draining,
+    /// The numbers of running batches.
+    running: BySource<usize>,
+    /// How long each source has used workers while the other one waited.
+    worked: BySource<Duration>,
+    solo: Solo<T>,
+}
+
+enum Entry<T> {
+    /// A job without an ordering key.
+    Job(Box<Job<T>>),
+    Key(Key),
+}
+
+/// The state of a batch that runs alone.
+enum Solo<T> {
+    None,
+    /// It waits until the running batches have finished.
+    Waiting(Batch<T>),
+    Running,
+}
+
+/// Keys that just had a batch from the store, and wait until the store says whether it has more. Otherwise, a busy key
+/// would park new messages as fast as it processes old ones, and never return to the direct path.
+#[derive(Default)]
+#[must_use = "pass it to `Scheduler::resume`"]
+pub(crate) struct Draining(Vec<Key>);
+
+/// The jobs of one transaction. There is at least one, and all have the same source and shard.
+pub(crate) struct Batch<T> {
+    pub(crate) jobs: Vec<Job<T>>,
+    pub(crate) turn: Turn,
+}
+
+/// What a running batch occupies.
+pub(crate) struct Turn {
+    pub(crate) source: Source,
+    pub(crate) shard: usize,
+    keys: Vec<Key>,
+    load: Load,
+    company: Company,
+}
+
+/// The result of a batch. Jobs that are in neither list have left the consumer.
+pub(crate) struct Finished<T> {
+    pub(crate) turn: Turn,
+    pub(crate) took: Duration,
+    /// Jobs that need another transaction.
+    pub(crate) again: Vec<Job<T>>,
+    /// Jobs from the store that are back there unprocessed. Later jobs with their keys must follow them.
+    pub(crate) unsettled: Vec<Job<T>>,
+}
+
+impl<T> Scheduler<T> {
+    pub(crate) fn new(options: &Options) -> Self {
+        let capacity_for = |batch: usize, prefetch| Load {
+            messages: batch.saturating_mul(options.concurrency).saturating_add(prefetch),
+            bytes: options.prefetch_bytes,
+        };
+        let mut capacity = BySource::default();
+        capacity[Source::Broker] = capacity_for(options.batch, options.prefetch());
+        capacity[Source::Store] = capacity_for(options.store_batch(), options.store_prefetch());
+        Self {
+            workers: options.concurrency,
+            capacity,
+            held: BySource::default(),
+            arrivals: 0,
+            keys: HashMap::new(),
+            ready: BySource::default(),
+            delayed: BTreeMap::new(),
+            draining: Draining::default(),
+            running: BySource::default(),
+            worked: BySource::default(),
+            solo: Solo::None,
+        }
+    }
+
+    /// Returns how much a source may add.
+    pub(crate) fn room(&self, source: Source) -> Load {
+        let mut room = self.capacity[source];
+        if source == Source::Broker {
+            let loads = self.delayed.values().map(|entry| match entry {
+                Entry::Job(_) => Load::default(),
+                Entry::Key(key) => self.keys[key].load(),
+            });
+            let delayed: Load = loads.sum();
+            room += Load {
+                messages: delayed.messages.min(DELAYED_ALLOWANCE.messages),
+                bytes: delayed.bytes.min(DELAYED_ALLOWANCE.bytes),
+            };
+        }
+        room -= self.held[source];
+        room
+    }
+
+    /// Returns the jobs of a source that wait or run.
+    pub(crate) fn held(&self, source: Source) -> Load {
+        self.held[source]
+    }
+
+    /// Returns the number of workers without a batch.
+    pub(crate) fn idle_workers(&self) -> usize {
+        self.workers - self.running[Source::Broker] - self.running[Source::Store]
+    }
+
+    /// Returns when the next delayed job can run.
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.delayed.first_key_value().map(|((time, _), _)| *time)
+    }
+
+    /// Adds a job after all others.
+    pub(crate) fn add(&mut self, mut job: Job<T>) {
+        self.arrivals += 1;
+        job.arrival = self.arrivals;
+        self.insert(job);
+    }
+
+    /// Returns a batch if a worker can start one.
+    pub(crate) fn next_batch(&mut self, now: Instant) -> Option<Batch<T>> {
+        self.wake(now);
+        let batch = match mem::replace(&mut self.solo, Solo::None) {
+            Solo::None if self.idle_workers() > 0 => self.collect(self.next_source()?, now)?,
+            Solo::Waiting(batch) => batch,
+            solo => {
+                self.solo = solo;
+                return None;
+            }
+        };
+        if batch.turn.company == Company::Alone {
+            if self.idle_workers() < self.workers {
+                self.solo = Solo::Waiting(batch);
+                return None;
+            }
+            self.solo = Solo::Running;
+        }
+        self.running[batch.turn.source] += 1;
+        Some(batch)
+    }
+
+    /// Frees the worker and the keys of a batch. Returns jobs that must go back to the store, to keep their order.
+    pub(crate) fn finish(&mut self, finished: Finished<T>) -> Vec<Job<T>> {
+        let Turn {
+            source,
+            keys,
+            load,
+            company,
+            ..
+        } = finished.turn;
+        self.running[source] -= 1;
+        self.held[source] -= load;
+        if company == Company::Alone {
+            self.solo = Solo::None;
+        }
+        if self.ready[source.other()].is_empty() {
+            self.worked = BySource::default();
+        } else {
+            self.worked[source] += finished.took.max(Duration::from_micros(1));
+        }
+
+        for job in finished.again {
+            self.insert(job);
+        }
+        let mut followers = Vec::new();
+        for job in &finished.unsettled {
+            if let Some(queue) = job.key().and_then(|key| self.keys.get_mut(key)) {
+                followers.extend(queue.remove_after(job.arrival));
+            }
+        }
+        self.held[Source::Store] -= followers.iter().map(Load::of).sum();
+        for key in keys {
+            if self.keys.get_mut(&key).is_some_and(|queue| queue.finish_turn(source)) {
+                self.draining.0.push(key);
+            } else {
+                self.offer(Entry::Key(key));
+            }
+        }
+        followers
+    }
+
+    /// Returns the keys that wait for the answer to the next request to the store.
+    pub(crate) fn draining(&mut self) -> Draining {
+        mem::take(&mut self.draining)
+    }
+
+    /// Lets keys run again, after the jobs of the store's answer were added.
+    pub(crate) fn resume(&mut self, keys: Draining) {
+        for key in keys.0 {
+            self.offer(Entry::Key(key));
+        }
+    }
+
+    fn insert(&mut self, job: Job<T>) {
+        self.held[Source::of(&job)] += Load::of(&job);
+        let Some(key) = job.key() else {
+            return self.offer(Entry::Job(Box::new(job)));
+        };
+        if let Some(queue) = self.keys.get_mut(key) {
+            return queue.insert(job);
+        }
+        let key = Key::from(key);
+        self.keys.entry(Key::clone(&key)).or_default().insert(job);
+        self.offer(Entry::Key(key));
+    }
+
+    fn offer(&mut self, entry: Entry<T>) {
+        self.offer_at(entry, None);
+    }
+
+    /// Makes an entry ready, or delays it if its next job is not known to be due. Forgets a key without jobs.
+    fn offer_at(&mut self, entry: Entry<T>, now: Option<Instant>) {
+        let job = match &entry {
+            Entry::Job(job) => &**job,
+            Entry::Key(key) => match self.keys[key].next() {
+                Some(job) => job,
+                None => return drop(self.keys.remove(key)),
+            },
+        };
+        match job.not_before {
+            Some(time) if now.is_none_or(|now| now < time) => self.delayed.insert((time, job.arrival), entry),
+            _ => self.ready[Source::of(job)]
+                .entry(job.shard)
+                .or_default()
+                .insert(job.arrival, entry),
+        };
+    }
+
+    fn wake(&mut self, now: Instant) {
+        while let Some(due) = self.delayed.first_entry().filter(|first| first.key().0 <= now) {
+            let entry = due.remove();
+            self.offer_at(entry, Some(now));
+        }
+    }
+
+    /// Returns the source that has fewer workers, or that has had them for less time.
+    fn next_source(&self) -> Option<Source> {
+        let sources = [Source::Store, Source::Broker].into_iter();
+        let ready = sources.filter(|source| !self.ready[*source].is_empty());
+        ready.min_by_key(|source| (self.running[*source], self.worked[*source]))
+    }
+
+    /// Builds a batch that begins with the oldest ready job of `source`.
+    fn collect(&mut self, source: Source, now: Instant) -> Option<Batch<T>> {
+        let idle_workers = self.idle_workers();
+        let shards = self.ready[source].iter_mut();
+        let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.keys().next().copied())?;
+        // A batch blocks its keys, so it leaves some to the other workers.
+        let most_keys = ready.len().div_ceil(idle_workers);
+        let mut batch = Batch::new(source, shard);
+        while let Some(first) = ready.first_entry() {
+            let job = match first.get() {
+                Entry::Job(job) => Some(&**job),
+                Entry::Key(key) => self.keys[key].first(source),
+            };
+            if batch.turn.keys.len() == most_keys || !job.is_some_and(|job| batch.accepts(job, now)) {
+                break;
+            }
+            match first.remove() {
+                Entry::Job(job) => batch.push(*job),
+                Entry::Key(key) => {
+                    let queue = self.keys.get_mut(&key)?;
+                    while queue.first(source).is_some_and(|job| batch.accepts(job, now)) {
+                        batch.push(queue.pop(source)?);
+                    }
+                    batch.turn.keys.push(key);
+                }
+            }
+        }
+        if ready.is_empty() {
+            self.ready[source].remove(&shard);
+        }
+        Some(batch)
+    }
+}
+
+impl<T> Batch<T> {
+    fn new(source: Source, shard: usize) -> Self {
+        let turn = Turn {
+            source,
+            shard,
+            keys: Vec::new(),
+            load: Load::default(),
+            company: Company::AtMost(usize::MAX),
+        };
+        Self { jobs: Vec::new(), turn }
+    }
+
+    fn accepts(&self, job: &Job<T>, now: Instant) -> bool {
+        // A failed message is parked in a transaction of its own, so the next one finds its key blocked.
+        let parks = |job: &Job<T>| matches!(job.task, Task::Park(_));
+        self.jobs.first().is_none_or(|first| {
+            self.turn.company.min(job.company) > Company::AtMost(self.jobs.len())
+                && job.shard == first.shard
+                && parks(job) == parks(first)
+                && job.not_before.is_none_or(|time| time <= now)
+        })
+    }
+
+    fn push(&mut self, job: Job<T>) {
+        self.turn.company = self.turn.company.min(job.company);
+        self.turn.load += Load::of(&job);
+        self.jobs.push(job);
+    }
+}

@@ -1,0 +1,201 @@
+//! Carries out the [`Decision`] for each message of a batch.
+
+use std::time::Duration;
+
+use inbox_core::for_consumers::{self, answer};
+use inbox_core::{Error, PendingState, Result, Transactions};
+use tokio::time::Instant;
+use tracing::Span;
+
+use crate::acks::Reply;
+use crate::broker::Broker;
+use crate::decision::{Again, Decision, Done, Rescue};
+use crate::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
+use crate::options::YEAR;
+use crate::parts::{Parts, Shard};
+
+/// Collects what the broker and the scheduler learn about a batch.
+pub(super) struct Results<'p, B: Broker, S, T> {
+    parts: &'p Parts<B, S>,
+    shard: &'p Shard<S>,
+    pub(super) replies: Vec<(DeliveryNumber, Reply, Span)>,
+    pub(super) again: Vec<Job<T>>,
+    pub(super) unsettled: Vec<Job<T>>,
+}
+
+impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
+    pub(super) const fn new(parts: &'p Parts<B, S>, shard: &'p Shard<S>) -> Self {
+        Self {
+            parts,
+            shard,
+            replies: Vec::new(),
+            again: Vec::new(),
+            unsettled: Vec::new(),
+        }
+    }
+
+    pub(super) async fn apply(&mut self, job: Job<T>, decision: Decision) -> Result<()> {
+        // The rare cases are boxed, so that the future of each message stays small.
+        match decision {
+            Decision::Done(done) => self.done(job, done),
+            Decision::Again(again) => self.run_again(job, again),
+            Decision::Retry(error, delay) => Box::pin(self.fail(job, &error, Some(delay))).await?,
+            Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
+            Decision::Rescue(error, rescue) => Box::pin(self.rescue(job, &error, rescue)).await?,
+            Decision::NotStored(error) => self.not_stored(job, &error),
+            Decision::Return(delay) => {
+                self.parts.counts.in_flight(&job);
+                self.leave(job, Reply::Nack(delay));
+            }
+            Decision::Abandon => {
+                if job.origin == Origin::Store {
+                    self.parts.counts.lost_lease(&job);
+                }
+                self.leave(job, Reply::None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the consumer's work on a message.
+    fn leave(&mut self, job: Job<T>, reply: Reply) {
+        match job.origin {
+            Origin::Broker(delivery) => self.replies.push((delivery, reply, job.span)),
+            Origin::Store => {
+                self.shard.leases.forget(job.message().lease());
+                if !matches!(reply, Reply::Ack) {
+                    self.unsettled.push(job);
+                }
+            }
+        }
+    }
+
+    fn done(&mut self, job: Job<T>, done: Done) {
+        match done {
+            Done::Processed => self.parts.counts.processed(&job),
+            Done::Duplicate => self.parts.counts.duplicate(&job),
+            Done::Parked(Parking::Dead) => self.parts.counts.dead(&job),
+            Done::Parked(Parking::Retry(delay)) => self.parts.due.add(delay),
+            Done::Parked(Parking::Suspect | Parking::Unattempted) => self.parts.due.add(Duration::ZERO),
+        }
+        self.leave(job, Reply::Ack);
+    }
+
+    fn run_again(&mut self, mut job: Job<T>, again: Again) {
+        match again {
+            Again::Unchanged => {}
+            Again::AtMost(size) => job.company = job.company.min(Company::AtMost(size)),
+            Again::After(delay) => job.not_before = Some(Instant::now() + delay.min(YEAR)),
+            Again::AfterConflict => job.conflicts += 1,
+            Again::AfterInterruption => {
+                job.interruptions += 1;
+                // Once is an ordinary outage. If it happens again, the message may be the cause.
+                if job.interruptions > 1 {
+                    job.company = Company::Alone;
+                }
+            }
+        }
+        self.again.push(job);
+    }
+
+    /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.
+    async fn fail(&mut self, mut job: Job<T>, error: &Error, retry_after: Option<Duration>) -> Result<()> {
+        let inbox = &self.shard.inbox;
+        self.parts.counts.failed(&job, error);
+        job.pending.error = error.details();
+        match (inbox.store().pending(), job.origin) {
+            (None, _) => {
+                let pause = self.parts.options.retry.pause_after(job.message().attempt);
+                self.leave(job, Reply::Nack(pause));
+            }
+            (Some(_), Origin::Broker(_)) => {
+                job.task = Task::Park(retry_after.map_or(Parking::Dead, Parking::Retry));
+                job.prepared = None;
+                job.interruptions = 0;
+                self.run_again(job, Again::Unchanged);
+            }
+            (Some(store), Origin::Store) => {
+                let key = job.pending.key();
+                let fail = || {
+                    answer(
+                        inbox,
+                        store.fail(&key, job.message().token, &job.pending.error, retry_after),
+                    )
+                };
+                match (self.parts.health.ask(fail).await?, retry_after) {
+                    (true, Some(delay)) => self.parts.due.add(delay),
+                    (true, None) => self.parts.counts.dead(&job),
+                    (false, _) => self.parts.counts.lost_lease(&job),
+                }
+                self.leave(job, Reply::None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Retries a message without the store. If it has an ordering key, it stays in the consumer and blocks that key.
+    fn not_stored(&mut self, mut job: Job<T>, error: &Error) {
+        self.parts.counts.not_stored(&job, error);
+        let options = &self.parts.options;
+        let longest_pause = options.retry.pause_after(u32::MAX);
+        job.interruptions = 0;
+        job.company = job.company.min(Company::AtMost(1));
+        let delay = match job.task {
+            // Otherwise, it would never run again, because each redelivery is a suspect.
+            Task::Park(Parking::Suspect) if !options.is_leased() => {
+                job.task = Task::Handle;
+                job.company = Company::Alone;
+                Duration::ZERO
+            }
+            _ if job.can_return() => return self.leave(job, Reply::Nack(longest_pause)),
+            Task::Park(Parking::Retry(delay)) => {
+                job.task = Task::Handle;
+                job.pending.message.attempt += 1;
+                job.span = job.message().span(&job.pending.group);
+                delay
+            }
+            _ => longest_pause,
+        };
+        self.run_again(job, Again::After(delay));
+    }
+
+    /// Stores a message whose record a handler has committed too early.
+    async fn rescue(&mut self, mut job: Job<T>, error: &Error, rescue: Rescue) -> Result<()> {
+        let inbox = &self.shard.inbox;
+        let Some(store) = inbox.store().pending() else {
+            return self.fail(job, error, None).await;
+        };
+        let advice = match rescue {
+            Rescue::Run => "the handler has not run for this message, so it is safe to retry",
+            Rescue::Dead => "effects of this message may be stored, so check them before you retry it",
+        };
+        job.pending.error = format!("{}; {advice}", error.details());
+        // It is parked as a dead letter, because that can be repeated if the commit has no answer. Another consumer could
+        // process a waiting message in between.
+        job.pending.state = PendingState::Dead;
+        let pending = &*job.pending;
+        let park = || async {
+            let (mut tx, _) = for_consumers::begin(inbox, &[pending.message.id.into()]).await?;
+            answer(inbox, store.park(&mut tx, pending, Duration::ZERO)).await?;
+            for_consumers::commit(inbox, tx).await
+        };
+        self.parts.health.insist(park).await?;
+        match rescue {
+            Rescue::Run => {
+                let key = pending.key();
+                self.parts.health.insist(|| answer(inbox, store.retry(&key))).await?;
+                if job.origin == Origin::Store && job.key().is_some() {
+                    self.parts
+                        .counts
+                        .out_of_order(&job, "a handler's commit has moved it to the end of its key");
+                }
+                self.done(job, Done::Parked(Parking::Unattempted));
+            }
+            Rescue::Dead => {
+                self.parts.counts.failed(&job, error);
+                self.done(job, Done::Parked(Parking::Dead));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,66 @@
+//! [`process`]: the path of a batch from its claims to its acks.
+
+mod apply;
+mod ending;
+mod steps;
+
+use inbox_core::{Result, Transactions};
+use tokio::time::Instant;
+
+use self::apply::Results;
+use crate::broker::Broker;
+use crate::decision::{Context, Ending, decide};
+use crate::handler::application::Application;
+use crate::job::Progress;
+use crate::parts::Parts;
+use crate::scheduler::{Batch, Finished};
+
+/// Runs one transaction for a batch, and carries out the decision for each message. An error stops the consumer.
+pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+    parts: &Parts<B, S>,
+    application: &A,
+    batch: Batch<T>,
+) -> Result<Finished<T>> {
+    let started = Instant::now();
+    let Batch { mut jobs, turn } = batch;
+    let shard = &parts.shards[turn.shard];
+    let inbox = &shard.inbox;
+
+    let transaction = async {
+        steps::prepare(parts, shard, application, &mut jobs).await?;
+        let mut tx = steps::begin_and_claim(inbox, &mut jobs).await?;
+        let work = async {
+            // All statements of the inbox come before the handlers, which may change the connection's settings.
+            steps::park(inbox, &mut tx, &mut jobs).await?;
+            steps::handle(inbox, application, &parts.options, &mut tx, &mut jobs).await
+        };
+        match work.await {
+            Ok(()) => steps::commit(inbox, tx, &jobs).await,
+            Err(abort) => Err(steps::roll_back(inbox, tx, abort).await),
+        }
+    };
+    let ending = match transaction.await {
+        Ok(()) => Ending::Committed,
+        Err(abort) => ending::diagnose(&parts.health, inbox, &mut jobs, abort).await?,
+    };
+
+    let last_handled = jobs.iter().rposition(|job| matches!(job.progress, Progress::Handled));
+    let context = Context {
+        ending,
+        size: jobs.len(),
+        handled: last_handled.map_or(0, |last| last + 1),
+        retry: parts.options.retry,
+    };
+    let mut results = Results::new(parts, shard);
+    for job in jobs {
+        let decision = decide(&job, &context);
+        results.apply(job, decision).await?;
+    }
+    parts.acks.reply(results.replies);
+    Ok(Finished {
+        turn,
+        took: started.elapsed(),
+        again: results.again,
+        unsettled: results.unsettled,
+    })
+}

@@ -1,0 +1,262 @@
+//! The steps of a batch's transaction. Each notes in the jobs how far they have come.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_core::for_consumers::{self, answer, meter};
+use inbox_core::{
+    Claim, Delivery, Error, ErrorKind, FailedAt, Inbox, Message, PendingMessage, PendingState, Transactions,
+};
+
+use crate::broker::Broker;
+use crate::handler::application::Application;
+use crate::handler::guard::{classify, guarded};
+use crate::job::{Job, Origin, Parking, Progress, Task};
+use crate::options::{Options, Step};
+use crate::parts::{Parts, Shard};
+
+/// Why a transaction was not committed.
+pub(super) enum Abort {
+    /// Some messages cannot run, and their [`Progress`] says why.
+    Messages,
+    /// A step or a handler failed.
+    Application(Error),
+    Store(Error),
+}
+
+impl From<Error> for Abort {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
+/// Runs the step before the transaction, for all messages at the same time.
+pub(super) async fn prepare<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+    parts: &Parts<B, S>,
+    shard: &Shard<S>,
+    application: &A,
+    jobs: &mut [Job<T>],
+) -> Result<(), Abort> {
+    let mut steps = Vec::new();
+    for job in &mut *jobs {
+        job.progress = Progress::Untouched;
+        match (&job.task, job.origin) {
+            (_, Origin::Broker(delivery)) if !parts.acks.is_current(delivery) => job.progress = Progress::Revoked,
+            (Task::Fail(error), _) => job.progress = Progress::Failed(error.clone()),
+            // Without a step, no code of the application runs, so it needs no guards.
+            (Task::Handle, _) if parts.options.step == Step::None => {
+                job.prepared = application.prepare(job.message()).await.ok();
+            }
+            (Task::Handle, _) if job.prepared.is_none() => {
+                steps.push(run_step(shard, application, &parts.options, job));
+            }
+            _ => {}
+        }
+    }
+    join_all(steps).await;
+    jobs.iter().try_for_each(|job| match &job.progress {
+        Progress::Untouched => Ok(()),
+        Progress::Failed(error) => Err(Abort::Application(error.clone())),
+        _ => Err(Abort::Messages),
+    })
+}
+
+/// Runs the step for one message. For a message from the store, it runs only as long as the lease is valid.
+async fn run_step<S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+    shard: &Shard<S>,
+    application: &A,
+    options: &Options,
+    job: &mut Job<T>,
+) {
+    let lease = job.message().lease();
+    let is_leased = job.origin == Origin::Store;
+    if is_leased && shard.leases.ends(lease).is_none() {
+        job.progress = Progress::LeaseLost;
+        return;
+    }
+    let _time = meter::time(shard.inbox.group(), "prepare");
+    tokio::select! {
+        biased;
+        result = guarded(options.handler_timeout, job.span.clone(), application.prepare(job.message())) => match result {
+            Ok(prepared) => job.prepared = Some(prepared),
+            Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
+        },
+        () = shard.leases.lost(lease), if is_leased => job.progress = Progress::LeaseLost,
+    }
+}
+
+/// Claims messages from the broker, and settles messages from the store. From then on, the transaction guards them.
+pub(super) async fn begin_and_claim<S: Transactions, T>(inbox: &Inbox<S>, jobs: &mut [Job<T>]) -> Result<S::Tx, Abort> {
+    let deliveries: Vec<Delivery> = jobs.iter().map(Job::delivery).collect();
+    let (tx, claims) = for_consumers::begin(inbox, &deliveries).await?;
+    for (job, claim) in jobs.iter_mut().zip(claims) {
+        job.progress = match claim {
+            Ok(Claim::New) => Progress::Claimed,
+            Ok(Claim::Duplicate(_)) => Progress::Duplicate,
+            Ok(Claim::InFlight(_)) if job.origin == Origin::Store => Progress::LeaseLost,
+            Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
+            Err(error) => Progress::Failed(error),
+        };
+    }
+    let lets_others_run = |job: &Job<T>| match job.progress {
+        Progress::Claimed | Progress::Duplicate => true,
+        Progress::InFlight(_) => job.can_return(),
+        _ => false,
+    };
+    if jobs.iter().all(lets_others_run) {
+        Ok(tx)
+    } else {
+        Err(roll_back(inbox, tx, Abort::Messages).await)
+    }
+}
+
+/// Lets the store take over the messages whose task that is, and those that have to wait for an earlier one.
+pub(super) async fn park<S: Transactions, T>(
+    inbox: &Inbox<S>,
+    tx: &mut S::Tx,
+    jobs: &mut [Job<T>],
+) -> Result<(), Abort> {
+    let Some(store) = inbox.store().pending() else {
+        return Ok(());
+    };
+    let keys = keys_to_check(jobs);
+    let mut blocked = HashSet::new();
+    if !keys.is_empty() {
+        blocked.extend(answer(inbox, store.blocked_keys(tx, inbox.group(), &keys)).await?);
+    }
+
+    let mut parked = Vec::new();
+    let mut rows = Vec::new();
+    for job in claimed(jobs) {
+        let why = match job.task {
+            Task::Park(why) => why,
+            _ if job.key().is_some_and(|key| blocked.contains(key)) => Parking::Unattempted,
+            _ => continue,
+        };
+        job.progress = Progress::Parked(why);
+        rows.push(row(&job.pending, why));
+        parked.push(job);
+    }
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let rows: Vec<(&PendingMessage, Duration)> = rows.iter().map(|(row, delay)| (row, *delay)).collect();
+    let stored = answer(inbox, store.park_batch(tx, &rows)).await?;
+    let mut result = Ok(());
+    for (job, _) in parked.into_iter().zip(stored).filter(|(_, is_stored)| !is_stored) {
+        // Another consumer holds a lease on the message, so the claim must not be committed.
+        job.progress = Progress::InFlight(None);
+        result = Err(Abort::Messages);
+    }
+    result
+}
+
+/// Returns the ordering keys of messages from the broker that are about to run.
+fn keys_to_check<T>(jobs: &[Job<T>]) -> Vec<String> {
+    let is_new = |job: &&Job<T>| {
+        matches!(
+            (job.origin, &job.task, &job.progress),
+            (Origin::Broker(_), Task::Handle, Progress::Claimed)
+        )
+    };
+    let keys: HashSet<&str> = jobs.iter().filter(is_new).filter_map(Job::key).collect();
+    keys.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns a message as the store keeps it, and the time until it is due.
+fn row(message: &PendingMessage, why: Parking) -> (PendingMessage, Duration) {
+    let attempts = message.message.attempt;
+    let (state, attempts, delay) = match why {
+        Parking::Retry(delay) => (PendingState::Waiting, attempts, delay),
+        Parking::Dead => (PendingState::Dead, attempts, Duration::ZERO),
+        Parking::Suspect => (PendingState::Running, 0, Duration::ZERO),
+        Parking::Unattempted => (PendingState::Waiting, 0, Duration::ZERO),
+    };
+    let mut row = message.clone();
+    row.state = state;
+    row.message.attempt = attempts;
+    (row, delay)
+}
+
+/// Runs the handler for the claimed messages, and stops at its first error.
+pub(super) async fn handle<S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+    inbox: &Inbox<S>,
+    application: &A,
+    options: &Options,
+    tx: &mut S::Tx,
+    jobs: &mut [Job<T>],
+) -> Result<(), Abort> {
+    for call in claimed(jobs).chunks_mut(A::MESSAGES_PER_CALL) {
+        let span = if let [job] = call {
+            job.span.clone()
+        } else {
+            tracing::info_span!("batch", group = %inbox.group(), messages = call.len())
+        };
+        let messages: Vec<&Message> = call.iter().map(|job| job.message()).collect();
+        let prepared: Vec<&T> = call.iter().filter_map(|job| job.prepared.as_ref()).collect();
+        let _time = meter::time(inbox.group(), "handle");
+        if let Err(error) = guarded(
+            options.handler_timeout,
+            span,
+            application.handle(tx, &messages, &prepared),
+        )
+        .await
+        {
+            let (positions, cause) = FailedAt::split(error);
+            let error = classify(inbox, cause);
+            let is_single = call.len() == 1;
+            for (position, job) in call.iter_mut().enumerate() {
+                let has_failed = is_single || positions.contains(&position);
+                job.progress = if has_failed {
+                    Progress::Failed(error.clone())
+                } else {
+                    Progress::Started
+                };
+            }
+            return Err(Abort::Application(error));
+        }
+        for job in call {
+            job.progress = Progress::Handled;
+        }
+    }
+    Ok(())
+}
+
+fn claimed<T>(jobs: &mut [Job<T>]) -> Vec<&mut Job<T>> {
+    jobs.iter_mut()
+        .filter(|job| matches!(job.progress, Progress::Claimed))
+        .collect()
+}
+
+pub(super) async fn commit<S: Transactions, T>(inbox: &Inbox<S>, tx: S::Tx, jobs: &[Job<T>]) -> Result<(), Abort> {
+    if jobs
+        .iter()
+        .any(|job| matches!(job.progress, Progress::Handled | Progress::Parked(_)))
+    {
+        return Ok(for_consumers::commit(inbox, tx).await?);
+    }
+    // Nothing was written, so the records of the duplicates were committed before.
+    let _ = for_consumers::roll_back(inbox, tx).await;
+    Ok(())
+}
+
+/// Rolls back. Returns `abort`, unless the rollback shows a deeper cause.
+pub(super) async fn roll_back<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx, abort: Abort) -> Abort {
+    match (for_consumers::roll_back(inbox, tx).await, abort) {
+        (Err(ended), Abort::Application(cause))
+            if matches!(ended.kind(), ErrorKind::TransactionEnded | ErrorKind::Conflict) =>
+        {
+            Abort::Store(ended.with_source(cause))
+        }
+        // The handler failed because the transaction's own connection broke.
+        (Err(broken), Abort::Application(cause)) if broken.is_retryable() && has_temporary_cause(&cause) => {
+            Abort::Store(broken)
+        }
+        (_, abort) => abort,
+    }
+}
+
+pub(super) fn has_temporary_cause(error: &Error) -> bool {
+    error.downcast_ref().is_some_and(Error::is_retryable)
+}

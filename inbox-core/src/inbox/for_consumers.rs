@@ -1,0 +1,74 @@
+//! The steps of a transaction, for authors of consumers. Applications use [`Inbox::process`] instead.
+//!
+//! These functions ignore the inbox's retry policy and time limit, and do not count messages in the [metrics](meter).
+//! Each waits ten seconds longer than the store's [`longest_wait`](Transactions::longest_wait) for an answer. They are
+//! as cancel safe as the methods of the store that they call.
+
+use std::time::Duration;
+
+use super::process::attempts::Deadline;
+pub use crate::telemetry::meter;
+use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};
+
+/// Begins a transaction, and claims messages in it. Returns one answer per delivery, in the same order.
+///
+/// A delivery [with a lease](Delivery::with_lease) is [settled](crate::Pending::settle). Its answer is
+/// [`Claim::InFlight`] if the lease is lost. If an id occurs twice, the second answer is [`Claim::Duplicate`], which
+/// holds only if the transaction commits.
+///
+/// # Errors
+///
+/// Returns the errors of [`Transactions::begin`] and [`Inbox::try_claim_batch`], after a rollback.
+pub async fn begin<S: Transactions>(inbox: &Inbox<S>, deliveries: &[Delivery]) -> Result<(S::Tx, Vec<Result<Claim>>)> {
+    Ok(inbox.begin(deliveries, deadline(inbox)).await?)
+}
+
+/// Commits a transaction.
+///
+/// # Errors
+///
+/// Returns the errors of [`Transactions::commit`], and [`ErrorKind::OutcomeUnknown`] if the store does not answer.
+pub async fn commit<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx) -> Result<()> {
+    Ok(inbox.commit(tx, deadline(inbox)).await?)
+}
+
+/// Rolls back a transaction. Waits only five seconds, because the store can continue in the background.
+///
+/// # Errors
+///
+/// Returns the errors of [`Transactions::rollback`], and [`ErrorKind::Unavailable`] if the store does not answer.
+pub async fn roll_back<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx) -> Result<()> {
+    inbox.roll_back(tx).await
+}
+
+/// Waits for any other call of the store.
+///
+/// # Errors
+///
+/// Returns the error of `call`, or [`ErrorKind::Unavailable`] if the store does not answer.
+pub async fn answer<S: Transactions, T>(inbox: &Inbox<S>, call: impl Future<Output = Result<T>>) -> Result<T> {
+    deadline(inbox).answer(call, ErrorKind::Unavailable).await
+}
+
+/// Returns the record of a message if the message is not pending.
+///
+/// # Errors
+///
+/// Returns the errors of [`begin`], and [`ErrorKind::Unsupported`] if the store does not keep pending messages.
+pub async fn find_processed<S: Transactions>(inbox: &Inbox<S>, delivery: Delivery) -> Result<Option<Processed>> {
+    answer(inbox, inbox.find_processed(delivery)).await
+}
+
+/// Ends the leases of distinct messages without counting their attempts.
+///
+/// # Errors
+///
+/// Returns the errors of [`Pending::release_batch`](crate::Pending::release_batch). The leases then expire.
+pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Result<()> {
+    let released = inbox.pending()?.release_batch(inbox.group(), leases);
+    answer(inbox, released).await.map(drop)
+}
+
+fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {
+    Deadline::after(Duration::MAX, inbox.store().longest_wait())
+}

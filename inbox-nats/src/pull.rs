@@ -1,0 +1,255 @@
+//! [`Puller`]: requests messages within the limits of the server.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use async_nats::jetstream::Message;
+use async_nats::jetstream::consumer::{Config, Info, PullConsumer};
+use async_nats::jetstream::context::ConsumerInfoErrorKind;
+use futures_util::StreamExt;
+use inbox_consumer::FetchLimit;
+use inbox_core::{BoxError, Error, ErrorKind, Result};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::receipt::REPLY;
+
+/// How long a request waits for a message. It is short, because at `max_ack_pending` the server keeps a request open
+/// that already has some messages.
+pub(crate) const WAIT: Duration = Duration::from_millis(100);
+
+/// The most bytes in one request. The server drops a client for which it has to buffer 64 MiB.
+const MAX_BYTES: usize = 8 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Puller {
+    consumer: PullConsumer,
+    limits: Mutex<Limits>,
+    unreadable: Mutex<Unreadable>,
+    last_delivery: Mutex<Option<u64>>,
+}
+
+/// What one request asks for.
+#[derive(Debug, Clone, Copy)]
+struct Limits {
+    messages: usize,
+    /// 0 means no limit.
+    bytes: usize,
+    wait: Duration,
+}
+
+/// Whether the stream contains a message with a header that is not UTF-8. async-nats closes the connection at each of its
+/// deliveries, which also loses the messages after it.
+#[derive(Debug, Clone, Copy)]
+enum Unreadable {
+    NoSign,
+    /// A request got no answer when the consumer had this ack floor and had made this many deliveries.
+    Possible {
+        ack_floor: u64,
+        deliveries: u64,
+    },
+    /// It happened again at the same ack floor, so messages are fetched one by one until this time.
+    Likely {
+        until: Instant,
+    },
+}
+
+/// How a request ended.
+enum End {
+    Complete,
+    /// The server ended it with an error. It also does so if the next message exceeds the request's bytes.
+    Refused(BoxError),
+    Silent,
+}
+
+impl Limits {
+    fn of(config: &Config) -> Self {
+        let limit = |setting: i64| {
+            usize::try_from(setting)
+                .ok()
+                .filter(|limit| *limit > 0)
+                .unwrap_or(usize::MAX)
+        };
+        Self {
+            messages: limit(config.max_batch)
+                .min(limit(config.max_ack_pending))
+                .min(i32::MAX as usize),
+            bytes: limit(config.max_bytes).min(MAX_BYTES),
+            wait: if config.max_expires.is_zero() {
+                WAIT
+            } else {
+                config.max_expires.min(WAIT)
+            },
+        }
+    }
+}
+
+impl Puller {
+    pub(crate) fn new(consumer: PullConsumer) -> Self {
+        let limits = Mutex::new(Limits::of(&consumer.cached_info().config));
+        Self {
+            consumer,
+            limits,
+            unreadable: Mutex::new(Unreadable::NoSign),
+            last_delivery: Mutex::new(None),
+        }
+    }
+
+    /// Returns `STREAM.CONSUMER`.
+    pub(crate) fn name(&self) -> String {
+        let info = self.consumer.cached_info();
+        format!("{}.{}", info.stream_name, info.name)
+    }
+
+    /// Returns how long the server waits for an acknowledgement. If the consumer has a backoff, the server ignores
+    /// `ack_wait`.
+    pub(crate) fn ack_waits(&self) -> RangeInclusive<Duration> {
+        let Config { backoff, ack_wait, .. } = &self.consumer.cached_info().config;
+        *backoff.iter().min().unwrap_or(ack_wait)..=*backoff.iter().max().unwrap_or(ack_wait)
+    }
+
+    pub(crate) fn is_one_by_one(&self) -> bool {
+        matches!(*self.unreadable.lock(), Unreadable::Likely { until } if Instant::now() < until)
+    }
+
+    /// Waits briefly for a message, and returns all that are available then.
+    pub(crate) async fn pull(&self, limit: FetchLimit) -> Result<Vec<Message>> {
+        let mut limits = *self.limits.lock();
+        limits.messages = if self.is_one_by_one() {
+            1
+        } else {
+            limits.messages.min(limit.messages)
+        };
+        limits.bytes = limits.bytes.min(limit.bytes);
+        let mut messages = Vec::new();
+        let mut end = self.request(limits, &mut messages).await;
+        if messages.is_empty() && matches!(end, End::Refused(_)) {
+            // The next message is too large for the request, or the consumer's limits have changed.
+            let wait = Limits::of(&self.info().await?.config).wait;
+            end = self
+                .request(
+                    Limits {
+                        messages: 1,
+                        bytes: 0,
+                        wait,
+                    },
+                    &mut messages,
+                )
+                .await;
+        }
+        if let Some(last) = messages.last() {
+            *self.last_delivery.lock() = delivery_number(last);
+        }
+        let error = match end {
+            End::Complete => return Ok(messages),
+            End::Refused(_) if !messages.is_empty() => return Ok(messages),
+            End::Refused(error) => {
+                let text = format!(
+                    "the NATS server refused a request for messages of {}: {error}",
+                    self.name()
+                );
+                Error::new(ErrorKind::Unavailable, text).with_source(error)
+            }
+            End::Silent => self.explain_silence().await,
+        };
+        if messages.is_empty() { Err(error) } else { Ok(messages) }
+    }
+
+    async fn request(&self, limits: Limits, messages: &mut Vec<Message>) -> End {
+        let bytes = if limits.messages == 1 { 0 } else { limits.bytes };
+        let request = self
+            .consumer
+            .fetch()
+            .max_messages(limits.messages)
+            .max_bytes(bytes)
+            .expires(limits.wait);
+        let mut batch = match timeout(REPLY, request.messages()).await {
+            Ok(Ok(batch)) => batch,
+            Ok(Err(error)) => return End::Refused(error.into()),
+            Err(_elapsed) => return End::Silent,
+        };
+        loop {
+            let next = tokio::select! {
+                biased;
+                next = timeout(limits.wait + REPLY, batch.next()) => next,
+                true = self.has_expired(limits.wait, messages.last()) => return End::Complete,
+            };
+            match next {
+                Ok(Some(Ok(message))) => messages.push(message),
+                Ok(Some(Err(error))) => return End::Refused(error),
+                Ok(None) => return End::Complete,
+                Err(_elapsed) => return End::Silent,
+            }
+        }
+    }
+
+    /// Returns whether an overdue request is gone without losing a delivery. nats-server 2.9 sends no answer if a request
+    /// expires just when it has a message for it.
+    async fn has_expired(&self, wait: Duration, last: Option<&Message>) -> bool {
+        sleep(wait + WAIT).await;
+        // Only once without a message, so that missing permissions are still reported.
+        let Some(seen) = last
+            .and_then(delivery_number)
+            .or_else(|| self.last_delivery.lock().take())
+        else {
+            return false;
+        };
+        self.info()
+            .await
+            .is_ok_and(|info| info.num_waiting == 0 && info.delivered.consumer_sequence == seen)
+    }
+
+    async fn explain_silence(&self) -> Error {
+        let info = match self.info().await {
+            Ok(info) => info,
+            Err(error) => return error,
+        };
+        let (floor, made) = (info.ack_floor.stream_sequence, info.delivered.consumer_sequence);
+        let mut unreadable = self.unreadable.lock();
+        let is_repeated = match *unreadable {
+            Unreadable::NoSign => false,
+            Unreadable::Possible { ack_floor, deliveries } => ack_floor == floor && deliveries < made,
+            Unreadable::Likely { until } => Instant::now() < until,
+        };
+        *unreadable = match (info.num_ack_pending, is_repeated) {
+            (0, _) => Unreadable::NoSign,
+            (_, false) => Unreadable::Possible {
+                ack_floor: floor,
+                deliveries: made,
+            },
+            (_, true) => Unreadable::Likely {
+                until: Instant::now() + 2 * *self.ack_waits().start() + REPLY,
+            },
+        };
+        let text = format!(
+            "the NATS server did not deliver messages; if this repeats, check that this user may publish to \
+             $JS.API.CONSUMER.MSG.NEXT.{} and subscribe to _INBOX.>, and delete messages whose headers are not UTF-8",
+            self.name()
+        );
+        Error::new(ErrorKind::Unavailable, text)
+    }
+
+    /// Returns the consumer's current state, and adopts its limits.
+    pub(crate) async fn info(&self) -> Result<Info> {
+        let info = self.consumer.get_info().await.map_err(|error| {
+            let Info { stream_name, name, .. } = self.consumer.cached_info();
+            let (kind, text) = match error.kind() {
+                ConsumerInfoErrorKind::NotFound | ConsumerInfoErrorKind::StreamNotFound => (
+                    ErrorKind::Broker,
+                    format!("the consumer {name} of stream {stream_name} was deleted; create it again"),
+                ),
+                _ => (
+                    ErrorKind::Unavailable,
+                    format!("the NATS server is unavailable: {error}"),
+                ),
+            };
+            Error::new(kind, text).with_source(error)
+        })?;
+        *self.limits.lock() = Limits::of(&info.config);
+        Ok(info)
+    }
+}
+
+fn delivery_number(message: &Message) -> Option<u64> {
+    message.info().ok().map(|info| info.consumer_sequence)
+}
