@@ -60,8 +60,8 @@ Exit codes:
 #[derive(Args)]
 #[command(next_help_heading = "Options of all commands")]
 pub(crate) struct Global {
-    /// postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH or redis://HOST
-    /// [default: INBOX_STORE]
+    /// postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH, redis://HOST,
+    /// redis+sentinel://HOST,HOST/NAME or redis+cluster://HOST,HOST [default: INBOX_STORE]
     #[arg(long, global = true, value_name = "URL")]
     store: Option<String>,
 

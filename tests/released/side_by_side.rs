@@ -65,14 +65,18 @@ async fn wait_for(deployment: &Deployment, processes: &mut [Process], remaining:
 #[tokio::test]
 async fn the_command_refuses_released_data_until_it_has_migrated_it() {
     for store in Store::one_of_each() {
+        // In Redis, both versions have the same keys.
+        let needs_migration = !store.url().starts_with("redis");
         let deployment = Deployment::start(store).await;
         deployment.billing(Released, "--poison 50").output().unwrap();
         let dead_letters = succeed(deployment.inbox(Released, "pending list --json"));
         assert_eq!(dead_letters.lines().count(), 1);
 
-        assert_fails(&deployment.inbox(Today, "stats").output().unwrap(), "`inbox setup`");
-        let migrated = succeed(deployment.inbox(Today, "setup"));
-        assert!(migrated.contains("from schema version 2 to "), "{migrated}");
+        if needs_migration {
+            assert_fails(&deployment.inbox(Today, "stats").output().unwrap(), "`inbox setup`");
+            let migrated = succeed(deployment.inbox(Today, "setup"));
+            assert!(migrated.contains("from schema version 2 to "), "{migrated}");
+        }
         assert_eq!(succeed(deployment.inbox(Released, "pending list --json")), dead_letters);
 
         succeed(deployment.inbox(Today, "pending retry --all --no-wait"));

@@ -7,6 +7,7 @@ mod errors;
 mod exec;
 mod store;
 mod terminal;
+mod upgrade;
 
 /// Makes each function a test that runs on a store of each kind. The stores take turns with waiting, so they run at the
 /// same time.
