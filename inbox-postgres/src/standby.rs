@@ -60,7 +60,7 @@ fn confirmation() -> String {
 /// Extends statements that end with `COMMIT`, so that they confirm the commit in the same round trip.
 pub(crate) fn confirmed(commit: &str) -> String {
     format!(
-        "{commit} AND CHAIN; SAVEPOINT confirm; {}; ROLLBACK TO SAVEPOINT confirm; COMMIT",
+        "{commit} AND CHAIN; SAVEPOINT confirm; {}; ROLLBACK TO confirm; RELEASE confirm; COMMIT",
         confirmation()
     )
 }

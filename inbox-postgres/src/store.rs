@@ -17,7 +17,7 @@ use crate::driver::{Cause, Connection, Pool, Query, Row};
 use crate::error;
 use crate::identity::HAS_STANDBYS;
 use crate::interrupt::Interrupter;
-use crate::sql::{Names, Statements};
+use crate::sql::{Names, PLAN_WITH_INDEXES, Statements};
 use crate::standby::Standbys;
 use crate::tx::PostgresTx;
 
@@ -76,6 +76,8 @@ pub(crate) struct Shared {
     setup: String,
     /// The same for a task of the store itself.
     pub(crate) read_committed: String,
+    /// The same for a task that changes pending messages.
+    pub(crate) with_indexes: String,
     /// A statement that repeats the settings of the pool's connections.
     pub(crate) session: OnceLock<String>,
     pub(crate) renewals: Spare,
@@ -135,7 +137,11 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Runs a query in a separate transaction.
     pub(crate) async fn run(&self, query: Query<'_>) -> Result<Vec<Row>> {
-        let mut tx = self.begin_read_committed().await?;
+        self.run_with(&self.shared.read_committed, query).await
+    }
+
+    pub(crate) async fn run_with(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
+        let mut tx = self.begin_with(setup).await?;
         let rows = tx.rows(query).await?;
         self.commit(tx).await?;
         Ok(rows)
@@ -302,10 +308,12 @@ impl<P> Builder<P> {
         // PostgreSQL takes 0 for no timeout.
         let lock_timeout = self.longest_wait.as_millis().clamp(1, i32::MAX as u128);
         let setup = format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox");
+        let read_committed = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {setup}");
         Ok(PostgresInbox {
             sql: Arc::new(Statements::new(names, self.partitions)),
             shared: Arc::new(Shared {
-                read_committed: format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {setup}"),
+                with_indexes: format!("{read_committed}; {PLAN_WITH_INDEXES}"),
+                read_committed,
                 setup,
                 session: OnceLock::new(),
                 renewals: Spare::default(),

@@ -124,7 +124,7 @@ impl<P: Pool> Pending for PostgresInbox<P> {
 
     async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
         let release = self.on_leases(&self.sql.pending.release, group, leases);
-        were_returned(leases, self.run(release).await?)
+        were_returned(leases, self.run_with(&self.shared.with_indexes, release).await?)
     }
 
     async fn blocked_keys(
@@ -213,7 +213,7 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Runs a query that returns the changed row. Returns whether there was one.
     async fn change(&self, query: Query<'_>) -> Result<bool> {
-        Ok(!self.run(query).await?.is_empty())
+        Ok(!self.run_with(&self.shared.with_indexes, query).await?.is_empty())
     }
 
     /// Runs a query for operators. Fails if messages may be in tables of another version, where it would miss them.

@@ -32,7 +32,7 @@ impl<P: Pool> PostgresInbox<P> {
     /// Like [`run`](Self::run), but does not wait for an exhausted pool.
     pub(super) async fn run_urgently(&self, query: Query<'_>) -> Result<Vec<Row>> {
         let mut errand = Errand {
-            setup: &self.shared.read_committed,
+            setup: &self.shared.with_indexes,
             query,
             end: "COMMIT",
         };

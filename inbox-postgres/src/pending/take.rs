@@ -6,14 +6,12 @@ use super::row::{read, state};
 use crate::backlog::Sweep;
 use crate::connection::one;
 use crate::driver::Pool;
-use crate::sql::PLAN_WITH_INDEXES;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
 impl<P: Pool> PostgresInbox<P> {
     pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        let setup = format!("{}; {PLAN_WITH_INDEXES}", self.shared.read_committed);
-        let mut tx = self.begin_with(&setup).await?;
+        let mut tx = self.begin_with(&self.shared.with_indexes).await?;
         self.remember_session(&mut tx).await?;
         let mut taken = self.lease_due(&mut tx, group, take).await?;
         let sweep = self.shared.backlog.sweep(group);

@@ -11,7 +11,12 @@ mod upkeep;
 pub(crate) use claim::fingerprint;
 pub(crate) use names::Names;
 pub(crate) use schema::{SETUP_LOCK, Step};
-pub(crate) use take::PLAN_WITH_INDEXES;
+
+/// Settings for transactions that change pending messages. A backlog grows faster than the table's statistics follow,
+/// and reading indexes in their order is right at every size.
+pub(crate) const PLAN_WITH_INDEXES: &str = "\
+SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; \
+SET LOCAL plan_cache_mode = force_generic_plan";
 
 /// All statements of one store.
 pub(crate) struct Statements {

@@ -12,12 +12,6 @@
 use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, POSIX, queue, set_behind};
 use super::names::{Names, regclass};
 
-/// Settings for the transaction of these statements. A backlog grows faster than the table's statistics follow, and
-/// reading indexes in their order is right at every size.
-pub(crate) const PLAN_WITH_INDEXES: &str = "\
-SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; \
-SET LOCAL plan_cache_mode = force_generic_plan";
-
 pub(crate) struct TakeSql {
     /// Takes the group, the limit, the limit per key, and the lease. Returns whole messages and their previous state.
     pub(crate) take: String,

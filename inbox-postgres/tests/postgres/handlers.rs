@@ -92,7 +92,7 @@ async fn early_end_says_what_is_stored<D: Driver>(scene: Scene<D>) {
     let store = scene.inbox.store();
     for (sql, expected, effects) in [
         ("COMMIT", EarlyEnd::Committed, 2),
-        ("COMMIT AND CHAIN", EarlyEnd::PartlyCommitted, 1),
+        ("COMMIT; BEGIN", EarlyEnd::PartlyCommitted, 1),
         ("COMMIT; BEGIN; SELECT 1 / 0", EarlyEnd::PartlyCommitted, 1),
         ("ROLLBACK; BEGIN", EarlyEnd::RolledBack, 0),
     ] {

@@ -148,6 +148,16 @@ async fn settling_a_batch_takes_one_round_trip() {
 /// Counts the rows that the server reads, which does not depend on the machine's load. `shape` returns the key and the
 /// delay of each message.
 async fn assert_backlog_is_not_read(shape: fn(u32) -> (u32, Duration)) {
+    // The server's statistics are missing, or those of a table with a single dead letter of another group.
+    let dead_letter = "INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token) \
+                       VALUES (md5('')::uuid, 'shipping', 'dead', 1, 1); ANALYZE inbox_pending";
+    tokio::join!(
+        assert_few_rows_are_read("", shape),
+        assert_few_rows_are_read(dead_letter, shape)
+    );
+}
+
+async fn assert_few_rows_are_read(history: &str, shape: fn(u32) -> (u32, Duration)) {
     const ROWS_READ: &str = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables \
                              WHERE relid = 'inbox_pending'::regclass";
     let database = Database::new(1).await;
@@ -169,10 +179,8 @@ async fn assert_backlog_is_not_read(shape: fn(u32) -> (u32, Duration)) {
         inbox.store().release_batch(inbox.group(), &leases).await.unwrap();
         take_and_settle(&inbox, 10, 10).await.len()
     };
-    // The server's statistics and plans are those of a table with a single dead letter of another group.
-    let dead_letter = "INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token) \
-                       VALUES (md5('')::uuid, 'shipping', 'dead', 1, 1); ANALYZE inbox_pending";
-    database.run(dead_letter).await;
+    database.run(history).await;
+    // The server keeps the plans of these rounds.
     for round in 0..8 {
         work(&format!("early {round}")).await;
     }
@@ -186,7 +194,7 @@ async fn assert_backlog_is_not_read(shape: fn(u32) -> (u32, Duration)) {
         assert_eq!(work(statistics).await, 10);
         let read = database.statistic(ROWS_READ).await - before;
         // Each of the two takes may sweep 1,000 keys.
-        assert!((10..3_000).contains(&read), "{statistics}: {read} rows");
+        assert!((10..3_000).contains(&read), "{history} {statistics}: {read} rows");
     }
 }
 
