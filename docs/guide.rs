@@ -18,6 +18,8 @@ macro_rules! pages {
 pages! {
     Introduction: "introduction.md",
     GettingStarted: "getting-started.md",
+    Architecture: "architecture.md",
+    Performance: "performance.md",
     Consumer: "consumer.md",
     Processing: "processing.md",
     OwnTransaction: "own-transaction.md",

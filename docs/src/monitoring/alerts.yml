@@ -54,3 +54,23 @@ groups:
             Another consumer may have repeated calls to other services, such as payments. First, check whether a
             consumer was frozen or out of CPU time, or could not reach the database. If neither is the case, use longer
             leases.
+
+      - alert: InboxMessageNotStored
+        expr: sum by (messaging_consumer_group_name) (increase(inbox_not_stored_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: the store refuses a failed message"
+          description: >-
+            The broker keeps the message, and later ones with its ordering key wait. First, read the consumer's errors
+            "cannot store the message". They name the message and the limit of the database.
+
+      - alert: InboxOutOfOrder
+        expr: sum by (messaging_consumer_group_name) (increase(inbox_out_of_order_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: messages may be out of order"
+          description: >-
+            No effect is lost or repeated. First, read the consumer's warnings "the message may be processed out of
+            order", and check the data that belongs to these messages.

@@ -1,0 +1,125 @@
+//! Measures the `Consumer` from JetStream to a row per message in PostgreSQL.
+//!
+//! ```text
+//! cargo bench --features nats,postgres --bench nats                  # everything
+//! cargo bench --features nats,postgres --bench nats -- order retries # or: pipeline, loop, latency, memory
+//! ```
+//!
+//! The programs of a comparison take turns on the same servers. Each figure is the median over all rounds.
+
+#![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
+
+mod by_hand;
+mod consumers;
+mod latency;
+mod memory;
+mod setup;
+
+use inbox_test_servers::{Nats, Postgres};
+
+use self::by_hand::Records;
+use self::consumers::Slow;
+use self::setup::Setup;
+
+const ROUNDS: usize = 5;
+
+#[derive(Debug, Clone, Copy)]
+enum Program {
+    /// Handwritten and without an inbox, with batches of this size.
+    Loop(usize),
+    Pipeline(Records),
+    Consumer {
+        batch: usize,
+        prefetch: usize,
+    },
+    BatchConsumer,
+    SlowConsumer(Slow),
+}
+
+#[tokio::main]
+async fn main() {
+    let names: Vec<String> = std::env::args().skip(1).filter(|name| name != "--bench").collect();
+    if let [mode, nats, postgres, messages] = &names[..] {
+        if mode == memory::CHILD {
+            return memory::child(nats, postgres, messages.parse().unwrap()).await;
+        }
+    }
+    let is_wanted = |name: &str| names.is_empty() || names.iter().any(|wanted| wanted == name);
+    let (nats, postgres) = (Nats::start(), Postgres::start());
+    let setup = Setup::connect(&nats.url(), &postgres.url()).await;
+    let pipelines = [
+        Program::Pipeline(Records::Written),
+        Program::BatchConsumer,
+        Program::Pipeline(Records::None),
+    ];
+    // The loop's client fetches 200 messages ahead. The consumer's default is one batch.
+    let loops = |batch| {
+        [
+            Program::Loop(batch),
+            Program::Consumer { batch, prefetch: batch },
+            Program::Consumer { batch, prefetch: 200 },
+        ]
+    };
+
+    if is_wanted("pipeline") {
+        compare(&setup, 50_000, &pipelines).await;
+    }
+    if is_wanted("loop") {
+        compare(&setup, 10_000, &loops(100)).await;
+        compare(&setup, 2_000, &loops(1)).await;
+    }
+    if is_wanted("order") {
+        compare(
+            &setup,
+            2_000,
+            &[Slow::Unordered, Slow::Ordered].map(Program::SlowConsumer),
+        )
+        .await;
+    }
+    if is_wanted("retries") {
+        compare(&setup, 320, &[Slow::New, Slow::Retries].map(Program::SlowConsumer)).await;
+    }
+    if is_wanted("latency") {
+        println!("with 1 ms of latency to the database\n");
+        let remote = Setup::connect(&nats.url(), &latency::url_of(&postgres)).await;
+        compare(&remote, 50_000, &pipelines).await;
+        compare(&remote, 500, &loops(100)).await;
+        compare(&remote, 100, &loops(1)).await;
+    }
+    if is_wanted("memory") {
+        memory::compare(&setup, &nats.url(), &postgres.url()).await;
+    }
+}
+
+/// Prints the rate of each program, and its ratio to that of the first one.
+async fn compare(setup: &Setup, messages: u32, programs: &[Program]) {
+    setup.publish(messages).await;
+    let mut rounds = vec![vec![0.0; programs.len()]; ROUNDS];
+    for (round, rates) in rounds.iter_mut().enumerate() {
+        for turn in 0..programs.len() {
+            let which = (round + turn) % programs.len();
+            let work = setup.work(messages).await;
+            let time = match programs[which] {
+                Program::Loop(batch) => by_hand::simple_loop(&work, batch).await,
+                Program::Pipeline(records) => by_hand::pipeline(&work, records).await,
+                Program::Consumer { batch, prefetch } => consumers::one_by_one(&work, batch, prefetch).await,
+                Program::BatchConsumer => consumers::whole_batches(&work).await,
+                Program::SlowConsumer(slow) => consumers::slow(&work, slow).await,
+            };
+            work.check_and_clear().await;
+            rates[which] = f64::from(messages) / time.as_secs_f64();
+        }
+    }
+    for (which, program) in programs.iter().enumerate() {
+        let rate = median(rounds.iter().map(|rates| rates[which]));
+        let ratio = median(rounds.iter().map(|rates| rates[which] / rates[0]));
+        println!("{:<42} {rate:>8.0}/s {ratio:>6.2}", format!("{program:?}"));
+    }
+    println!();
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
