@@ -134,8 +134,8 @@ impl Upkeep for Shards {
         Ok(self.each(|store| store.forget(key)).await?.contains(&true))
     }
 
-    async fn purge(&self, purge: &Purge) -> Result<Purged> {
-        self.each(|store| store.purge(purge)).await?;
+    /// Does nothing, because the records of each shard expire.
+    async fn purge(&self, _purge: &Purge) -> Result<Purged> {
         Ok(Purged::default())
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, ErrorKind, Purge, Result, to_ticks};
+use inbox_core::{ConsumerGroup, ErrorKind, Result, to_ticks};
 use redis::cmd;
 
 use crate::record::MICROSECOND;
@@ -12,8 +12,9 @@ use crate::shared::Shared;
 
 pub(crate) const MAX_RETENTION: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
 
-/// If a pass over the records takes longer than this, no process repeats it for a while.
-const SLOW: Duration = Duration::from_secs(5);
+/// Passes over the records are repeated, because processes with a shorter retention may have written more. After a pass
+/// that takes longer than this, all processes skip them for a while.
+const SLOW: Duration = Duration::from_secs(1);
 
 /// Raises the retention of a group's new and existing records.
 pub(crate) async fn raise(shared: &Shared, group: &ConsumerGroup, retention: Duration) -> Result<()> {
@@ -29,17 +30,6 @@ pub(crate) async fn raise(shared: &Shared, group: &ConsumerGroup, retention: Dur
         Err(error) if error.kind() == ErrorKind::Denied && retention == shared.retention => Ok(()),
         extended => extended,
     }
-}
-
-/// Extends the records that processes with a shorter retention have written meanwhile, as in a rolling deployment.
-pub(crate) async fn repeat(shared: &Shared, purge: &Purge) -> Result<()> {
-    let retentions = shared.group_retentions.read().clone();
-    for (group, retention) in retentions {
-        if purge.is_of(group.as_str()) {
-            raise(shared, &group, retention).await?;
-        }
-    }
-    Ok(())
 }
 
 async fn extend(shared: &Shared, group: &ConsumerGroup) -> Result<()> {

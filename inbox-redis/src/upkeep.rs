@@ -63,10 +63,8 @@ impl Upkeep for RedisInbox {
         self.change_durably(key, &forget).await
     }
 
-    /// Deletes nothing, because Redis deletes each record after the [retention](crate::Builder::retention). Applies an
-    /// earlier [`keep_records_for`](Self::keep_records_for) to the records that other processes have written since.
-    async fn purge(&self, purge: &Purge) -> Result<Purged> {
-        retention::repeat(&self.shared, purge).await?;
+    /// Does nothing, because Redis deletes each record after the [retention](crate::Builder::retention).
+    async fn purge(&self, _purge: &Purge) -> Result<Purged> {
         Ok(Purged::default())
     }
 

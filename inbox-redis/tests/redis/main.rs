@@ -5,6 +5,7 @@
 mod commit;
 mod conformance;
 mod connection;
+mod consumer;
 mod outages;
 mod pending;
 mod proxy;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::{
     Acquired, BoxError, Delivery, ErrorKind, Fingerprint, InboxStore, Lease, Message, Outcome, Pending, PendingMessage,
-    PendingState, Purge, Take, Transactions, Upkeep,
+    PendingState, Take, Transactions, Upkeep,
 };
 use inbox_redis::redis::{InfoDict, cmd};
 use inbox_redis::{RedisInbox, RedisTx};
@@ -214,7 +214,7 @@ async fn longer_retention_applies_to_existing_and_new_records() {
     database
         .run_words(&format!("DEL {}:extended:group", database.prefix))
         .await;
-    store.purge(&Purge::older_than(MONTH)).await.unwrap();
+    store.keep_records_for(inbox.group(), MONTH).await.unwrap();
     assert!(lasts_a_month("", "other").await);
 }
 
