@@ -11,26 +11,33 @@ use inbox::nats::async_nats::jetstream::{self, Context, ErrorCode};
 use inbox::nats::async_nats::{ConnectOptions, ServerAddr};
 use inbox::{BoxError, Consumer, Error, Inbox, Message, Pending, PendingMessage, PendingState};
 
-use crate::{Args, Delivery, Ledger, Result, Tx, crash_if};
+use crate::{Args, Delivery, Ledger, Payload, Result, Tx, crash_if};
 
 /// The number of dead letters to read at a time.
 const PAGE: u32 = 100;
 
-pub(crate) async fn bill<L: Ledger>(inbox: &Inbox<L::Inbox>, url: &str, args: &Args) -> Result<()> {
+pub(crate) async fn bill<L: Ledger>(ledger: &L, inboxes: &[Inbox<L::Inbox>], url: &str, args: &Args) -> Result<()> {
     let context = jetstream::new(connect(url).await?);
     let consumer = consumer(&context, &args.stream, &args.durable).await?;
     if args.retry {
-        let dead = inbox.select_pending(PendingState::Dead, |_| true).await?;
-        for id in &dead {
-            inbox.retry(*id).await?;
+        let mut retried = 0;
+        for inbox in inboxes {
+            for id in inbox.select_pending(PendingState::Dead, |_| true).await? {
+                retried += usize::from(inbox.retry(id).await?);
+            }
         }
-        println!("{} dead letters retried", dead.len());
+        println!("{retried} dead letters retried");
     }
-    let (started, group) = (&AtomicUsize::new(0), inbox.group().as_str());
-    let (follow, waiting) = (args.follow, inbox.clone());
+    let (started, group) = (&AtomicUsize::new(0), args.group.as_str());
+    let (follow, waiting) = (args.follow, inboxes.to_vec());
+    let shard_of = ledger.shard_of();
     let drained = consumer.clone();
 
-    let counts = Consumer::new(JetStream::new(consumer)?, inbox.clone())
+    let counts = Consumer::new(JetStream::new(consumer)?, inboxes[0].clone())
+        // A message that is not an order becomes a dead letter in the first shard.
+        .sharded(inboxes.to_vec(), move |message| {
+            serde_json::from_slice(&message.payload).map_or(0, |order: Payload| shard_of(&order.customer_id))
+        })
         .batch(args.batch.map_or(100, usize::from))
         .concurrency(args.workers.get())
         // Short pauses, so that the example ends soon. The defaults suit most services.
@@ -66,7 +73,10 @@ pub(crate) async fn bill<L: Ledger>(inbox: &Inbox<L::Inbox>, url: &str, args: &A
         "{} processed, {} duplicates, {} failed attempts, {} dead letters",
         counts.processed, counts.duplicates, counts.failed, counts.dead
     );
-    let dead = dead_letters(inbox).await?;
+    let mut dead = Vec::new();
+    for inbox in inboxes {
+        dead.extend(dead_letters(inbox).await?);
+    }
     for PendingMessage { message, error, .. } in &dead {
         let (id, attempts) = (&message.original_id, message.attempt);
         eprintln!("dead letter: event {id} failed {attempts} times: {error}");
@@ -146,13 +156,16 @@ async fn consumer(context: &Context, stream: &str, durable: &str) -> Result<Pull
 }
 
 /// Returns when all messages are acknowledged, and no message is waiting in the store.
-async fn drained_and_retried<S: Pending>(consumer: &PullConsumer, inbox: &Inbox<S>) {
+async fn drained_and_retried<S: Pending>(consumer: &PullConsumer, inboxes: &[Inbox<S>]) {
     loop {
-        if let (Ok(info), Ok(pending)) = (consumer.get_info().await, inbox.count_pending().await) {
-            let at_the_server = info.num_pending + info.num_ack_pending as u64;
-            if at_the_server + pending.waiting + pending.running == 0 {
-                return;
-            }
+        let info = consumer.get_info().await;
+        let mut is_done = info.is_ok_and(|info| info.num_pending == 0 && info.num_ack_pending == 0);
+        for inbox in inboxes {
+            let pending = inbox.count_pending().await;
+            is_done &= pending.is_ok_and(|pending| pending.waiting + pending.running == 0);
+        }
+        if is_done {
+            return;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

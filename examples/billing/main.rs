@@ -59,7 +59,7 @@ struct Args {
     store: Option<String>,
 
     /// With Redis: spreads the customers over this many shards. The number cannot change later
-    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "nats")]
+    #[arg(long, value_name = "N", default_value = "1")]
     shards: usize,
 
     /// The consumer group. Each group processes every event once
@@ -186,7 +186,7 @@ async fn bill<L: Ledger>(ledger: L, args: &Args) -> Result<()> {
     match &args.nats {
         None => bill_from_file(&ledger, &inboxes, args).await?,
         #[cfg(feature = "nats")]
-        Some(url) => live::bill::<L>(&inboxes[0], url, args).await?,
+        Some(url) => live::bill(&ledger, &inboxes, url, args).await?,
         #[cfg(not(feature = "nats"))]
         Some(_) => return Err("this program was built without NATS; build it with --features nats".into()),
     }

@@ -17,3 +17,5 @@ mod payments;
 mod program;
 #[cfg(feature = "nats")]
 mod publish;
+#[cfg(all(feature = "nats", feature = "redis"))]
+mod shards;
