@@ -61,7 +61,7 @@ fn kind_of_number(number: u16) -> ErrorKind {
     match number {
         // ER_LOCK_DEADLOCK (also a conflict with another node of Galera), ER_CHECKREAD (MariaDB: the row changed after
         // the snapshot), ER_TABLE_DEF_CHANGED, ER_TRANSACTION_ROLLBACK_DURING_COMMIT (Group Replication)
-        1213 | 1020 | 1412 | 3101 | DOES_NOT_EXIST => ErrorKind::Conflict,
+        1213 | 1020 | 1412 | 3101 => ErrorKind::Conflict,
         // ER_LOCK_WAIT_TIMEOUT, ER_LOCK_NOWAIT, ER_QUERY_INTERRUPTED, and the time limits for statements of MySQL and
         // MariaDB
         1205 | 3572 | 1317 | 3024 | 1969 => ErrorKind::Busy,

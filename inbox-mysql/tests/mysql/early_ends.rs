@@ -1,6 +1,8 @@
 //! What the store reports if a transaction has ended before its commit or rollback.
 
-use inbox_core::{Delivery, EarlyEnd, Inbox, Outcome, Pending, Transactions};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use inbox_core::{Delivery, EarlyEnd, ErrorKind, Inbox, Outcome, Pending, Transactions};
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
 use sqlx::raw_sql;
 
@@ -8,7 +10,7 @@ use crate::database::{Database, Server, id, ids, process, write_effect};
 use crate::messages::work;
 use crate::sql::lease;
 
-async fn with_accounts() -> (Database, Inbox<MySqlInbox>) {
+pub(crate) async fn with_accounts() -> (Database, Inbox<MySqlInbox>) {
     let database = Database::new(3).await;
     let rows: Vec<String> = (1..100).map(|id| format!("({id}, 0)")).collect();
     database
@@ -22,7 +24,7 @@ async fn with_accounts() -> (Database, Inbox<MySqlInbox>) {
 }
 
 /// The server rolls back `tx`, because it has changed fewer rows than the other transaction.
-async fn lose_deadlock(database: &Database, tx: &mut MySqlTx) -> sqlx::Error {
+pub(crate) async fn lose_deadlock(database: &Database, tx: &mut MySqlTx) -> sqlx::Error {
     const FIRST: &str = "UPDATE accounts SET cents = cents + 1 WHERE id = 1";
     const OTHERS: &str = "UPDATE accounts SET cents = cents + 1 WHERE id > 10";
     let mut winner = database.pool.begin().await.unwrap();
@@ -122,4 +124,19 @@ async fn deadlock_after_an_early_commit_has_undone_later_changes() {
         Err::<(), _>(lose_deadlock(&database, tx).await)
     });
     assert_eq!(outcome.await.unwrap_err().early_end(), Some(EarlyEnd::PartlyCommitted));
+}
+
+#[tokio::test]
+async fn missing_procedures_functions_and_savepoints_are_not_conflicts() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    for sql in ["CALL missing()", "SELECT missing()", "ROLLBACK TO missing"] {
+        let runs = AtomicU32::new(0);
+        let outcome = inbox.process(id(sql), async |tx| {
+            runs.fetch_add(1, Ordering::SeqCst);
+            raw_sql(sql).execute(&mut **tx).await
+        });
+        assert_eq!(outcome.await.unwrap_err().kind(), ErrorKind::Handler, "{sql}");
+        assert_eq!(runs.into_inner(), 1, "{sql}");
+    }
 }

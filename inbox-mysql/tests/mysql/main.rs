@@ -4,6 +4,7 @@
 
 mod claims;
 mod conformance;
+mod consumer;
 mod database;
 mod early_ends;
 mod limits;
