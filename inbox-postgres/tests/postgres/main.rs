@@ -4,6 +4,7 @@
 
 mod claims;
 mod conformance;
+mod consumer;
 mod database;
 mod drivers;
 mod handlers;
