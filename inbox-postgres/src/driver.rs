@@ -74,8 +74,8 @@ pub trait Pool: Clone + Send + Sync + 'static {
         async move { conn.run(&format!("BEGIN; {setup}")).await }
     }
 
-    /// Begins a transaction in the same way as [`begin`](Self::begin), runs `insert` in the same round trip, and returns
-    /// the number of rows that it inserted.
+    /// Begins a transaction in the same way as [`begin`](Self::begin), runs `insert` in the same round trip, and
+    /// returns the number of rows that it inserted.
     ///
     /// The default implementation only begins the transaction, and returns `None`.
     #[deprecated(note = "the store calls `begin_with_query` instead, because it needs the inserted row")]
@@ -88,11 +88,11 @@ pub trait Pool: Clone + Send + Sync + 'static {
         async move { Self::begin(conn, setup).await.map(|()| None) }
     }
 
-    /// Begins a transaction in the same way as [`begin`](Self::begin), runs `query` in the same round trip, and returns its
-    /// row, if it has one. All columns are of the type `bigint`.
+    /// Begins a transaction in the same way as [`begin`](Self::begin), runs `query` in the same round trip, and returns
+    /// its row, if it has one. All columns are of the type `bigint`.
     ///
-    /// Override this method if the driver returns the rows of several statements. The default implementation only begins
-    /// the transaction, and returns `None`.
+    /// Override this method if the driver returns the rows of several statements. The default implementation only
+    /// begins the transaction, and returns `None`.
     fn begin_with_query(
         conn: &mut Self::Connection,
         setup: &str,
@@ -102,9 +102,9 @@ pub trait Pool: Clone + Send + Sync + 'static {
         async move { Self::begin(conn, setup).await.map(|()| None) }
     }
 
-    /// Opens a connection with the pool's options that does not count towards the pool's limit. The store uses it to renew
-    /// leases and to cancel statements while handlers occupy the pool. [`Connection::cause`] of the pool's connections must
-    /// understand its errors.
+    /// Opens a connection with the pool's options that does not count towards the pool's limit. The store uses it to
+    /// renew leases and to cancel statements while handlers occupy the pool. [`Connection::cause`] of the pool's
+    /// connections must understand its errors.
     ///
     /// The default implementation returns `None`, and the store then waits for the pool.
     fn open_spare(&self) -> impl Future<Output = Result<Option<SpareConnection>, BoxError>> + Send {

@@ -124,7 +124,9 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
             format!("another transaction conflicts with this one: {text}"),
         ),
         // program_limit_exceeded: the server has run out of transaction ids, and refuses writes until a vacuum
-        (ErrorKind::Unavailable, _) | (_, "54000") => (ErrorKind::Unavailable, format!("the database is unavailable: {text}")),
+        (ErrorKind::Unavailable, _) | (_, "54000") => {
+            (ErrorKind::Unavailable, format!("the database is unavailable: {text}"))
+        }
         (kind, _) => (kind, format!("a statement on the inbox's tables failed: {text}")),
     };
     Error::new(kind, message).with_source(error)
@@ -220,8 +222,8 @@ pub(crate) fn of_early_commit<C: Connection>(error: Error) -> Error {
     handler_ended_it(error.into()).with_early_end(EarlyEnd::PartlyCommitted)
 }
 
-/// Returns whether the error of a rollback belongs to an earlier statement whose future was dropped. sqlx returns such an
-/// error instead of sending the next statement.
+/// Returns whether the error of a rollback belongs to an earlier statement whose future was dropped. sqlx returns such
+/// an error instead of sending the next statement.
 pub(crate) fn is_left_over<C: Connection>(error: &(dyn StdError + 'static)) -> bool {
     let is_own = |code: &str| matches!(code, "25P01" | "3B001") || kind_of_code(code) == ErrorKind::Unavailable;
     code_of::<C>(error).is_some_and(|code| !is_own(&code))

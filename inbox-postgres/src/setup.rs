@@ -11,8 +11,8 @@ use crate::sql::{SETUP_LOCK, Step};
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
-/// Other statements queue up behind one that waits to change a table. So a step waits briefly, lets them pass, and tries
-/// again for longer. The longest wait exceeds the second after which an automatic vacuum gives way.
+/// Other statements queue up behind one that waits to change a table. So a step waits briefly, lets them pass, and
+/// tries again for longer. The longest wait exceeds the second after which an automatic vacuum gives way.
 const SHORTEST_LOCK_WAIT: Duration = Duration::from_millis(50);
 const LONGEST_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 

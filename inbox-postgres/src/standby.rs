@@ -4,8 +4,8 @@
 //! cancelled its wait. In the second case, `COMMIT` even succeeds, with a warning that drivers hide. A failover would
 //! lose such a commit, so the store confirms its commits and the records of duplicates.
 //!
-//! A role that may read the standbys' positions compares them with the primary's, which is proof. Any other role commits
-//! an empty transaction, which waits for everything before it, unless that wait is cancelled too.
+//! A role that may read the standbys' positions compares them with the primary's, which is proof. Any other role
+//! commits an empty transaction, which waits for everything before it, unless that wait is cancelled too.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -28,8 +28,8 @@ pub(crate) const REQUIRED: &str = "\
 coalesce(substring(lower(current_setting('synchronous_standby_names')) \
                    FROM '^[[:space:]]*(?:any|first)?[[:space:]]*([0-9]+)[[:space:]]*[(]')::int, 1)";
 
-/// A commit only waits if its transaction has written to the log. The store rolls this back to a savepoint, so readers of
-/// logical replication never get it.
+/// A commit only waits if its transaction has written to the log. The store rolls this back to a savepoint, so readers
+/// of logical replication never get it.
 const WRITE_TO_LOG: &str = "pg_logical_emit_message(true, 'inbox', '')";
 
 /// Distinguishes a server from the one that replaced it.
@@ -68,8 +68,8 @@ pub(crate) fn confirmed(commit: &str) -> String {
 /// Confirms what an open transaction has read.
 pub(crate) struct Standbys {
     spare: Spare,
-    /// The key of an advisory lock. A waiting commit keeps its server process even if the client gives up, so each store
-    /// has only one at a time.
+    /// The key of an advisory lock. A waiting commit keeps its server process even if the client gives up, so each
+    /// store has only one at a time.
     lock: i64,
 }
 

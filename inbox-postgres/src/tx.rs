@@ -15,7 +15,8 @@ use crate::interrupt::Interrupter;
 use crate::{error, standby};
 
 // Both first use the savepoint that `begin` set. That fails if the handler ended the transaction, and `RELEASE` also
-// fails after a failed statement. Without this check, `COMMIT` of a failed transaction would roll back without an error.
+// fails after a failed statement. Without this check, `COMMIT` of a failed transaction would roll back without an
+// error.
 const COMMIT: &str = "RELEASE SAVEPOINT inbox; COMMIT";
 const ROLLBACK: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK";
 
@@ -132,8 +133,8 @@ impl<P: Pool> PostgresTx<P> {
         }
     }
 
-    /// Asks the server about this very transaction. A record would prove nothing: a failed statement frees the claims at
-    /// once, so another consumer may have written it.
+    /// Asks the server about this very transaction. A record would prove nothing: a failed statement frees the claims
+    /// at once, so another consumer may have written it.
     async fn was_committed(&mut self, identity: Option<Identity>) -> Result<bool, BoxError> {
         let Some(identity) = identity else { return Ok(false) };
         self.conn().run("ROLLBACK; BEGIN").await?;

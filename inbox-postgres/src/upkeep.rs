@@ -48,8 +48,9 @@ impl<P: Pool> PostgresInbox<P> {
 
 #[async_trait]
 impl<P: Pool> Upkeep for PostgresInbox<P> {
-    /// Creates the tables if they do not exist, and also the schema if one was set, or migrates those of an older version.
-    /// Then tries a claim, to report existing tables that are not suitable. The table of nats-outbox is suitable.
+    /// Creates the tables if they do not exist, and also the schema if one was set, or migrates those of an older
+    /// version. Then tries a claim, to report existing tables that are not suitable. The table of nats-outbox is
+    /// suitable.
     async fn setup(&self) -> Result<()> {
         self.setup_with_progress(&|_| {}).await
     }
@@ -72,7 +73,8 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         Ok(version)
     }
 
-    /// Tries a claim and rolls it back. Also reports settings with which PostgreSQL or a failover can lose committed data.
+    /// Tries a claim and rolls it back. Also reports settings with which PostgreSQL or a failover can lose committed
+    /// data.
     async fn check(&self) -> Result<Health> {
         self.health().await
     }

@@ -192,8 +192,8 @@ impl<P: Pool> Pending for PostgresInbox<P> {
 impl<P: Pool> PostgresInbox<P> {
     /// Creates a query on the pending messages of a group.
     ///
-    /// The server keeps the plan of a prepared statement, and one for an empty table reads all rows. So the text changes
-    /// with the size of the table, which makes it a new statement.
+    /// The server keeps the plan of a prepared statement, and one for an empty table reads all rows. So the text
+    /// changes with the size of the table, which makes it a new statement.
     fn on_pending<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
         let size_class = self.shared.backlog.size_class();
         self.query(format!("{sql} /* size {size_class} */"))

@@ -19,8 +19,8 @@ SELECT format('SELECT set_config(''search_path'', %L, true), set_config(''role''
               current_setting('search_path'), current_setting('role'))";
 
 impl<P: Pool> PostgresInbox<P> {
-    /// Notes the settings of a connection from the pool before the first lease. Hooks of the pool may have set them, and
-    /// not all of those can run on a spare connection.
+    /// Notes the settings of a connection from the pool before the first lease. Hooks of the pool may have set them,
+    /// and not all of those can run on a spare connection.
     pub(super) async fn remember_session(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.shared.session.get().is_none() {
             let statement = one(tx.rows(Query::unprepared(COPY_SESSION)).await?)?.take(0)?;

@@ -44,8 +44,8 @@ impl ClaimSql {
                 "SELECT $1, a.event_id, nullif(a.fingerprint, '00000000-0000-0000-0000-000000000000')
                  FROM unnest($2::uuid[], $3::uuid[]) AS a (event_id, fingerprint)",
             ),
-            // If the table has no column `fingerprint`, this name means the column of `missing`. LIMIT makes the planner
-            // look up each id, instead of reading a group that it expects to be small.
+            // If the table has no column `fingerprint`, this name means the column of `missing`. LIMIT makes the
+            // planner look up each id, instead of reading a group that it expects to be small.
             find: format!(
                 "SELECT a.event_id, record.*, {HAS_STANDBYS}
                  FROM unnest($2::uuid[]) AS a (event_id), (SELECT NULL::uuid AS fingerprint) AS missing, LATERAL (

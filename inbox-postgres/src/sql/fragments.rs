@@ -9,12 +9,12 @@ p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.or
 /// A token that is greater than all earlier tokens of the message, even if its row was deleted in between.
 pub(super) const NEXT_TOKEN: &str = "greatest(p.token + 1, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint)";
 
-/// Compares the group of a message that is looked up by its id. `IS TRUE` keeps the planner from using an index for this
-/// condition: with statistics from before a backlog, it would expect a tiny group, and read all of it.
+/// Compares the group of a message that is looked up by its id. `IS TRUE` keeps the planner from using an index for
+/// this condition: with statistics from before a backlog, it would expect a tiny group, and read all of it.
 pub(super) const IN_GROUP: &str = "(p.consumer_group = $1) IS TRUE";
 
-/// Orders bytes like the collation "C", but only the indexes of ready and of queued messages have it. With it, a condition
-/// cannot use another index, whatever the statistics say.
+/// Orders bytes like the collation "C", but only the indexes of ready and of queued messages have it. With it, a
+/// condition cannot use another index, whatever the statistics say.
 pub(super) const POSIX: &str = "COLLATE \"POSIX\"";
 
 /// Waiting or running, in words that only match the index of queued messages.

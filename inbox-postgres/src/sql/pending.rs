@@ -4,8 +4,9 @@ use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, queue, set_behind};
 use super::names::{Names, regclass};
 use crate::identity::IDENTITY;
 
-/// The leases with the ids `$2` and the tokens `$3`. The subqueries hide their number, so that one plan serves all calls.
-/// With the unknown limit, the planner expects a single lease, and looks it up even if the table has no statistics.
+/// The leases with the ids `$2` and the tokens `$3`. The subqueries hide their number, so that one plan serves all
+/// calls. With the unknown limit, the planner expects a single lease, and looks it up even if the table has no
+/// statistics.
 const LEASES: &str = "\
 (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) \
 AS lease (event_id, token)";

@@ -85,7 +85,8 @@ fn block(statements: &str) -> String {
     format!("DO {tag}$ BEGIN\n{statements}\nEND {tag}$;\n")
 }
 
-/// The comment only tells of newer versions. Known ones are recognized by their tables, because a dump can omit comments.
+/// The comment only tells of newer versions. Known ones are recognized by their tables, because a dump can omit
+/// comments.
 fn version(names: &Names) -> String {
     format!(
         "SELECT CASE WHEN {saved} > {current} THEN {saved}
@@ -277,11 +278,15 @@ WITH letters AS (
     INSERT INTO {table} (event_id, consumer_group) SELECT event_id, consumer_group FROM letters ORDER BY 1, 2
     ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id, consumer_group
 ), kept AS (
-    SELECT l.*, c.event_id IS NULL AND NOT EXISTS (
+    SELECT l.*, c.event_id IS NULL AS had_record, c.event_id IS NULL AND NOT EXISTS (
         SELECT FROM {table} r WHERE r.event_id = l.event_id AND r.consumer_group = l.consumer_group
             AND (r.processed_at > l.died_at) IS NOT TRUE) AS is_processed
     FROM letters l LEFT JOIN claimed c USING (event_id, consumer_group)
     WHERE l.state = 'dead' OR c.event_id IS NOT NULL
+), renewed AS (
+    -- A running purge does not see the new pending messages yet, and would delete their old records.
+    INSERT INTO {table} (event_id, consumer_group) SELECT event_id, consumer_group FROM kept WHERE had_record
+    ON CONFLICT (event_id, consumer_group) DO UPDATE SET processed_at = clock_timestamp()
 )"
         )
     };

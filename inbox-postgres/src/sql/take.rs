@@ -1,7 +1,7 @@
 //! Statements that find and lease due messages, at a cost that does not depend on the backlog.
 //!
-//! Of the messages with one ordering key, only the first can run. The hint `is_behind` keeps the others out of the index
-//! of ready messages. It means that the previous message of the key is waiting:
+//! Of the messages with one ordering key, only the first can run. The hint `is_behind` keeps the others out of the
+//! index of ready messages. It means that the previous message of the key is waiting:
 //!
 //! - `park` sets it, and `take` sets it on messages that it had to pass over.
 //! - `take` and `discard` clear it on the message after theirs.
@@ -15,8 +15,8 @@ use super::names::{Names, regclass};
 pub(crate) struct TakeSql {
     /// Takes the group, the limit, the limit per key, and the lease. Returns whole messages and their previous state.
     pub(crate) take: String,
-    /// Takes the group, the key to start with, and the number of keys to visit. Returns the key to continue with (NULL at
-    /// the end), the number of cleared hints, and the size of the table.
+    /// Takes the group, the key to start with, and the number of keys to visit. Returns the key to continue with (NULL
+    /// at the end), the number of cleared hints, and the size of the table.
     pub(crate) sweep: String,
 }
 

@@ -29,13 +29,15 @@ impl UpkeepSql {
                      AND oid = ANY (ARRAY({record_parts} UNION {pending_parts})::oid[])"
             ),
             forget_discarded: format!(
-                "DELETE FROM {pending} WHERE consumer_group = $1 AND event_id = $2 AND state = 'discarded' RETURNING event_id"
+                "DELETE FROM {pending} WHERE consumer_group = $1 AND event_id = $2 AND state = 'discarded'
+                 RETURNING event_id"
             ),
             // Keeps the record of a pending message. Without it, a redelivery would be new, and the message would be
             // processed twice.
             forget: format!(
                 "DELETE FROM {table} WHERE consumer_group = $1 AND event_id = $2
-                     AND NOT EXISTS (SELECT FROM {pending} WHERE consumer_group = $1 AND event_id = $2) RETURNING event_id"
+                     AND NOT EXISTS (SELECT FROM {pending} WHERE consumer_group = $1 AND event_id = $2)
+                 RETURNING event_id"
             ),
             // Deletes discarded messages, whose records can then be deleted, too. After them, deletes leases of
             // messages that were never redelivered.
@@ -56,7 +58,8 @@ impl UpkeepSql {
                          WHERE consumer_group = $1 AND processed_at < now() - $2 * interval '1 microsecond'
                            AND NOT EXISTS (SELECT FROM {pending} AS pending
                                            WHERE pending.event_id = record.event_id AND pending.consumer_group = $1)
-                           AND {MINUTE} <= date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC')
+                           AND {MINUTE}
+                               <= date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC')
                          LIMIT $3 FOR UPDATE SKIP LOCKED))
                      RETURNING event_id
                  )
@@ -65,8 +68,10 @@ impl UpkeepSql {
             find_group_to_purge: format!(
                 "SELECT consumer_group FROM {table} AS record WHERE processed_at < now() - $1 * interval '1 microsecond'
                      AND NOT EXISTS (SELECT FROM {pending} AS pending
-                                     WHERE pending.event_id = record.event_id AND pending.consumer_group = record.consumer_group
-                                       AND (state <> 'discarded' OR available_at >= now() - $1 * interval '1 microsecond'))
+                                     WHERE pending.event_id = record.event_id
+                                         AND pending.consumer_group = record.consumer_group
+                                       AND (state <> 'discarded'
+                                           OR available_at >= now() - $1 * interval '1 microsecond'))
                  LIMIT 1 FOR UPDATE SKIP LOCKED"
             ),
             count_old: format!(
@@ -74,7 +79,8 @@ impl UpkeepSql {
                  WHERE consumer_group = $1 AND processed_at < now() - $2 * interval '1 microsecond'
                    AND NOT EXISTS (SELECT FROM {pending} AS pending
                                    WHERE pending.event_id = record.event_id AND pending.consumer_group = $1
-                                     AND (state <> 'discarded' OR available_at >= now() - $2 * interval '1 microsecond'))
+                                     AND (state <> 'discarded'
+                                         OR available_at >= now() - $2 * interval '1 microsecond'))
                    AND {MINUTE} <= date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC')"
             ),
             // Jumps from each group to the next one in the index for purging.

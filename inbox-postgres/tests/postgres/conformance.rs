@@ -1,5 +1,5 @@
-//! Runs the conformance suite: on sqlx with default settings, without waiting at SERIALIZABLE, through PgBouncer, and with
-//! partitions, and on the other drivers with default settings.
+//! Runs the conformance suite: on sqlx with default settings, without waiting at SERIALIZABLE, through PgBouncer, and
+//! with partitions, and on the other drivers with default settings.
 
 use inbox_core::WaitPolicy;
 use inbox_test_servers::postgres_url;

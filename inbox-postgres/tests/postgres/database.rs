@@ -49,7 +49,8 @@ impl Database {
             self.run("SELECT pg_stat_force_next_flush()").await;
             return self.number(sql).await;
         }
-        // Before PostgreSQL 15, a connection reports twice per second. When a second report arrives, the first is whole.
+        // Before PostgreSQL 15, a connection reports twice per second. When a second report arrives, the first is
+        // whole.
         for _ in 0..2 {
             self.run("CREATE TABLE IF NOT EXISTS marks ()").await;
             let before = self.number("SELECT count(*) FROM marks").await;

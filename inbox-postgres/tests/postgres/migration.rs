@@ -219,6 +219,28 @@ async fn claims_continue_while_the_migration_waits_for_a_long_transaction() {
 }
 
 #[tokio::test]
+async fn purge_during_the_migration_keeps_the_records_of_dead_letters() {
+    let (database, inbox) = load(VERSION_1).await;
+    // Leaves only the step that moves the letters, so that the script locks no table against the purge.
+    database
+        .run("ALTER TABLE inbox_events_dead_letters RENAME TO hidden")
+        .await;
+    inbox.setup().await.unwrap();
+    database
+        .run("ALTER TABLE hidden RENAME TO inbox_events_dead_letters")
+        .await;
+    database
+        .run("UPDATE inbox_events SET processed_at = processed_at - interval '10 years'")
+        .await;
+    let mut migration = database.pool.begin().await.unwrap();
+    let script = sqlx::raw_sql(sqlx::AssertSqlSafe(inbox.store().setup_sql()));
+    script.execute(&mut *migration).await.unwrap();
+    assert!(inbox.purge(Duration::from_hours(24)).await.unwrap() >= 400);
+    migration.commit().await.unwrap();
+    assert_retried_once(&inbox, "dead").await;
+}
+
+#[tokio::test]
 async fn newer_version_is_refused() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;

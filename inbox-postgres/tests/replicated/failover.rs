@@ -16,7 +16,8 @@ async fn start() -> ReplicatedPostgres {
     let servers = ReplicatedPostgres::start();
     let pool = PgPool::connect(&servers.url()).await.unwrap();
     PostgresInbox::new(pool.clone()).setup().await.unwrap();
-    let create = "CREATE TABLE effects (); CREATE ROLE plain LOGIN; CREATE ROLE observant LOGIN IN ROLE pg_read_all_stats; \
+    let create = "CREATE TABLE effects (); CREATE ROLE plain LOGIN; \
+                  CREATE ROLE observant LOGIN IN ROLE pg_read_all_stats; \
                   GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO plain, observant";
     raw_sql(create).execute(&pool).await.unwrap();
     servers
