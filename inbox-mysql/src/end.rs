@@ -14,7 +14,7 @@ use crate::error::{self, DOES_NOT_EXIST, IN_TRANSACTION, may_have_rolled_back, n
 use crate::script::{self, Replies, parse};
 use crate::server::Replication;
 use crate::session::Kill;
-use crate::sql::Statements;
+use crate::sql::{Statements, literal};
 use crate::tx::{MySqlTx, State};
 
 /// How long a rollback waits for a running statement before it stops it.
@@ -22,6 +22,9 @@ const GRACE: Duration = Duration::from_millis(200);
 
 /// How long the server may take to restore the settings of a connection. After that, the connection is closed.
 const RESTORE_TIME: Duration = Duration::from_secs(10);
+
+/// How long a look-up through another connection may take. The inbox waits five seconds for a rollback.
+const LOOKUP_TIME: Duration = Duration::from_secs(4);
 
 /// If somebody kills a commit that waits for a replica, MariaDB reports success. Only a counter shows it.
 const COMMIT_WITH_REPLICA: &str = "\
@@ -48,7 +51,8 @@ pub(crate) async fn commit(mut tx: MySqlTx, sql: &Statements) -> Result<()> {
         Err(error) => return Err(error::of_commit(error)),
     };
     let is_conflict = number(&error) != DOES_NOT_EXIST;
-    match examine(&mut tx, sql, is_conflict).await {
+    let rest = if is_conflict { Rest::MayBeLost } else { Rest::Keep };
+    match examine(&mut tx, sql, rest).await {
         Ok(EarlyEnd::RolledBack) if is_conflict => Err(error::of_commit(error)),
         Ok(end) => Err(error::ended_early(end).with_source(error)),
         Err(error) => Err(error::outcome_unknown(error)),
@@ -98,7 +102,12 @@ pub(crate) async fn rollback(mut tx: MySqlTx, sql: &Statements) -> Result<()> {
         last_errors.push(parse(row, 1)?);
     }
     let is_conflict = number(&error) != DOES_NOT_EXIST || last_errors.iter().copied().any(may_have_rolled_back);
-    match examine(&mut tx, sql, is_conflict).await.map_err(error::of_rollback)? {
+    let rest = match tx.written.values().map(Vec::len).sum() {
+        _ if is_conflict => Rest::MayBeLost,
+        0_usize | 1 => Rest::Undo,
+        _ => Rest::Keep,
+    };
+    match examine(&mut tx, sql, rest).await.map_err(error::of_rollback)? {
         // The handler's error does not show the conflict, because a missing procedure has the same number.
         EarlyEnd::RolledBack if last_errors.contains(&DOES_NOT_EXIST) => Err(Error::new(
             ErrorKind::Conflict,
@@ -109,27 +118,60 @@ pub(crate) async fn rollback(mut tx: MySqlTx, sql: &Statements) -> Result<()> {
     }
 }
 
-/// Finds out what is stored of a transaction that has ended too early, and undoes what the handler wrote after that.
-/// `is_conflict` says that the server may have undone it already.
-async fn examine(tx: &mut MySqlTx, sql: &Statements, is_conflict: bool) -> sqlx::Result<EarlyEnd> {
-    drain(&mut tx.conn).await?;
+/// What happens to the changes that follow a handler's own commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rest {
+    /// They may belong to handlers that have succeeded, and whose records are committed.
+    Keep,
+    /// They belong to the handler that has failed.
+    Undo,
+    /// The server may have undone some of them.
+    MayBeLost,
+}
+
+/// Finds out what is stored of a transaction that has ended too early, and ends the one that has followed it.
+async fn examine(tx: &mut MySqlTx, sql: &Statements, mut rest: Rest) -> sqlx::Result<EarlyEnd> {
+    if !drain(&mut tx.conn).await?.is_empty() {
+        rest = Rest::MayBeLost;
+    }
     // This fails if later statements have begun another transaction. MySQL has no variable that tells.
     let has_continued = match raw_sql("SET TRANSACTION READ ONLY").execute(&mut *tx.conn).await {
         Ok(_) => false,
-        Err(error) if number(&error) == IN_TRANSACTION || may_have_rolled_back(number(&error)) => true,
+        Err(error) if number(&error) == IN_TRANSACTION => true,
+        Err(error) if may_have_rolled_back(number(&error)) => {
+            rest = Rest::MayBeLost;
+            true
+        }
         Err(error) => return Err(error),
     };
+    if has_continued && rest == Rest::Keep && matches!(is_visible_to_others(tx, sql).await, Ok(true)) {
+        let committed = raw_sql("COMMIT").execute(&mut *tx.conn).await;
+        return Ok(committed.map_or(EarlyEnd::PartlyCommitted, |_| EarlyEnd::Committed));
+    }
     // That a record exists proves nothing: after a rollback, another consumer may have processed the message.
     let mut statements = vec!["ROLLBACK".to_owned(), "UNLOCK TABLES".to_owned()];
     statements.extend(tx.written.iter().map(|(group, ids)| sql.records.find_own(group, ids)));
     let own_records = script::run(&mut tx.conn, statements).await?.rows;
     Ok(if own_records.is_empty() {
         EarlyEnd::RolledBack
-    } else if has_continued || is_conflict {
+    } else if has_continued || rest == Rest::MayBeLost {
         EarlyEnd::PartlyCommitted
     } else {
         EarlyEnd::Committed
     })
+}
+
+/// Returns whether another connection finds records of `tx` in time. Its own would also find uncommitted ones.
+async fn is_visible_to_others(tx: &mut MySqlTx, sql: &Statements) -> Result<bool> {
+    let stamp: String = parse(&tx.script(vec!["SELECT @inbox_stamp".into()]).await?.rows[0], 0)?;
+    let mut statements = vec![format!("SET @inbox_stamp = _ascii {}", literal(stamp))];
+    statements.extend(tx.written.iter().map(|(group, ids)| sql.records.find_own(group, ids)));
+    let sessions = &tx.session.shared;
+    let find = async {
+        let mut other = MySqlTx::open_urgently(sessions).await?;
+        Ok(!other.script(statements).await?.rows.is_empty())
+    };
+    timeout(LOOKUP_TIME, Box::pin(find)).await.unwrap_or(Ok(false))
 }
 
 /// Like [`drain`], but stops a statement that a cancelled handler has left running.

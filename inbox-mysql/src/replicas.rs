@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Error, ErrorKind, Result};
+use inbox_core::{Error, ErrorKind, Key, Result};
 use parking_lot::Mutex;
 use sqlx::MySqlConnection;
 
@@ -36,15 +36,22 @@ pub(crate) struct Replicas {
     sessions: Arc<Sessions>,
     sql: Arc<Statements>,
     setting: Mutex<Option<Setting>>,
+    /// The record that the store changes. A commit waits on the server even after its connection is closed. Later
+    /// changes of the same record end with a lock timeout instead, so they do not use up the server's connections.
+    key: Key,
+    /// Where and when the last confirmed change began. It is locked during a change.
+    confirmed: tokio::sync::Mutex<Option<(Primary, Instant)>>,
 }
 
 impl Replicas {
-    pub(crate) const fn new(sessions: Arc<Sessions>, sql: Arc<Statements>) -> Self {
-        Self {
+    pub(crate) fn new(sessions: Arc<Sessions>, sql: Arc<Statements>) -> Result<Self> {
+        Ok(Self {
             sessions,
             sql,
-            setting: Mutex::new(None),
-        }
+            setting: Mutex::default(),
+            key: random::key()?,
+            confirmed: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Waits until what `conn` has read from `primary` is as durable as a commit.
@@ -54,8 +61,8 @@ impl Replicas {
             return Ok(());
         }
         let longest_wait = Duration::from_secs(self.sessions.longest_wait);
-        match tokio::time::timeout(longest_wait, Box::pin(self.commit_a_change(primary))).await {
-            Ok(Err(error)) if error.kind() == ErrorKind::OutcomeUnknown => Err(unconfirmed().with_source(error)),
+        match tokio::time::timeout(longest_wait, Box::pin(self.wait_for_a_change(primary))).await {
+            Ok(Err(error)) if error.is_retryable() => Err(unconfirmed().with_source(error)),
             Ok(committed) => committed,
             Err(_) => Err(unconfirmed()),
         }
@@ -79,9 +86,21 @@ impl Replicas {
         Ok(commits_wait)
     }
 
+    /// Waits until a change is confirmed that began after this call. Callers that wait together share one.
+    async fn wait_for_a_change(&self, primary: Primary) -> Result<()> {
+        let called_at = Instant::now();
+        let mut confirmed = self.confirmed.lock().await;
+        if confirmed.is_none_or(|(server, began_at)| server != primary || began_at <= called_at) {
+            let began_at = Instant::now();
+            self.commit_a_change(primary).await?;
+            *confirmed = Some((primary, began_at));
+        }
+        Ok(())
+    }
+
     /// Inserts a record and deletes it again. This leaves nothing, but reaches the binary log.
     async fn commit_a_change(&self, primary: Primary) -> Result<()> {
-        let key = random::key()?;
+        let key = &self.key;
         let mut tx = MySqlTx::open_urgently(&self.sessions).await?;
         let change = vec![
             self.sql.records.claim_at_begin(key.group(), key.id().into()),
@@ -99,7 +118,6 @@ impl Replicas {
 fn unconfirmed() -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        "the message has a record, but no replica has confirmed it, so a failover could lose it; check the replicas, \
-         and process the message again",
+        "no replica has confirmed the latest commits, so a failover could lose them; check the replicas, and try again",
     )
 }

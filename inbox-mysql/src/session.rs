@@ -62,7 +62,7 @@ pub(crate) enum Kill {
 /// The use of a connection by one transaction.
 #[derive(Clone)]
 pub(crate) struct Session {
-    shared: Arc<Sessions>,
+    pub(crate) shared: Arc<Sessions>,
     pub(crate) features: Features,
     /// The name of a lock that the connection holds, by which others can find it. Its id would cost a round trip, and
     /// means another connection after a restart or on another node.

@@ -8,7 +8,7 @@ use inbox_core::{
 use sqlx::{AssertSqlSafe, raw_sql};
 
 use crate::script::{self, parse};
-use crate::sql::VERSION_COMMENT;
+use crate::sql::{ReadLock, VERSION_COMMENT};
 use crate::store::{MySqlInbox, repeat_after_conflict};
 use crate::tx::MySqlTx;
 use crate::{error, random};
@@ -120,11 +120,15 @@ impl MySqlInbox {
         Ok(tx)
     }
 
-    /// Tries to claim a message, and rolls back.
+    /// Tries to claim a message, and rolls back. Also fails if commits would wait for a replica in vain.
     pub(crate) async fn try_version_and_claim(&self) -> Result<()> {
         let mut tx = self.begin_on_current_version().await?;
         let key = random::key()?;
         let _ = self.try_claim(&mut tx, key.group(), key.id().into()).await?;
+        let found = self
+            .find_records(&mut tx.conn, key.group(), &[key.id().as_uuid()], ReadLock::None)
+            .await?;
+        self.replicas.confirm(&mut tx.conn, found.primary).await?;
         self.rollback(tx).await
     }
 

@@ -220,7 +220,7 @@ impl Builder {
         let sessions = Arc::new(Sessions::new(self.pool.clone(), seconds.clamp(1, 31_536_000)));
         Ok(MySqlInbox {
             pool: self.pool,
-            replicas: Arc::new(Replicas::new(Arc::clone(&sessions), Arc::clone(&sql))),
+            replicas: Arc::new(Replicas::new(Arc::clone(&sessions), Arc::clone(&sql))?),
             sweeps: Arc::default(),
             sessions,
             sql,

@@ -21,7 +21,7 @@ pub(super) const BYTES: &str = "COALESCE(?, x'')";
 pub(super) const IS_KEY: &str = "event_id = ? AND consumer_group = ?";
 
 /// Returns a hexadecimal literal such as `x'0f'`, which is safe in SQL whatever the bytes are.
-pub(super) fn literal(bytes: impl AsRef<[u8]>) -> String {
+pub(crate) fn literal(bytes: impl AsRef<[u8]>) -> String {
     format!("x'{}'", hex::encode(bytes))
 }
 

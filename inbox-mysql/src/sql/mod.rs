@@ -12,7 +12,7 @@ mod queue;
 mod records;
 mod schema;
 
-pub(crate) use fragments::{MySqlQuery, bind_key, grouped, keyed, query};
+pub(crate) use fragments::{MySqlQuery, bind_key, grouped, keyed, literal, query};
 pub(crate) use queue::Cursor;
 pub(crate) use records::{ClaimTime, ReadLock};
 pub(crate) use schema::VERSION_COMMENT;

@@ -60,7 +60,9 @@ async fn handler_that_commits_and_fails_is_the_only_dead_letter_of_its_batch() {
     let consumer = Consumer::new(broker.clone(), inbox.clone()).batch(6);
     let consumer = consumer.run(async |tx, message| {
         if message.original_id == "2" {
-            raw_sql("COMMIT; SELECT * FROM missing").execute(&mut **tx).await?;
+            raw_sql("COMMIT; SELECT * FROM effects; SELECT * FROM missing")
+                .execute(&mut **tx)
+                .await?;
         }
         write_effect(tx, &message.original_id).await
     });

@@ -86,18 +86,12 @@ async fn early_commits_say_whether_later_changes_are_undone() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
     let store = inbox.store();
-    for (sql, expected) in [
-        ("COMMIT", EarlyEnd::Committed),
-        ("COMMIT; SELECT * FROM missing", EarlyEnd::Committed),
-        ("CREATE TABLE IF NOT EXISTS others (id INT)", EarlyEnd::Committed),
-        (
-            "COMMIT; INSERT INTO effects VALUES ('undone')",
-            EarlyEnd::PartlyCommitted,
-        ),
-        (
-            "LOCK TABLES effects WRITE; INSERT INTO effects VALUES ('undone')",
-            EarlyEnd::PartlyCommitted,
-        ),
+    for sql in [
+        "COMMIT",
+        "COMMIT; SELECT * FROM missing",
+        "CREATE TABLE IF NOT EXISTS others (id INT)",
+        "COMMIT; INSERT INTO effects VALUES ('later')",
+        "LOCK TABLES effects WRITE; INSERT INTO effects VALUES ('later')",
     ] {
         for (settles, commits) in [(false, false), (false, true), (true, false), (true, true)] {
             let name = format!("{sql}, settles: {settles}, commits: {commits}");
@@ -110,10 +104,28 @@ async fn early_commits_say_whether_later_changes_are_undone() {
             }
             let _ = raw_sql(sql).execute(&mut *tx).await;
             let end = if commits { store.commit(tx) } else { store.rollback(tx) };
+            // Later changes are undone only if they belong to a single message that has failed.
+            let is_undone = sql.contains("later") && settles && !commits;
+            let expected = if is_undone {
+                EarlyEnd::PartlyCommitted
+            } else {
+                EarlyEnd::Committed
+            };
             assert_eq!(end.await.unwrap_err().early_end(), Some(expected), "{name}");
         }
     }
-    assert_eq!(database.counts().await.1, 0);
+    assert_eq!(database.counts().await.1, 6);
+}
+
+#[tokio::test]
+async fn own_records_that_are_not_committed_are_no_proof() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    let outcome = inbox.process(id("a"), async |tx| {
+        raw_sql("RELEASE SAVEPOINT inbox").execute(&mut **tx).await
+    });
+    assert_eq!(outcome.await.unwrap_err().early_end(), Some(EarlyEnd::RolledBack));
+    assert_eq!(database.counts().await, (0, 0));
 }
 
 #[tokio::test]

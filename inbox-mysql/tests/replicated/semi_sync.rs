@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Upkeep};
+use inbox_core::{ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{MySql, Stop};
 use sqlx::MySqlPool;
@@ -99,11 +99,18 @@ async fn record_that_no_replica_has_is_not_a_duplicate() {
             .await
             .unwrap_err(),
         primary.store().acquire(&key, HOUR).await.unwrap_err(),
+        primary.store().ready().await.unwrap_err(),
         primary.store().find_answer(&key).await.unwrap_err(),
     ] {
         assert!(error.is_retryable(), "{error}");
     }
     own.rollback().await.unwrap();
+    let commits = "SELECT id FROM information_schema.processlist WHERE info LIKE 'COMMIT%'";
+    assert_eq!(
+        column(primary, commits).await.len(),
+        1,
+        "attempts leave no further connections behind"
+    );
 
     run(&pair.replica, "START REPLICA").await;
     eventually("it is a duplicate", async || {
