@@ -15,6 +15,9 @@ const MAX_INTERRUPTIONS: u32 = 5;
 /// How long a message waits if another consumer is processing it.
 const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
 
+/// The advice in a dead letter whose handler ran in a transaction that ended early.
+pub(crate) const CHECK_EFFECTS: &str = "effects of this message may be stored, so check them before you retry it";
+
 /// How the transaction of a batch ended.
 #[derive(Debug)]
 pub(crate) enum Ending {
@@ -32,6 +35,8 @@ pub(crate) enum Ending {
     Outage(Error),
     /// A handler committed it, and with it the records of all its messages.
     CommittedEarly(Error),
+    /// A handler rolled it back, and later statements were committed by themselves, without a record.
+    RolledBackEarly(Error),
 }
 
 /// What a decision depends on, besides the job.
@@ -91,7 +96,7 @@ pub(crate) enum Rescue {
 }
 
 pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
-    use Ending::{Busy, Committed, CommittedEarly, Conflict, Failed, Outage, Stopped};
+    use Ending::{Busy, Committed, CommittedEarly, Conflict, Failed, Outage, RolledBackEarly, Stopped};
 
     let is_involved = job.progress.has_run() || matches!(job.progress, Progress::Parked(_));
     match (&job.progress, &context.ending) {
@@ -108,6 +113,7 @@ pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
         }
         (Progress::Claimed, CommittedEarly(error)) => Decision::Rescue(error.clone(), Rescue::Run),
         (Progress::Recorded(error), _) | (_, CommittedEarly(error)) => Decision::Rescue(error.clone(), Rescue::Dead),
+        (progress, RolledBackEarly(error)) if progress.has_run() => Decision::Dead(error.clone()),
 
         (_, Busy) if job.can_return() || context.size == 1 => wait(job, IN_FLIGHT_DELAY),
         (_, Busy) => split(context),
@@ -121,7 +127,7 @@ pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
         (_, Failed(error) | Conflict(error) | Outage(error)) => fail(job, error, context.retry),
         // These get a transaction of their own, so that the next failure does not undo their work again.
         (Progress::Handled, Stopped) => Decision::Again(Again::AtMost(context.handled)),
-        (_, Stopped | Committed) => Decision::Again(Again::Unchanged),
+        (_, Stopped | Committed | RolledBackEarly(_)) => Decision::Again(Again::Unchanged),
     }
 }
 

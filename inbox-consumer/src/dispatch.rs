@@ -26,7 +26,7 @@ const TICK: Duration = Duration::from_millis(100);
 pub(crate) struct Dispatcher<'p, B: Broker, S, T> {
     parts: &'p Parts<B, S>,
     order: DeliveryOrder,
-    role: watch::Receiver<Role>,
+    role: watch::Receiver<Result<Role>>,
     scheduler: Scheduler<T>,
     requests: FuturesUnordered<BoxFuture<'p, Result<Answer<B::Receipt>>>>,
     is_fetching: bool,
@@ -53,7 +53,7 @@ enum Taking {
 }
 
 impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
-    pub(crate) fn new(parts: &'p Parts<B, S>, order: DeliveryOrder, role: watch::Receiver<Role>) -> Self {
+    pub(crate) fn new(parts: &'p Parts<B, S>, order: DeliveryOrder, role: watch::Receiver<Result<Role>>) -> Self {
         Self {
             parts,
             order,
@@ -90,6 +90,10 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                 if timer.is_elapsed() || wake < timer.deadline() {
                     timer.as_mut().reset(wake);
                 }
+            } else {
+                while let Some(batch) = self.scheduler.next_begun_batch(Instant::now()) {
+                    workers.push(start_worker(batch));
+                }
             }
             let result = tokio::select! {
                 biased;
@@ -97,7 +101,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                 Some(finished) = workers.next() => finished.map(|finished| self.finish(finished)),
                 () = &mut shutdown, if is_running => Ok(()),
                 () = &mut timer, if is_running => Ok(()),
-                Ok(()) = self.role.changed(), if is_running => Ok(()),
+                Ok(()) = self.role.changed(), if is_running => self.role.borrow().clone().map(drop),
                 else => return,
             };
             result.unwrap_or_else(&stop);
@@ -107,7 +111,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
     }
 
     fn is_active(&self) -> bool {
-        *self.role.borrow() == Role::Active
+        matches!(*self.role.borrow(), Ok(Role::Active))
     }
 
     /// Asks the broker for messages if there is room.

@@ -22,6 +22,8 @@ pub(crate) struct Job<T> {
     /// Kept if the transaction has to run again, because the step can be slow or have effects.
     pub(crate) prepared: Option<T>,
     pub(crate) progress: Progress,
+    /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
+    pub(crate) is_begun: bool,
     /// How many transactions of this attempt have conflicted with others.
     pub(crate) conflicts: u32,
     /// How often the store failed in this attempt while it worked on the message.
@@ -118,6 +120,7 @@ impl<T> Job<T> {
             not_before: None,
             prepared: None,
             progress: Progress::Untouched,
+            is_begun: false,
             conflicts: 0,
             interruptions: 0,
         }

@@ -5,7 +5,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Inbox, Lease, MessageId, Transactions, for_consumers};
+use inbox_core::{Inbox, Lease, MessageId, Result, Transactions, for_consumers};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -71,7 +71,9 @@ impl<S: Transactions> Leases<S> {
         stop.run_until_cancelled(async {
             loop {
                 sleep((self.duration / 3).max(Duration::from_millis(1))).await;
-                let _ = timeout(self.duration, self.renew()).await;
+                if let Ok(Err(error)) = timeout(self.duration, self.renew()).await {
+                    tracing::debug!(%error, "cannot renew leases; trying again");
+                }
             }
         })
         .await;
@@ -86,22 +88,29 @@ impl<S: Transactions> Leases<S> {
         }
     }
 
-    async fn renew(&self) {
+    /// Renews the leases if one has expired, as after an outage. Otherwise, the consumer would take its own messages again,
+    /// which costs them an attempt.
+    pub(crate) async fn renew_if_expired(&self) -> Result<()> {
+        let now = Instant::now();
+        let has_expired = self.held.lock().values().any(|held| held.ends <= now);
+        if has_expired { self.renew().await } else { Ok(()) }
+    }
+
+    async fn renew(&self) -> Result<()> {
         let leases: Vec<Lease> = self.held.lock().values().map(|held| held.lease).collect();
         let Some(store) = self.inbox.store().pending().filter(|_| !leases.is_empty()) else {
-            return;
+            return Ok(());
         };
         let asked = Instant::now();
-        let valid = match store.renew_batch(self.inbox.group(), &leases, self.duration).await {
-            Ok(valid) => valid,
-            Err(error) => return tracing::debug!(%error, "cannot renew leases; trying again"),
-        };
-        let mut held = self.held.lock();
-        for (lease, is_valid) in leases.iter().zip(valid) {
-            if let Some(held) = held.get_mut(&lease.id).filter(|held| held.lease == *lease) {
-                held.ends = if is_valid { asked + self.duration } else { asked };
+        let valid = store.renew_batch(self.inbox.group(), &leases, self.duration).await?;
+        for (lease, is_valid) in leases.into_iter().zip(valid) {
+            if !is_valid {
+                self.forget(lease);
+            } else if let Some(held) = self.held.lock().get_mut(&lease.id).filter(|held| held.lease == lease) {
+                held.ends = asked + self.duration;
             }
         }
         self.changed.notify_waiters();
+        Ok(())
     }
 }

@@ -146,11 +146,12 @@ impl Broker for MemoryBroker {
     type Receipt = usize;
 
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<usize>>> {
+        // So that a loop of fetches lets other tasks run. The consumer does that itself.
+        tokio::task::yield_now().await;
         self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
     }
 
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<usize>>> {
-        tokio::task::yield_now().await;
         let now = Instant::now();
         let client = self.ordered_client.get().map(Arc::downgrade);
         let Stream {

@@ -1,9 +1,10 @@
-//! [`StoreHealth`]: waits for the store while it is unavailable.
+//! Outages: [`StoreHealth`] waits for the store, and [`BrokerHealth`] knows how long the broker has failed.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions, for_consumers};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -86,5 +87,23 @@ impl<'h> Waiting<'h> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Since when all fetches have failed.
+#[derive(Default)]
+pub(crate) struct BrokerHealth(Mutex<Option<Instant>>);
+
+impl BrokerHealth {
+    pub(crate) fn failed(&self) {
+        self.0.lock().get_or_insert_with(Instant::now);
+    }
+
+    pub(crate) fn reset(&self) {
+        *self.0.lock() = None;
+    }
+
+    pub(crate) fn outage(&self) -> Duration {
+        self.0.lock().map(|since| since.elapsed()).unwrap_or_default()
     }
 }

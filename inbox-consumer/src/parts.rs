@@ -14,7 +14,7 @@ use crate::broker::Broker;
 use crate::counts::LiveCounts;
 use crate::leases::Leases;
 use crate::options::{Options, YEAR};
-use crate::outage::StoreHealth;
+use crate::outage::{BrokerHealth, StoreHealth};
 
 pub(crate) struct Parts<B: Broker, S> {
     pub(crate) options: Options,
@@ -24,6 +24,7 @@ pub(crate) struct Parts<B: Broker, S> {
     pub(crate) shards: Vec<Shard<S>>,
     pub(crate) due: DueTimes,
     pub(crate) health: StoreHealth,
+    pub(crate) broker_health: Arc<BrokerHealth>,
     pub(crate) counts: LiveCounts,
     /// Cancelled when the shutdown begins.
     pub(crate) shutdown: CancellationToken,
@@ -47,6 +48,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
             shards: inboxes.into_iter().map(shard).collect(),
             due: DueTimes::default(),
             health: StoreHealth::new(shutdown.clone()),
+            broker_health: Arc::default(),
             options,
             broker,
             counts,

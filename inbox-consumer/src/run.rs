@@ -52,11 +52,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             let shared = Arc::clone(&shared);
             // A set, because that cancels its task when it is dropped.
             let mut task = JoinSet::new();
-            task.spawn(async move {
-                // Until this thread is idle, others cannot take over the tasks that it has just run, such as the loop.
-                tokio::task::yield_now().await;
-                worker::process(&shared.0, &shared.1, batch).await
-            });
+            task.spawn(async move { worker::process(&shared.0, &shared.1, batch).await });
             async { task.join_all().await.remove(0) }
         };
         Box::pin(self.run(spawn)).await
@@ -169,14 +165,17 @@ impl Background {
         &mut self,
         parts: &Parts<B, S>,
         order: &DeliveryOrder,
-    ) -> Result<watch::Receiver<Role>> {
+    ) -> Result<watch::Receiver<Result<Role>>> {
         let DeliveryOrder::KeptForOneClient { subscription } = order else {
-            return Ok(watch::channel(Role::Active).1);
+            return Ok(watch::channel(Ok(Role::Active)).1);
         };
         let election = Election::new(parts.shards[0].inbox.clone(), subscription, parts.broker.ack_deadline())?;
-        let (sender, role) = watch::channel(Role::Undecided);
-        self.lease_holders
-            .push(tokio::spawn(election.run(sender, self.stop.clone())));
+        let (sender, role) = watch::channel(Ok(Role::Undecided));
+        self.lease_holders.push(tokio::spawn(election.run(
+            sender,
+            Arc::clone(&parts.broker_health),
+            self.stop.clone(),
+        )));
         Ok(role)
     }
 

@@ -3,6 +3,7 @@
 //! The order does not depend on this lease, so a consumer that loses it can finish the messages that it has. The lease
 //! only stops consumers from waiting for each other's deliveries.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{Acquired, ConsumerGroup, Inbox, Key, MessageId, Pending, Result, Transactions, for_consumers};
@@ -11,6 +12,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::options::POLL_INTERVAL;
+use crate::outage::BrokerHealth;
 
 const SHORTEST_LEASE: Duration = Duration::from_secs(1);
 const LONGEST_LEASE: Duration = Duration::from_secs(10);
@@ -44,11 +46,26 @@ impl<S: Transactions> Election<S> {
         })
     }
 
-    /// Keeps `role` up to date until `stop`, and then makes way for another consumer.
-    pub(crate) async fn run(mut self, role: watch::Sender<Role>, stop: CancellationToken) {
+    /// Keeps `role` up to date until `stop` or a permanent error, and then makes way for another consumer.
+    pub(crate) async fn run(
+        mut self,
+        role: watch::Sender<Result<Role>>,
+        broker: Arc<BrokerHealth>,
+        stop: CancellationToken,
+    ) {
         let inbox = self.inbox.clone();
         let Some(store) = inbox.store().pending() else { return };
         while !stop.is_cancelled() {
+            if self.token.is_some() && broker.outage() > self.lease {
+                tracing::warn!(group = %inbox.group(), "the broker does not answer; making way for another consumer");
+                drop(role.send_replace(Ok(Role::StandingBy)));
+                self.resign(store).await;
+                stop.run_until_cancelled(sleep(3 * POLL_INTERVAL)).await;
+                continue;
+            }
+            if self.token.is_none() {
+                broker.reset();
+            }
             match for_consumers::answer(&inbox, self.acquire_or_renew(store)).await {
                 Ok(token) => {
                     self.token = token;
@@ -57,10 +74,13 @@ impl<S: Transactions> Election<S> {
                     } else {
                         Role::StandingBy
                     };
-                    log_change(inbox.group(), role.send_replace(now), now);
+                    log_change(inbox.group(), role.send_replace(Ok(now)).unwrap_or(now), now);
                 }
                 Err(error) if error.is_retryable() => tracing::debug!(%error, "cannot choose the active consumer"),
-                Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot choose the active consumer"),
+                Err(error) => {
+                    drop(role.send_replace(Err(error)));
+                    break;
+                }
             }
             let pause = if self.token.is_some() {
                 self.lease / 3
@@ -69,9 +89,7 @@ impl<S: Transactions> Election<S> {
             };
             stop.run_until_cancelled(sleep(pause)).await;
         }
-        if let Err(error) = for_consumers::answer(&inbox, self.resign(store)).await {
-            tracing::debug!(%error, "cannot end the lease of the active consumer; it will expire");
-        }
+        self.resign(store).await;
     }
 
     async fn acquire_or_renew(&self, store: &dyn Pending<Tx = S::Tx>) -> Result<Option<i64>> {
@@ -84,11 +102,16 @@ impl<S: Transactions> Election<S> {
         })
     }
 
-    async fn resign(&self, store: &dyn Pending<Tx = S::Tx>) -> Result<()> {
-        let Some(token) = self.token else { return Ok(()) };
-        let mut tx = self.inbox.store().begin().await?;
-        store.settle(&mut tx, &self.key, token).await?;
-        self.inbox.store().commit(tx).await
+    async fn resign(&mut self, store: &dyn Pending<Tx = S::Tx>) {
+        let Some(token) = self.token.take() else { return };
+        let delete = async {
+            let mut tx = self.inbox.store().begin().await?;
+            store.settle(&mut tx, &self.key, token).await?;
+            self.inbox.store().commit(tx).await
+        };
+        if let Err(error) = for_consumers::answer(&self.inbox, delete).await {
+            tracing::debug!(%error, "cannot end the lease of the active consumer; it will expire");
+        }
     }
 }
 

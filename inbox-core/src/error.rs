@@ -118,6 +118,8 @@ impl fmt::Display for ErrorKind {
 pub enum EarlyEnd {
     /// The transaction's claims are undone, for example because a statement failed.
     RolledBack,
+    /// The handler rolled back, so the claims are undone. But the database may have committed what it wrote after that.
+    PartlyRolledBack,
     /// The handler committed. The claims are stored, and so is everything that the handler wrote.
     Committed,
     /// The handler committed, so the claims are stored. What it wrote after that may be undone.

@@ -100,6 +100,17 @@ pub(crate) struct Finished<T> {
     pub(crate) unsettled: Vec<Job<T>>,
 }
 
+impl<T> Finished<T> {
+    const fn new(turn: Turn, took: Duration) -> Self {
+        Self {
+            turn,
+            took,
+            again: Vec::new(),
+            unsettled: Vec::new(),
+        }
+    }
+}
+
 impl<T> Scheduler<T> {
     pub(crate) fn new(options: &Options) -> Self {
         let capacity_for = |batch: usize, prefetch| Load {
@@ -186,6 +197,18 @@ impl<T> Scheduler<T> {
         Some(batch)
     }
 
+    /// Like [`next_batch`](Self::next_batch), but drops the jobs that no worker has begun. They are the last of their keys.
+    pub(crate) fn next_begun_batch(&mut self, now: Instant) -> Option<Batch<T>> {
+        loop {
+            let mut batch = self.next_batch(now)?;
+            batch.jobs.retain(|job| job.is_begun);
+            if !batch.jobs.is_empty() {
+                return Some(batch);
+            }
+            self.finish(Finished::new(batch.turn, Duration::ZERO));
+        }
+    }
+
     /// Frees the worker and the keys of a batch. Returns jobs that must go back to the store, to keep their order.
     pub(crate) fn finish(&mut self, finished: Finished<T>) -> Vec<Job<T>> {
         let Turn {
@@ -244,7 +267,13 @@ impl<T> Scheduler<T> {
             return self.offer(Entry::Job(Box::new(job)));
         };
         if let Some(queue) = self.keys.get_mut(key) {
-            return queue.insert(job);
+            let delay = queue.next().and_then(|next| Some((next.not_before?, next.arrival)));
+            queue.insert(job);
+            // A job from the store does not wait for a delayed one from the broker, which may be waiting for it.
+            if let Some(entry) = delay.and_then(|delay| self.delayed.remove(&delay)) {
+                self.offer(entry);
+            }
+            return;
         }
         let key = Key::from(key);
         self.keys.entry(Key::clone(&key)).or_default().insert(job);

@@ -31,15 +31,6 @@ fn options(batch: usize, concurrency: usize) -> Options {
     }
 }
 
-fn done(turn: Turn, took: Duration) -> Finished<()> {
-    Finished {
-        turn,
-        took,
-        again: Vec::new(),
-        unsettled: Vec::new(),
-    }
-}
-
 #[derive(Debug, Clone)]
 enum Action {
     Add(Source, Option<usize>, usize),
@@ -85,6 +76,7 @@ impl Model {
         if room.messages == 0 || room.bytes == 0 {
             return;
         }
+        let has_no_allowance = self.scheduler.delayed.is_empty();
         let mut job = job(source, key, bytes, self.options.batch);
         job.shard = key.unwrap_or(bytes) % 2;
         let facts = (source, job.pending.ordering_key.clone(), Load::of(&job));
@@ -98,7 +90,7 @@ impl Model {
             .map(|job| job.2)
             .sum();
         assert_eq!(held, self.scheduler.held(source));
-        if self.scheduler.delayed.is_empty() {
+        if has_no_allowance {
             assert!(
                 held.messages <= self.scheduler.capacity[source].messages,
                 "memory is bounded"
@@ -143,7 +135,7 @@ impl Model {
         }
         let Batch { mut jobs, turn } = self.running.remove(batch % self.running.len());
         let chosen = job % jobs.len();
-        let mut finished = done(turn, Duration::from_millis(job as u64));
+        let mut finished = Finished::new(turn, Duration::from_millis(job as u64));
         let mut left: Vec<u64> = Vec::new();
         let mut blocked = None;
         match (ending, finished.turn.source) {
@@ -237,7 +229,7 @@ fn slow_retries_get_half_of_the_time() {
         let turn = scheduler.next_batch(Instant::now()).unwrap().turn;
         let seconds = if turn.source == Source::Store { 100 } else { 1 };
         time[turn.source] += seconds;
-        scheduler.finish(done(turn, Duration::from_secs(seconds)));
+        scheduler.finish(Finished::new(turn, Duration::from_secs(seconds)));
     }
     assert_eq!((time[Source::Broker], time[Source::Store]), (1_000, 1_000));
 }

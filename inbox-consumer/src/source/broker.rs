@@ -37,7 +37,12 @@ pub(crate) fn limit<B: Broker, S, T>(parts: &Parts<B, S>, scheduler: &Scheduler<
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
 pub(crate) async fn fetch<B: Broker, S>(parts: &Parts<B, S>, limit: FetchLimit) -> Result<Vec<Fetched<B::Receipt>>> {
     let started = Instant::now();
-    let pause = match parts.broker.fetch_within(limit).await {
+    let result = parts.broker.fetch_within(limit).await;
+    match result {
+        Ok(_) => parts.broker_health.reset(),
+        Err(_) => parts.broker_health.failed(),
+    }
+    let pause = match result {
         Ok(fetched) if fetched.is_empty() => IDLE_PAUSE,
         Err(error) if error.is_retryable() => {
             tracing::warn!(error = format!("{error:#}"), "the broker is unavailable; trying again");

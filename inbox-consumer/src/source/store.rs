@@ -34,7 +34,12 @@ pub(crate) async fn take<B: Broker, S: Transactions>(parts: &Parts<B, S>, first:
         let shard = (first + turn) % parts.shards.len();
         let Shard { inbox, leases } = &parts.shards[shard];
         let Some(store) = inbox.store().pending() else { continue };
-        let request = || for_consumers::answer(inbox, store.take_batch(inbox.group(), take));
+        let request = || {
+            for_consumers::answer(inbox, async {
+                leases.renew_if_expired().await?;
+                store.take_batch(inbox.group(), take).await
+            })
+        };
         let messages = parts.health.ask(request).await?;
         for pending in &messages {
             leases.hold(pending.message.lease());

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self, answer};
-use inbox_core::{Error, PendingState, Result, Transactions};
+use inbox_core::{Error, Pending, PendingMessage, PendingState, Result, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
 use crate::acks::Reply;
 use crate::broker::Broker;
-use crate::decision::{Again, Decision, Done, Rescue};
+use crate::decision::{Again, CHECK_EFFECTS, Decision, Done, Rescue};
 use crate::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
 use crate::options::YEAR;
 use crate::parts::{Parts, Shard};
@@ -95,6 +95,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
                 }
             }
         }
+        job.is_begun = true;
         self.again.push(job);
     }
 
@@ -160,29 +161,34 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     }
 
     /// Stores a message whose record a handler has committed too early.
-    async fn rescue(&mut self, mut job: Job<T>, error: &Error, rescue: Rescue) -> Result<()> {
+    async fn rescue(&mut self, mut job: Job<T>, error: &Error, mut rescue: Rescue) -> Result<()> {
         let inbox = &self.shard.inbox;
         let Some(store) = inbox.store().pending() else {
             return self.fail(job, error, None).await;
         };
         let advice = match rescue {
             Rescue::Run => "the handler has not run for this message, so it is safe to retry",
-            Rescue::Dead => "effects of this message may be stored, so check them before you retry it",
+            Rescue::Dead => CHECK_EFFECTS,
         };
         job.pending.error = format!("{}; {advice}", error.details());
         // It is parked as a dead letter, because that can be repeated if the commit has no answer. Another consumer could
         // process a waiting message in between.
         job.pending.state = PendingState::Dead;
-        let pending = &*job.pending;
-        let park = || async {
-            let (mut tx, _) = for_consumers::begin(inbox, &[pending.message.id.into()]).await?;
-            answer(inbox, store.park(&mut tx, pending, Duration::ZERO)).await?;
-            for_consumers::commit(inbox, tx).await
-        };
-        self.parts.health.insist(park).await?;
+        if let Err(refused) = self.park_recorded(store, &job.pending).await {
+            // A redelivery would be a duplicate, so operators must at least learn of the message.
+            self.parts.counts.not_stored(&job, &refused);
+            job.pending.message.payload = Vec::new();
+            job.pending.error = format!(
+                "{}; the payload is not stored ({refused}); check the message's effects, and to process it again, \
+                 discard it, forget it and publish it again",
+                error.details()
+            );
+            self.park_recorded(store, &job.pending).await?;
+            rescue = Rescue::Dead;
+        }
         match rescue {
             Rescue::Run => {
-                let key = pending.key();
+                let key = job.pending.key();
                 self.parts.health.insist(|| answer(inbox, store.retry(&key))).await?;
                 if job.origin == Origin::Store && job.key().is_some() {
                     self.parts
@@ -197,5 +203,16 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
             }
         }
         Ok(())
+    }
+
+    /// Parks a message that has a record already. The broker cannot help it any more, so this outlasts the shutdown.
+    async fn park_recorded(&self, store: &dyn Pending<Tx = S::Tx>, pending: &PendingMessage) -> Result<()> {
+        let inbox = &self.shard.inbox;
+        let park = || async {
+            let (mut tx, _) = for_consumers::begin(inbox, &[pending.message.id.into()]).await?;
+            answer(inbox, store.park(&mut tx, pending, Duration::ZERO)).await?;
+            for_consumers::commit(inbox, tx).await
+        };
+        self.parts.health.insist(park).await
     }
 }

@@ -7,7 +7,7 @@ use inbox_core::{EarlyEnd, Error, ErrorKind, Inbox, Result, RetryPolicy, Transac
 use tokio::time::sleep;
 
 use super::steps::{Abort, has_temporary_cause};
-use crate::decision::Ending;
+use crate::decision::{CHECK_EFFECTS, Ending};
 use crate::job::{Job, Progress};
 use crate::outage::StoreHealth;
 
@@ -30,15 +30,19 @@ pub(super) async fn diagnose<S: Transactions, T>(
         Abort::Application(error) | Abort::Store(error) if error.kind() == ErrorKind::Conflict => {
             Ending::Conflict(error)
         }
-        // A temporary error of the application is the store's only if the store does not answer now.
-        Abort::Application(error) if has_temporary_cause(&error) && answer(inbox, inbox.probe()).await.is_err() => {
-            Ending::Outage(error)
-        }
-        Abort::Application(error) => failed(jobs, error),
+        Abort::Application(error) if !has_temporary_cause(&error) => failed(jobs, error),
+        // The application's error is the store's only if the store does not answer now.
+        Abort::Application(error) | Abort::Unanswered(error) => match answer(inbox, inbox.probe()).await {
+            Ok(()) => failed(jobs, error),
+            Err(_) => Ending::Outage(error),
+        },
         Abort::Store(error) => match error.kind() {
             ErrorKind::Busy | ErrorKind::InFlight => Ending::Busy,
             ErrorKind::TransactionEnded => ended_early(health, inbox, jobs, error).await?,
             kind if kind.is_retryable() => Ending::Outage(error),
+            ErrorKind::Denied | ErrorKind::Schema if !jobs.iter().any(|job| job.progress.has_run()) => {
+                return Err(error);
+            }
             _ => {
                 // If a table or a privilege is missing, no message is to blame.
                 health.wait_for(inbox).await?;
@@ -84,6 +88,10 @@ async fn ended_early<S: Transactions, T>(
 ) -> Result<Ending> {
     match error.early_end() {
         Some(EarlyEnd::RolledBack) => {}
+        Some(EarlyEnd::PartlyRolledBack) => {
+            let text = format!("{}; {CHECK_EFFECTS}", error.details());
+            return Ok(Ending::RolledBackEarly(Error::new(error.kind(), text)));
+        }
         Some(_) => {
             tracing::warn!(group = %inbox.group(), error = error.details(), "a handler has committed the transaction");
             return Ok(Ending::CommittedEarly(error));

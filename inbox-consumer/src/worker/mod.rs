@@ -52,12 +52,14 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
         retry: parts.options.retry,
     };
     let mut results = Results::new(parts, shard);
+    let mut applied = Ok(());
     for job in jobs {
         let decision = decide(&job, &context);
-        results.apply(job, decision).await?;
+        // Continue after an error, because later messages may have a record and need a pending message.
+        applied = applied.and(results.apply(job, decision).await);
     }
     parts.acks.reply(results.replies);
-    Ok(Finished {
+    applied.map(|()| Finished {
         turn,
         took: started.elapsed(),
         again: results.again,

@@ -22,6 +22,8 @@ pub(super) enum Abort {
     Messages,
     /// A step or a handler failed.
     Application(Error),
+    /// A handler failed, for example at its time limit, and the store did not confirm the rollback.
+    Unanswered(Error),
     Store(Error),
 }
 
@@ -253,6 +255,7 @@ pub(super) async fn roll_back<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx, abor
         (Err(broken), Abort::Application(cause)) if broken.is_retryable() && has_temporary_cause(&cause) => {
             Abort::Store(broken)
         }
+        (Err(_), Abort::Application(cause)) if cause.kind() == ErrorKind::Handler => Abort::Unanswered(cause),
         (_, abort) => abort,
     }
 }

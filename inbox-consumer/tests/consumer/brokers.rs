@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Committed, Consumer, DeliveryOrder, Fetched, MemoryBroker};
-use inbox_core::{Result, async_trait};
+use inbox_core::{Error, ErrorKind, Result, async_trait};
 use tokio::time::sleep;
 
 use crate::order::key;
 use crate::store::{Setup, Store, handle};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+/// Marks a broker whose fetches fail.
+const UNREACHABLE: Duration = Duration::from_secs(7);
 
 /// A broker that needs a second to confirm an ack, and takes the message at position 99 back.
 struct Other(MemoryBroker, DeliveryOrder);
@@ -19,6 +22,9 @@ impl Broker for Other {
     type Receipt = usize;
 
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<usize>>> {
+        if self.0.ack_deadline() == Some(UNREACHABLE) {
+            return Err(Error::new(ErrorKind::Unavailable, "test failure"));
+        }
         self.0.fetch(limit).await
     }
 
@@ -80,10 +86,7 @@ async fn second_consumer_stands_by_until_the_first_one_stops() {
     let setup = Setup::new();
     let run = async |after: u32, seconds| {
         sleep(after * SECOND).await;
-        let order = DeliveryOrder::KeptForOneClient {
-            subscription: "orders".into(),
-        };
-        consumer(&setup, order, seconds)
+        consumer(&setup, shared(), seconds)
             .in_order_of(key)
             .run(handle)
             .await
@@ -97,4 +100,37 @@ async fn second_consumer_stands_by_until_the_first_one_stops() {
         }
     };
     assert_eq!(tokio::join!(run(0, 55), run(1, 100), publish), (6, 4, ()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_that_cannot_reach_the_broker_makes_way() {
+    let setup = Setup::new();
+    setup.publish(["a 0"]);
+    let cut_off = Setup {
+        broker: MemoryBroker::with_ack_deadline(UNREACHABLE),
+        ..setup.clone()
+    };
+    let healthy = async {
+        sleep(SECOND).await;
+        consumer(&setup, shared(), 30).in_order_of(key).run(handle).await
+    };
+    tokio::try_join!(consumer(&cut_off, shared(), 60).in_order_of(key).run(handle), healthy).unwrap();
+    assert_eq!(setup.store().effects(), ["a 0"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_that_can_never_become_active_stops() {
+    let mut store = Store::new();
+    store.denies_leases = true;
+    let result = consumer(&Setup::with(store), shared(), 60)
+        .in_order_of(key)
+        .run(handle)
+        .await;
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Denied);
+}
+
+fn shared() -> DeliveryOrder {
+    DeliveryOrder::KeptForOneClient {
+        subscription: "orders".into(),
+    }
 }

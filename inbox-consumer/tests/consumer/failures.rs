@@ -296,3 +296,29 @@ async fn message_that_cannot_be_parked_is_retried_from_the_broker() {
     assert!(counts.await.unwrap().not_stored >= 5);
     assert_eq!(setup.store().effects(), ["one", "two", "huge"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_message_runs_twice_or_disappears_after_an_early_end() {
+    for (end, dead) in [
+        (EarlyEnd::Committed, ["ends", "huge"]),
+        (EarlyEnd::PartlyRolledBack, ["first", "ends"]),
+    ] {
+        let mut store = Store::new();
+        store.early_end = Some(end);
+        let setup = Setup::with(store);
+        setup.publish(["first", "ends", "huge", "last"]);
+        let counts = setup.consumer().batch(4).run(async |tx: &mut Tx, message: &Message| {
+            match (&*message.payload, end) {
+                (b"ends", EarlyEnd::Committed) => setup.store().commit_in_handler(tx).await,
+                (b"ends", _) => setup.store().roll_back_in_handler(tx).await,
+                _ => return Ok(()),
+            }
+            Err("and then fails")
+        });
+        let counts = counts.await.unwrap();
+        assert_eq!((counts.processed, counts.failed), (2, 2));
+        for id in dead {
+            assert!(setup.find(id).await.unwrap().error.contains("check"));
+        }
+    }
+}

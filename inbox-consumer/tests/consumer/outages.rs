@@ -208,3 +208,44 @@ async fn idle_or_failing_broker_is_not_polled_in_a_tight_loop() {
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Broker, "a permanent error stops the consumer");
 }
+
+#[tokio::test(start_paused = true)]
+async fn privilege_that_only_retries_need_stops_the_consumer() {
+    let mut store = Store::new();
+    store.denies_leases = true;
+    let setup = Setup::with(store);
+    setup.publish(["bad"]);
+    assert_eq!(
+        setup.consumer().run(handle).await.unwrap_err().kind(),
+        ErrorKind::Denied
+    );
+    assert_eq!(setup.find("bad").await.unwrap().message.attempt, 1);
+}
+
+/// The outage lasts longer than the handler's time limit, and than the lease.
+#[tokio::test(start_paused = true)]
+async fn silent_store_does_not_cost_the_last_attempt() {
+    for seconds in 70..80 {
+        let setup = Setup::new();
+        setup.publish(["one"]);
+        let runs = AtomicU32::new(0);
+        let counts = setup
+            .consumer()
+            .attempts(2)
+            .run(async |_, _| match runs.fetch_add(1, Ordering::Relaxed) {
+                0 => Err("test failure"),
+                1 => {
+                    let store = setup.store().clone();
+                    store.set_down(true);
+                    tokio::spawn(async move {
+                        tokio::time::sleep(Duration::from_secs(seconds)).await;
+                        store.set_down(false);
+                    });
+                    std::future::pending().await
+                }
+                _ => Ok(()),
+            });
+        let counts = counts.await.unwrap();
+        assert_eq!((counts.processed, counts.failed, counts.lost_leases), (1, 1, 0));
+    }
+}

@@ -192,3 +192,19 @@ fn deadline_is_extended_while_a_handler_blocks_its_thread() {
     });
     assert_eq!(runs.load(Ordering::Relaxed), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_finishes_a_batch_that_needs_more_transactions() {
+    let setup = Setup::new();
+    setup.publish(["one", "bad", "not begun"]);
+    let consumer = setup.consumer().batch(2).attempts(1).until(tokio::time::sleep(SECOND));
+    let counts = consumer.run(async |tx: &mut Tx, message: &Message| {
+        tokio::time::sleep(2 * SECOND).await;
+        handle(tx, message).await
+    });
+    let counts = counts.await.unwrap();
+    assert_eq!(
+        (counts.processed, counts.dead, setup.broker.unacknowledged()),
+        (1, 1, 1)
+    );
+}

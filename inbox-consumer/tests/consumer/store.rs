@@ -30,6 +30,8 @@ pub(crate) struct Store {
     /// The results of the next commits. Later commits succeed.
     commits: Arc<Mutex<VecDeque<Commit>>>,
     keeps_pending: bool,
+    /// Whether the database user lacks the privileges to settle and acquire.
+    pub(crate) denies_leases: bool,
     /// What the store says about a transaction that a handler has ended.
     pub(crate) early_end: Option<EarlyEnd>,
 }
@@ -52,6 +54,7 @@ impl Store {
             ended: Arc::default(),
             commits: Arc::default(),
             keeps_pending: true,
+            denies_leases: false,
             early_end: None,
         }
     }
@@ -95,6 +98,13 @@ impl Store {
 
     pub(crate) fn effects(&self) -> Effects {
         self.memory.state(Clone::clone)
+    }
+
+    fn allowed(&self) -> Result<&MemoryInbox<Effects>> {
+        if self.denies_leases {
+            return Err(Error::new(ErrorKind::Denied, "test: permission denied"));
+        }
+        self.up()
     }
 
     fn up(&self) -> Result<&MemoryInbox<Effects>> {
@@ -177,7 +187,7 @@ impl Pending for Store {
     }
 
     async fn settle(&self, tx: &mut Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        self.up()?.settle(tx, key, token).await
+        self.allowed()?.settle(tx, key, token).await
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
@@ -189,7 +199,7 @@ impl Pending for Store {
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        self.up()?.acquire(key, lease).await
+        self.allowed()?.acquire(key, lease).await
     }
 
     async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {

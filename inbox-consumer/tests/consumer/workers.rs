@@ -1,6 +1,7 @@
 //! Tests of how messages share the workers. A barrier opens only if enough handlers run at the same time.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_consumer::Handler;
@@ -42,19 +43,21 @@ async fn retries_use_all_workers() {
     assert_eq!((counts.processed, counts.failed), (64, 64));
 }
 
-/// Blocks its thread until a second handler has started.
-struct Blocking(AtomicUsize);
+/// Blocks its thread for a while, unless two handlers have run at the same time.
+struct Blocking {
+    running: AtomicUsize,
+    has_overlapped: Arc<AtomicBool>,
+}
 
 impl Handler<Tx> for Blocking {
     type Error = BoxError;
 
     async fn handle(&self, _: &mut Tx, _: &Message) -> Result<(), BoxError> {
-        self.0.fetch_add(1, Ordering::SeqCst);
-        let started = std::time::Instant::now();
-        while self.0.load(Ordering::SeqCst) < 2 {
-            assert!(started.elapsed() < Duration::from_secs(60), "no other handler runs");
-            std::thread::yield_now();
+        let overlaps = self.running.fetch_add(1, Ordering::SeqCst) > 0;
+        if !self.has_overlapped.fetch_or(overlaps, Ordering::SeqCst) {
+            std::thread::sleep(Duration::from_millis(50));
         }
+        self.running.fetch_sub(1, Ordering::SeqCst);
         Ok(())
     }
 }
@@ -62,11 +65,16 @@ impl Handler<Tx> for Blocking {
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn parallel_handlers_run_on_several_threads() {
     let setup = Setup::new();
-    setup.publish(["one", "two"]);
-    let consumer = setup.consumer().concurrency(2);
-    let task = tokio::spawn(async move { consumer.run_parallel(Blocking(AtomicUsize::new(0))).await });
-    let counts = task.await.unwrap().unwrap();
-    assert_eq!((counts.processed, counts.failed), (2, 0));
+    setup.publish((0..200).map(|n| n.to_string()));
+    let has_overlapped = Arc::default();
+    let handler = Blocking {
+        running: AtomicUsize::new(0),
+        has_overlapped: Arc::clone(&has_overlapped),
+    };
+    let consumer = setup.consumer().concurrency(4);
+    let task = tokio::spawn(async move { consumer.run_parallel(handler).await });
+    assert_eq!(task.await.unwrap().unwrap().processed, 200);
+    assert!(has_overlapped.load(Ordering::SeqCst));
 }
 
 #[tokio::test(start_paused = true)]

@@ -230,8 +230,15 @@ impl<S: Transactions> Inbox<S> {
             let result = deadline.wait(run).await;
             if let Err(mut failure) = self.end(tx, result, deadline).await {
                 failure.failed = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
+                if failure.error.early_end() == Some(EarlyEnd::PartlyRolledBack) {
+                    // Running parts of the batch again would repeat the effects that were committed by themselves.
+                    failure.failed.clone_from(&new);
+                }
                 if failure.error.kind() == ErrorKind::TransactionEnded
-                    && failure.error.early_end() != Some(EarlyEnd::RolledBack)
+                    && !matches!(
+                        failure.error.early_end(),
+                        Some(EarlyEnd::RolledBack | EarlyEnd::PartlyRolledBack)
+                    )
                 {
                     failure.recorded = new;
                 }
