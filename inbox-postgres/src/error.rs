@@ -213,13 +213,16 @@ pub(crate) fn of_confirmed_commit<C: Connection>(error: BoxError) -> Error {
     }
 }
 
-/// Completes the error of a commit or rollback, once it is proven that the handler had committed.
-pub(crate) fn of_early_commit<C: Connection>(error: Error) -> Error {
+/// Completes the error of a commit or rollback, once it is proven whether the transaction was committed before.
+pub(crate) fn of_early_end<C: Connection>(error: Error, was_committed: bool) -> Error {
     // no_active_sql_transaction: the handler began no other transaction, so each later statement committed itself
-    if error.source().and_then(code_of::<C>).as_deref() == Some("25P01") {
-        return error.with_early_end(EarlyEnd::Committed);
+    let is_autocommit = error.source().and_then(code_of::<C>).as_deref() == Some("25P01");
+    match (was_committed, is_autocommit) {
+        (true, true) => error.with_early_end(EarlyEnd::Committed),
+        (true, false) => handler_ended_it(error.into()).with_early_end(EarlyEnd::PartlyCommitted),
+        (false, true) => error.with_early_end(EarlyEnd::PartlyRolledBack),
+        (false, false) => error.with_early_end(EarlyEnd::RolledBack),
     }
-    handler_ended_it(error.into()).with_early_end(EarlyEnd::PartlyCommitted)
 }
 
 /// Returns whether the error of a rollback belongs to an earlier statement whose future was dropped. sqlx returns such

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
 
-use inbox_core::{BoxError, EarlyEnd, Error, ErrorKind, Result};
+use inbox_core::{BoxError, Error, ErrorKind, Result};
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
@@ -122,8 +122,7 @@ impl<P: Pool> PostgresTx<P> {
                 Ok(())
             }
             Err(error) if error.kind() == ErrorKind::TransactionEnded => match self.was_committed(identity).await {
-                Ok(true) => Err(error::of_early_commit::<P::Connection>(error)),
-                Ok(false) => Err(error.with_early_end(EarlyEnd::RolledBack)),
+                Ok(was_committed) => Err(error::of_early_end::<P::Connection>(error, was_committed)),
                 Err(cause) => {
                     let message = format!("{error}; it is unknown whether the transaction was committed");
                     Err(Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause))

@@ -75,7 +75,10 @@ impl<D: Driver> Scene<D> {
 /// A failed statement frees the claim, and another consumer processes the message before the handler returns.
 async fn record_of_another_consumer_is_no_proof_of_a_commit<D: Driver>(scene: Scene<D>) {
     let other = scene.database.inbox().await;
-    for sql in ["SELECT 1 / 0", "ROLLBACK"] {
+    for (sql, end) in [
+        ("SELECT 1 / 0", EarlyEnd::RolledBack),
+        ("ROLLBACK", EarlyEnd::PartlyRolledBack),
+    ] {
         let outcome = scene.inbox.process(id(sql), async |tx| {
             D::run(tx, EFFECT).await?;
             let _ = D::run(tx, sql).await;
@@ -83,7 +86,7 @@ async fn record_of_another_consumer_is_no_proof_of_a_commit<D: Driver>(scene: Sc
             Ok::<_, BoxError>(())
         });
         let error = outcome.await.unwrap_err();
-        assert_eq!(error.early_end(), Some(EarlyEnd::RolledBack), "{sql}: {error}");
+        assert_eq!(error.early_end(), Some(end), "{sql}: {error}");
     }
     assert_eq!(scene.database.counts().await, (2, 2));
 }
@@ -94,6 +97,7 @@ async fn early_end_says_what_is_stored<D: Driver>(scene: Scene<D>) {
         ("COMMIT", EarlyEnd::Committed, 2),
         ("COMMIT; BEGIN", EarlyEnd::PartlyCommitted, 1),
         ("COMMIT; BEGIN; SELECT 1 / 0", EarlyEnd::PartlyCommitted, 1),
+        ("ROLLBACK", EarlyEnd::PartlyRolledBack, 1),
         ("ROLLBACK; BEGIN", EarlyEnd::RolledBack, 0),
     ] {
         for commits in [false, true] {
