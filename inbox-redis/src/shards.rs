@@ -89,7 +89,7 @@ impl Builder {
         let shards = self.shards(servers, &root, count)?;
         let stored = match Stored::read(&root.shared).await?.shards {
             Some(stored) => stored,
-            None if count == 1 || is_in_use(&root).await? => 1,
+            None if count > 1 && is_in_use(&root).await? => 1,
             None => store_count(&root, count).await?,
         };
         require_shards(&root.shared, stored, count)?;

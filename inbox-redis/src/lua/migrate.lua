@@ -17,10 +17,15 @@ if record then
   end
 end
 
+-- Version 1 wrote a dead letter and its record with the same time, which the record has in milliseconds. Any other
+-- record shows that the message was processed. It must not be pending, because a retry would repeat its effect.
+local is_processed = record and (state ~= 'dead' or record:sub(1, 23) > died_text:sub(1, 23))
+if is_processed and get(id, 'state') then
+  move(id)
+  call('PEXPIRE', key(id), math.max(call('PTTL', old_record), 1), 'GT')
+end
+
 if state then
-  -- Version 1 wrote a dead letter and its record with the same time, which the record has in milliseconds. Any other
-  -- record shows that the message was processed after all. A retry would then repeat its effect.
-  local is_processed = record and (state ~= 'dead' or record:sub(1, 23) > died_text:sub(1, 23))
   if not (is_known or is_processed) then
     local created_at = tonumber(died_at)
     while call('ZRANGEBYSCORE', key('created'), created_at, created_at)[1] do created_at = created_at + 1 end

@@ -106,7 +106,9 @@ impl Schema {
             .run(cmd("EXISTS").arg(old.letters(group)), "look for old dead letters")
             .await?
         {
-            return SchemaVersion::V1.require_current();
+            let message = "the group has dead letters of schema version 1; to migrate them, call `setup` or run \
+                           `inbox setup` as a user who may run SCAN";
+            return Err(Error::new(ErrorKind::Schema, message));
         }
         Ok(())
     }

@@ -166,6 +166,20 @@ async fn old_dead_letter_that_version_2_has_processed_cannot_be_retried() {
 }
 
 #[tokio::test]
+async fn message_that_version_1_has_processed_and_version_2_has_parked_cannot_be_retried() {
+    let (server, database) = restore(include_str!("../fixtures/v2.txt")).await;
+    let old_record = format!("inbox:{{{0}}}:eu%3A%7B100%25%7D:{0}", id("dead"));
+    let set = cmd("SET")
+        .arg((old_record, "2026-01-01T00:00:00.000Z claim=0a", "EX", 1_000))
+        .take();
+    let () = database.run(&set).await;
+    let inbox = open(&server, "inbox", GROUP).await;
+    inbox.setup().await.unwrap();
+    assert!(!inbox.retry(id("dead")).await.unwrap());
+    assert!(is_duplicate(&inbox, id("dead")).await);
+}
+
+#[tokio::test]
 async fn interrupted_migration_is_finished_by_several_processes() {
     const FILL: &str = "for i = 1, 3000 do
         local id = string.format('%08x-0000-4000-8000-000000000000', i)

@@ -55,6 +55,10 @@ async fn changed_number_of_shards_is_refused() {
     assert_eq!(process(&sharded).await.unwrap_err().kind(), ErrorKind::Schema);
     connect(&sharded, 4).await.unwrap();
 
+    let empty = unique_prefix();
+    connect(&empty, 1).await.unwrap();
+    assert_eq!(connect(&empty, 4).await.unwrap_err().kind(), ErrorKind::Schema);
+
     let plain = unique_prefix();
     assert!(process(&plain).await.is_ok());
     assert_eq!(connect(&plain, 4).await.unwrap_err().kind(), ErrorKind::Schema);
