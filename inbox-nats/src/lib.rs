@@ -54,6 +54,7 @@
 //! For TLS and credentials, enable features of async-nats in your own `Cargo.toml`.
 
 mod broker;
+mod deprecated;
 mod message;
 mod order;
 mod pull;
@@ -63,4 +64,6 @@ mod receipt;
 #[doc(no_inline)]
 pub use async_nats;
 pub use broker::JetStream;
+#[allow(deprecated, reason = "programs still use it")]
+pub use deprecated::MessageIds;
 pub use receipt::Receipt;

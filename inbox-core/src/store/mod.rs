@@ -245,6 +245,12 @@ pub trait Transactions: InboxStore {
         None
     }
 
+    /// Returns how many transactions can be open at once. The default implementation returns `None`, for unknown.
+    #[deprecated(note = "the library no longer calls this method; ask your pool for its size")]
+    fn max_transactions(&self) -> Option<std::num::NonZeroUsize> {
+        None
+    }
+
     /// Returns `self` if the store also keeps [pending messages](Pending).
     ///
     /// Otherwise, consumers return failed messages to the broker and never give them up, and there are no leases.
