@@ -5,8 +5,7 @@
 //! message is delivered again, the library finds the record and skips the message. See [the
 //! guarantee](inbox_core#the-guarantee).
 //!
-//! [The guide](https://github.com/inbox-pattern/inbox-pattern/blob/main/docs/src/SUMMARY.md) shows how to write a
-//! consumer and run it in production.
+//! The guide in the repository's folder `docs/src` shows how to write a consumer and run it in production.
 //!
 #![cfg_attr(feature = "sqlite", doc = "```")]
 #![cfg_attr(not(feature = "sqlite"), doc = "```ignore")]

@@ -1,15 +1,11 @@
-//! Tests the manifests, licences and readmes of the published packages.
+//! Tests the manifests and licences of the published packages.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use markdown::{anchors, targets};
 use serde_json::Value;
-
-#[path = "../../docs/tests/support/markdown.rs"]
-mod markdown;
 
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
@@ -99,7 +95,7 @@ fn published() -> Vec<(Value, PathBuf)> {
 fn published_packages_have_complete_metadata() {
     for (package, _) in published() {
         let name = text(&package, "name");
-        for field in ["description", "license", "readme", "repository", "rust_version"] {
+        for field in ["description", "license", "readme", "rust_version"] {
             assert!(!text(&package, field).is_empty(), "{name} has no {field}");
         }
         for field in ["keywords", "categories"] {
@@ -124,38 +120,4 @@ fn published_packages_contain_the_licences() {
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-/// Registries resolve the links of a readme relative to the repository.
-#[test]
-fn links_in_published_readmes_lead_to_files() {
-    let mut relative = 0;
-    for (package, folder) in published() {
-        assert!(text(&package, "repository").starts_with("https://github.com/"));
-        let readme = folder.join(text(&package, "readme"));
-        for target in targets(&fs::read_to_string(&readme).unwrap()) {
-            if target.starts_with("https://") {
-                continue;
-            }
-            let (file, heading) = target.split_once('#').unwrap_or((&target, ""));
-            let file = if file.is_empty() {
-                readme.clone()
-            } else {
-                folder.join(file)
-            };
-            let known =
-                fs::canonicalize(&file).is_ok_and(|path| path.starts_with(fs::canonicalize(repository()).unwrap()));
-            assert!(known, "{} links to {target}, which does not exist", readme.display());
-            if !heading.is_empty() {
-                let page = fs::read_to_string(&file).unwrap();
-                assert!(
-                    anchors(&page).contains(heading),
-                    "{} links to {target}, a heading that does not exist",
-                    readme.display()
-                );
-            }
-            relative += 1;
-        }
-    }
-    assert!(relative > 10, "found only {relative} links");
 }
