@@ -18,8 +18,6 @@ macro_rules! pages {
 pages! {
     Introduction: "introduction.md",
     GettingStarted: "getting-started.md",
-    Architecture: "architecture.md",
-    Performance: "performance.md",
     Consumer: "consumer.md",
     Processing: "processing.md",
     OwnTransaction: "own-transaction.md",
@@ -37,8 +35,15 @@ pages! {
     Monitoring: "monitoring.md",
     OnCall: "on-call.md",
     Pending: "pending.md",
+    Upgrading: "upgrading.md",
+    Command: "command.md",
+    Reference: "reference.md",
+    Limits: "limits.md",
     Failures: "failures.md",
+    Performance: "performance.md",
+    Architecture: "architecture.md",
     WritingAStore: "writing-a-store.md",
+    WritingABroker: "writing-a-broker.md",
 }
 
 #[cfg(test)]
@@ -103,6 +108,26 @@ mod tests {
         assert!(broken.is_empty(), "{broken:#?}");
     }
 
+    /// Remove this test when the crates are published.
+    #[test]
+    fn no_page_assumes_that_the_crates_are_published() {
+        const DEAD_ENDS: [&str; 5] = [
+            "](https://docs.rs/inbox",
+            "crates.io/crates/inbox",
+            "github.com/inbox-pattern",
+            "cargo install inbox",
+            r#""inbox-pattern", version"#,
+        ];
+        for file in files(repository(), &["md", "rs"])
+            .iter()
+            .filter(|file| !file.ends_with(file!()))
+        {
+            let text = fs::read_to_string(file).unwrap();
+            let found = DEAD_ENDS.iter().find(|dead_end| text.contains(**dead_end));
+            assert_eq!(found, None, "in {}", file.display());
+        }
+    }
+
     fn exists(page: &Path, target: &str) -> bool {
         let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
         let file = if file.is_empty() {
@@ -138,7 +163,7 @@ mod tests {
     /// Rustdoc would silently skip a Rust code block that is marked as another language.
     #[test]
     fn code_blocks_name_a_known_language() {
-        let known = "rust rust,no_run rust,compile_fail,E0277 python sh sql text toml console".split(' ');
+        let known = "rust rust,no_run rust,compile_fail,E0277 ini python sh sql text toml console".split(' ');
         for &page in PAGES {
             let text = read(page);
             let fences = text.lines().filter_map(|line| line.strip_prefix("```"));
