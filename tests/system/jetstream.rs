@@ -1,6 +1,6 @@
 //! Tests `examples/publish.rs`, and `examples/billing` with a JetStream stream.
 
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use inbox::nats::async_nats::jetstream::consumer::PullConsumer;
@@ -8,7 +8,6 @@ use inbox::nats::async_nats::jetstream::consumer::pull::Config;
 use inbox::nats::async_nats::jetstream::{self, Context};
 use inbox::nats::async_nats::{self, HeaderMap};
 use inbox_test_servers::Nats;
-use tokio::task::JoinSet;
 
 use crate::program::{Store, assert_fails, assert_right, example};
 
@@ -72,52 +71,6 @@ async fn publishing_again_changes_nothing() {
     let again = String::from_utf8(broker.publish(&[]).stdout).unwrap();
     assert_eq!(again, "554 published, 554 of them were already in the stream\n");
     assert_fails(&broker.publish(&["--stream", "NONE"]), "--create");
-}
-
-/// The event at position 50 is an order. Its invoice is missing until its dead letter is retried.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn killed_processes_and_failures_neither_lose_nor_repeat_invoices() {
-    // At the same time, because they mostly wait for the leases of killed processes.
-    let mut tests: JoinSet<()> = Store::one_of_each().into_iter().map(kill_until_drained).collect();
-    while let Some(result) = tests.join_next().await {
-        result.unwrap();
-    }
-}
-
-async fn kill_until_drained(store: Store) {
-    let broker = Broker::start().await;
-    let arguments = "--batch 5 --workers 2 --delay 10 --follow --fail-every 7 --poison 50";
-    let arguments: Vec<&str> = arguments.split(' ').collect();
-    let start = || {
-        let mut command = broker.billing(&store, &arguments);
-        command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
-    };
-    let mut processes: Vec<Child> = (0..4).map(|_| start()).collect();
-    let mut kills = 0;
-    while broker.remaining().await != Some(0) {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        let process = &mut processes[kills % 4];
-        process.kill().unwrap();
-        process.wait().unwrap();
-        *process = start();
-        kills += 1;
-    }
-    for mut process in processes {
-        process.kill().unwrap();
-        process.wait().unwrap();
-    }
-    assert!(kills > 1, "{kills}");
-
-    let output = broker.billing(&store, &["--poison", "50"]).output().unwrap();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        stdout.contains("invoices                     295\n"),
-        "{stdout}{stderr}"
-    );
-    assert_eq!(stderr.matches("dead letter: ").count(), 1, "{stderr}");
-    assert_eq!(broker.remaining().await, Some(0));
-    assert_right(&broker.billing(&store, &["--retry"]).output().unwrap());
 }
 
 #[tokio::test]

@@ -1,0 +1,107 @@
+//! Compares the effects with what was published and acknowledged. It knows nothing about the inbox.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+
+use crate::workload::{Event, Group, id_of};
+
+/// An event, and the first position that the broker confirmed for it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Published {
+    pub(crate) event: Event,
+    pub(crate) position: u64,
+}
+
+/// What a group has done.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Observed {
+    pub(crate) group: Group,
+    /// Everything up to this position is acknowledged.
+    pub(crate) acknowledged: u64,
+    /// The numbers of the events. Those of one key are in the order of their commits.
+    pub(crate) effects: Vec<i64>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Violation {
+    Repeated(usize),
+    Missing,
+    OvertakenBy(i64),
+    NoProgress,
+    NeverPublished,
+}
+
+/// Returns the violations by the number of their event.
+pub(crate) fn check(published: &[Published], observed: &Observed) -> BTreeMap<i64, Violation> {
+    let mut turns: HashMap<i64, Vec<usize>> = HashMap::new();
+    for (turn, &number) in observed.effects.iter().enumerate() {
+        turns.entry(number).or_default().push(turn);
+    }
+    let mut violations = BTreeMap::new();
+    let mut latest_of_key = HashMap::new();
+    for &Published { event, position } in published {
+        let violation = match turns.remove(&event.number).unwrap_or_default()[..] {
+            ref all @ [_, _, ..] => Some((event.number, Violation::Repeated(all.len()))),
+            _ if position > observed.acknowledged => Some((event.number, Violation::NoProgress)),
+            [] => Some((event.number, Violation::Missing)),
+            [turn] => latest_of_key
+                .insert(event.key, (event.number, turn))
+                .filter(|&(_, its_turn)| observed.group == Group::Ordered && its_turn > turn)
+                .map(|(earlier, _)| (earlier, Violation::OvertakenBy(event.number))),
+        };
+        violations.extend(violation);
+    }
+    violations.extend(turns.into_keys().map(|number| (number, Violation::NeverPublished)));
+    violations
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Repeated(effects) => write!(f, "has {effects} effects"),
+            Self::Missing => write!(f, "was acknowledged, but has no effect"),
+            Self::OvertakenBy(later) => write!(f, "was overtaken by {}", id_of(*later)),
+            Self::NoProgress => write!(f, "is still not acknowledged, although the faults have ended"),
+            Self::NeverPublished => write!(f, "has an effect, but was never published"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks three events, of which 0 and 2 have the same key.
+    fn violations(group: Group, acknowledged: u64, effects: &[i64]) -> Vec<(i64, Violation)> {
+        let published = [(0, 7, 1), (1, 8, 2), (2, 7, 3)].map(|(number, key, position)| Published {
+            event: Event { number, key, luck: 0 },
+            position,
+        });
+        let observed = Observed {
+            group,
+            acknowledged,
+            effects: effects.into(),
+        };
+        check(&published, &observed).into_iter().collect()
+    }
+
+    #[test]
+    fn order_only_matters_within_a_key_of_the_ordered_group() {
+        assert_eq!(violations(Group::Ordered, 3, &[1, 0, 2]), []);
+        assert_eq!(violations(Group::Racing, 3, &[2, 1, 0]), []);
+        assert_eq!(
+            violations(Group::Ordered, 3, &[2, 1, 0]),
+            [(0, Violation::OvertakenBy(2))]
+        );
+    }
+
+    #[test]
+    fn each_event_needs_exactly_one_effect() {
+        for group in Group::ALL {
+            assert_eq!(violations(group, 3, &[0, 1, 1, 2]), [(1, Violation::Repeated(2))]);
+            assert_eq!(violations(group, 3, &[0, 1]), [(2, Violation::Missing)]);
+            assert_eq!(violations(group, 2, &[0, 1]), [(2, Violation::NoProgress)]);
+            assert_eq!(violations(group, 3, &[0, 1, 2, 9]), [(9, Violation::NeverPublished)]);
+        }
+    }
+}

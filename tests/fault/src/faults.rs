@@ -1,0 +1,109 @@
+//! Chooses faults by the seed, and injects them. The next one often begins before the consumers have recovered.
+
+use std::collections::BTreeMap;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use inbox::BoxError;
+use inbox_test_servers::Proxy;
+use rustix::process::Signal;
+
+use crate::arguments::{Fault, name};
+use crate::broker;
+use crate::process::Process;
+use crate::topology::Topology;
+
+/// Everything that can fail.
+pub(crate) struct System {
+    pub(crate) processes: Vec<Process>,
+    pub(crate) store: Topology,
+    pub(crate) broker: broker::Servers,
+    /// One key per shard, if the store has hash slots.
+    pub(crate) slots: Vec<String>,
+}
+
+impl System {
+    /// Injects all `faults` in random order, again and again until the time is over. Returns how often each happened.
+    pub(crate) fn disturb(
+        &mut self,
+        mut faults: Vec<Fault>,
+        time: Duration,
+        mut rng: Rng,
+    ) -> Result<BTreeMap<Fault, u32>, BoxError> {
+        let start = Instant::now();
+        let mut counts = BTreeMap::new();
+        loop {
+            rng.shuffle(&mut faults);
+            for &fault in &faults {
+                sleep(Duration::from_millis(rng.u64(500..5000)));
+                if start.elapsed() >= time && counts.contains_key(&fault) {
+                    return Ok(counts);
+                }
+                *counts.entry(fault).or_default() += u32::from(self.inject(fault, &mut rng)?);
+            }
+        }
+    }
+
+    /// Blocks until the fault is over. Returns whether it happened.
+    fn inject(&mut self, fault: Fault, rng: &mut Rng) -> Result<bool, BoxError> {
+        let one = rng.usize(..self.processes.len());
+        let victims = if rng.u8(..3) == 0 {
+            0..self.processes.len()
+        } else {
+            one..one + 1
+        };
+        let duration = Duration::from_millis(rng.u64(200..5000));
+        let key = rng.choice(&self.slots).map_or("", String::as_str);
+        let crash = rng.bool();
+        tracing::info!(?victims, ?duration, key, crash, "{}", name(&fault));
+
+        let victims = &mut self.processes[victims];
+        let to_broker: Vec<Proxy> = victims.iter().map(|process| process.to_broker.clone()).collect();
+        let to_store: Vec<Proxy> = victims.iter().filter_map(|process| process.to_store.clone()).collect();
+        match fault {
+            Fault::Kill => victims.iter_mut().try_for_each(Process::kill_and_restart)?,
+            Fault::Freeze => {
+                victims
+                    .iter_mut()
+                    .try_for_each(|process| process.signal(Signal::STOP))?;
+                sleep(duration);
+                victims
+                    .iter_mut()
+                    .try_for_each(|process| process.signal(Signal::CONT))?;
+            }
+            Fault::CutBroker => cut(&to_broker),
+            Fault::SilenceBroker => in_silence(&to_broker, || sleep(duration)),
+            Fault::RestartBroker => self.broker.restart(rng),
+            Fault::CutStore if to_store.is_empty() => self.store.disconnect_clients(key)?,
+            Fault::CutStore => cut(&to_store),
+            Fault::SilenceStore => in_silence(&to_store, || sleep(duration)),
+            Fault::DropCommitAnswer => {
+                let drop_answer = |proxy: &&Proxy| proxy.drop_answer_to(self.store.commit(), Duration::from_secs(3));
+                return Ok(to_store.iter().filter(drop_answer).count() > 0);
+            }
+            Fault::RestartStore => self.store.restart(rng),
+            Fault::FailOver => self.store.fail_over(key, crash),
+            Fault::MoveSlot => self.store.move_slot(key),
+        }
+        Ok(true)
+    }
+}
+
+/// Cuts connections after a moment of silence, so that some data is lost.
+fn cut(proxies: &[Proxy]) {
+    in_silence(proxies, || {
+        sleep(Duration::from_millis(300));
+        proxies.iter().for_each(Proxy::cut);
+    });
+}
+
+fn in_silence(proxies: &[Proxy], during: impl FnOnce()) {
+    for proxy in proxies {
+        proxy.silence(true);
+    }
+    during();
+    for proxy in proxies {
+        proxy.silence(false);
+    }
+}

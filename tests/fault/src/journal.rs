@@ -1,0 +1,35 @@
+//! One log file for all processes. It explains a violation, but the check does not rely on it.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
+
+pub(crate) fn open(path: &Path) -> io::Result<File> {
+    File::options().create(true).append(true).open(path)
+}
+
+/// Appends this process's logs, including those of the library.
+pub(crate) fn attach(path: &Path) -> io::Result<()> {
+    let targets = Targets::new().with_targets([("fault_test", Level::INFO), ("inbox", Level::INFO)]);
+    let lines = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_writer(open(path)?);
+    tracing_subscriber::registry().with(targets).with(lines).init();
+    Ok(())
+}
+
+/// Returns the lines that contain `subject`, and the faults just before, between and just after them.
+pub(crate) fn history<'a>(journal: &'a str, subject: &str) -> Vec<&'a str> {
+    let is_about = |line: &&str| line.contains(subject);
+    let lines: Vec<&str> = journal
+        .lines()
+        .filter(|line| is_about(line) || line.contains("fault_test::faults"))
+        .collect();
+    let first = lines.iter().position(is_about).unwrap_or(0);
+    let last = lines.iter().rposition(is_about).unwrap_or(0);
+    lines.into_iter().take(last + 2).skip(first.saturating_sub(1)).collect()
+}

@@ -1,0 +1,39 @@
+//! [`Ledger`]: how handlers write effects to each store, and how the check reads them.
+
+mod redis;
+mod sql;
+
+use inbox::{BoxError, Inbox, Pending, Transactions, Upkeep};
+
+use crate::workload::{Event, Group};
+
+/// A store with a list of effects, and with one counter per ordering key and two for deadlocks.
+pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
+    /// Returns one store per shard.
+    async fn open_shards(url: &str) -> Result<Vec<Self>, BoxError>;
+
+    async fn create_tables(&self) -> Result<(), BoxError>;
+
+    /// Increments a counter. Transactions that do this conflict, so the counter shows the order of their commits.
+    async fn increment(tx: &mut Self::Tx, counter: u16) -> Result<(), BoxError>;
+
+    /// Appends an effect. Nothing here prevents a second one for the same event.
+    async fn append(tx: &mut Self::Tx, group: Group, event: Event) -> Result<(), BoxError>;
+
+    /// Returns the numbers of the events with committed effects. In the ordered group, those of one key are in the order
+    /// of their commits.
+    async fn effects(&self, group: Group) -> Result<Vec<i64>, BoxError>;
+
+    /// Returns a key in the hash slot of this shard, if the store has slots.
+    fn key_in_slot(&self) -> Option<String> {
+        None
+    }
+}
+
+/// Returns one inbox per shard.
+pub(crate) fn inboxes<S: Ledger>(shards: &[S], group: Group) -> inbox::Result<Vec<Inbox<S>>> {
+    shards
+        .iter()
+        .map(|store| Inbox::new(store.clone(), group.name()))
+        .collect()
+}

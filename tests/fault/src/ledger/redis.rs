@@ -1,0 +1,45 @@
+//! Effects in Redis: one list per shard and group.
+
+use inbox::redis::redis::cmd;
+use inbox::redis::{RedisInbox, RedisTx};
+use inbox::{BoxError, Transactions};
+
+use super::Ledger;
+use crate::workload::{Event, Group};
+
+impl Ledger for RedisInbox {
+    async fn open_shards(url: &str) -> Result<Vec<Self>, BoxError> {
+        let count = if url.starts_with("redis+cluster:") { 3 } else { 1 };
+        let shards = Self::builder()
+            .prefix("{fault}:inbox")
+            .connect_shards(&url.parse()?, count)
+            .await?;
+        Ok(shards.stores().to_vec())
+    }
+
+    async fn create_tables(&self) -> Result<(), BoxError> {
+        Ok(())
+    }
+
+    async fn increment(tx: &mut RedisTx, counter: u16) -> Result<(), BoxError> {
+        let key = tx.tagged(&format!("counter:{counter}"));
+        tx.watch(&key).await?;
+        tx.pipe().incr(key, 1);
+        Ok(())
+    }
+
+    async fn append(tx: &mut RedisTx, group: Group, event: Event) -> Result<(), BoxError> {
+        let key = tx.tagged(group.name());
+        tx.pipe().rpush(key, event.number);
+        Ok(())
+    }
+
+    async fn effects(&self, group: Group) -> Result<Vec<i64>, BoxError> {
+        let key = self.tagged(group.name());
+        Ok(self.begin().await?.query(cmd("LRANGE").arg(key).arg(0).arg(-1)).await?)
+    }
+
+    fn key_in_slot(&self) -> Option<String> {
+        Some(self.tagged("slot"))
+    }
+}

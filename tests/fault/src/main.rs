@@ -1,0 +1,47 @@
+//! The fault test: checks the guarantee while consumers, connections and servers fail. Run it with
+//! `scripts/fault-test`. It starts private servers, and touches no others.
+//!
+//! [`run`] publishes the [`workload`] to three [`consumer`] processes, and injects [`faults`]. Then [`check`] compares the
+//! effects in the [`ledger`] with what the [`broker`] has confirmed.
+
+mod arguments;
+mod broker;
+mod check;
+mod consumer;
+mod faults;
+mod journal;
+mod ledger;
+mod process;
+mod run;
+mod topology;
+mod traffic;
+mod wait;
+mod workload;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use inbox::BoxError;
+
+use crate::arguments::{Arguments, Store};
+use crate::ledger::Ledger;
+
+#[tokio::main(worker_threads = 2)]
+async fn main() -> Result<ExitCode, BoxError> {
+    let arguments = Arguments::parse();
+    match arguments.store {
+        Store::Sqlite => start::<inbox::sqlite::SqliteInbox>(&arguments).await,
+        Store::Postgres | Store::PostgresStandby => start::<inbox::postgres::PostgresInbox>(&arguments).await,
+        Store::Mysql | Store::Galera => start::<inbox::mysql::MySqlInbox>(&arguments).await,
+        Store::Redis | Store::RedisSentinel | Store::RedisCluster => {
+            start::<inbox::redis::RedisInbox>(&arguments).await
+        }
+    }
+}
+
+async fn start<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, BoxError> {
+    match &arguments.role {
+        Some(role) => Box::pin(consumer::run::<S>(role)).await.map(|()| ExitCode::SUCCESS),
+        None => Box::pin(run::run::<S>(arguments)).await,
+    }
+}

@@ -1,0 +1,157 @@
+//! One run of the test, from starting the servers to the verdict.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::ValueEnum;
+use fastrand::Rng;
+use inbox::{BoxError, MessageId};
+
+use crate::arguments::{Arguments, Fault, name};
+use crate::check::{Observed, Violation, check};
+use crate::faults::System;
+use crate::ledger::{Ledger, inboxes};
+use crate::process::Process;
+use crate::topology::Topology;
+use crate::traffic::Traffic;
+use crate::wait::insist;
+use crate::workload::{Group, id_of};
+use crate::{broker, consumer, journal};
+
+/// The number of violations per group whose history is printed.
+const EXPLAINED: usize = 3;
+
+pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, BoxError> {
+    let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
+    println!(
+        "{} with {}, seed {seed}",
+        name(&arguments.store),
+        name(&arguments.broker)
+    );
+    let folder = tempfile::Builder::new().prefix("inbox-fault-test-").tempdir()?;
+    let journal = arguments
+        .journal
+        .clone()
+        .unwrap_or_else(|| folder.path().join("journal"));
+    std::fs::write(&journal, "")?;
+    journal::attach(&journal)?;
+    let (system, traffic) = start::<S>(arguments, folder.path(), &journal).await?;
+    let violations = tokio::select! {
+        violations = test(arguments, Rng::with_seed(seed), system, &traffic, &journal) => violations,
+        never = traffic.operate() => never,
+    };
+    match violations {
+        Ok(0) => {
+            println!("no violation");
+            return Ok(ExitCode::SUCCESS);
+        }
+        Ok(count) => println!("{count} violations with --seed {seed}"),
+        Err(error) => println!("the test could not finish with --seed {seed}: {error}"),
+    }
+    if arguments.journal.is_none() {
+        let _ = folder.keep();
+    }
+    println!("the journal is {}", journal.display());
+    Ok(ExitCode::FAILURE)
+}
+
+async fn start<S: Ledger>(
+    arguments: &Arguments,
+    folder: &Path,
+    journal: &Path,
+) -> Result<(System, Traffic<S>), BoxError> {
+    let store = Topology::start(arguments.store, folder);
+    let shards = insist(async || S::open_shards(&store.url(0)).await).await?;
+    for shard in &shards {
+        insist(async || shard.setup().await).await?;
+        shard.create_tables().await?;
+    }
+    let broker = broker::Servers::start(arguments.broker);
+    let urls = broker.urls();
+    let client = insist(async || broker::Client::connect(&urls).await).await?;
+    insist(async || client.set_up(urls.len()).await).await?;
+
+    let process = |number| Process::start(number, &name(&arguments.store), &store, &broker, journal);
+    let system = System {
+        processes: (0..consumer::BATCHES.len()).map(process).collect::<Result<_, _>>()?,
+        slots: shards.iter().filter_map(S::key_in_slot).collect(),
+        store,
+        broker,
+    };
+    Ok((system, Traffic::new(shards, client)))
+}
+
+/// Injects faults while it publishes, and checks the result. Returns the number of violations.
+async fn test<S: Ledger>(
+    arguments: &Arguments,
+    mut rng: Rng,
+    mut system: System,
+    traffic: &Traffic<S>,
+    journal: &Path,
+) -> Result<usize, BoxError> {
+    let mut faults = Fault::value_variants().to_vec();
+    faults.retain(|fault| system.store.allows(*fault) && (arguments.only.is_empty() || arguments.only.contains(fault)));
+    if faults.is_empty() {
+        return Err("none of these faults can happen to this store".into());
+    }
+    let time = Duration::from_secs(60) * arguments.minutes;
+    let rng_of_faults = rng.fork();
+    let disturbing = tokio::task::spawn_blocking(move || (system.disturb(faults, time, rng_of_faults), system));
+    let end = traffic
+        .produce(arguments.rate, rng, || disturbing.is_finished())
+        .await?;
+    let (counts, mut system) = disturbing.await?;
+    for (fault, count) in counts? {
+        println!("{count:>7} {}", name(&fault));
+    }
+
+    let start = Instant::now();
+    let mut violations = 0;
+    for group in Group::ALL {
+        violations += report(traffic, &traffic.drain(group, end).await?, journal).await?;
+    }
+    for (number, process) in system.processes.iter_mut().enumerate() {
+        if process.has_ended()? {
+            println!("process {number} ended by itself");
+            print_history(journal, &format!("process {number} ended"))?;
+            violations += 1;
+        }
+    }
+    println!(
+        "{} messages and {} duplicates; the operator retried {} and purged {}; finished {} s after the faults",
+        traffic.published().len(),
+        traffic.duplicates.get(),
+        traffic.retried.get(),
+        traffic.purged.get(),
+        start.elapsed().as_secs(),
+    );
+    Ok(violations)
+}
+
+/// Prints a group's first violations, and returns the number of all.
+async fn report<S: Ledger>(traffic: &Traffic<S>, observed: &Observed, journal: &Path) -> Result<usize, BoxError> {
+    let violations = check(&traffic.published(), observed);
+    for (&number, violation) in violations.iter().take(EXPLAINED) {
+        let id = id_of(number);
+        println!("in the group {}, {id} {violation}", observed.group.name());
+        print_history(journal, &id)?;
+        if let Violation::OvertakenBy(later) = violation {
+            println!("  and the later message:");
+            print_history(journal, &id_of(*later))?;
+        }
+        for inbox in inboxes(&traffic.shards, observed.group)? {
+            if let Some(pending) = inbox.find_pending(MessageId::new(&id)?).await? {
+                println!("  the store still has it: {pending:?}");
+            }
+        }
+    }
+    Ok(violations.len())
+}
+
+fn print_history(journal: &Path, subject: &str) -> std::io::Result<()> {
+    for line in journal::history(&String::from_utf8_lossy(&std::fs::read(journal)?), subject) {
+        println!("    {line}");
+    }
+    Ok(())
+}

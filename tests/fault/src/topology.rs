@@ -1,0 +1,183 @@
+//! The store's servers, and what can happen to them. They are healthy again when a method returns.
+
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::Duration;
+
+use fastrand::Rng;
+use inbox::redis::redis::{self, RedisResult};
+use inbox_test_servers::{
+    Galera, MySql, Postgres, Proxy, Redis, RedisCluster, RedisSentinel, ReplicatedPostgres, Stop,
+};
+
+use crate::arguments::{Fault, Store};
+
+pub(crate) enum Topology {
+    Sqlite(PathBuf),
+    Postgres(Postgres),
+    Mysql(MySql),
+    Redis(Redis),
+    PostgresStandby(ReplicatedPostgres),
+    Galera(Galera),
+    RedisSentinel(RedisSentinel),
+    RedisCluster(RedisCluster),
+}
+
+impl Topology {
+    pub(crate) fn start(store: Store, folder: &Path) -> Self {
+        match store {
+            Store::Sqlite => Self::Sqlite(folder.join("store.db")),
+            Store::Postgres => Self::Postgres(Postgres::start()),
+            Store::Mysql => Self::Mysql(MySql::start()),
+            Store::Redis => Self::Redis(Redis::start(&Redis::DURABLE)),
+            Store::PostgresStandby => Self::PostgresStandby(ReplicatedPostgres::start()),
+            Store::Galera => Self::Galera(Galera::start()),
+            Store::RedisSentinel => Self::RedisSentinel(RedisSentinel::start()),
+            Store::RedisCluster => Self::RedisCluster(RedisCluster::start()),
+        }
+    }
+
+    /// Returns the direct URL for a process. On Galera, each process writes to another node.
+    pub(crate) fn url(&self, process: usize) -> String {
+        match self {
+            Self::Sqlite(path) => path.display().to_string(),
+            Self::Postgres(server) => server.url(),
+            Self::Mysql(server) => server.url(),
+            Self::Redis(server) => server.url(),
+            Self::PostgresStandby(servers) => servers.url(),
+            Self::Galera(servers) => servers.url(process),
+            Self::RedisSentinel(servers) => format!("{}?replicas=1", servers.url()),
+            Self::RedisCluster(servers) => format!("{}?replicas=1", servers.url()),
+        }
+    }
+
+    /// Clients of Sentinel and Redis Cluster learn the addresses of the nodes, so they would go around a proxy.
+    const fn has_proxies(&self) -> bool {
+        !matches!(self, Self::Sqlite(_) | Self::RedisSentinel(_) | Self::RedisCluster(_))
+    }
+
+    /// Returns a proxy for a consumer process if there can be one, and the URL to use.
+    pub(crate) fn link(&self, process: usize) -> (Option<Proxy>, String) {
+        let url = self.url(process);
+        let port = url.rsplit([':', '/']).find_map(|part| part.parse::<u16>().ok());
+        let Some(port) = port.filter(|_| self.has_proxies()) else {
+            return (None, url);
+        };
+        let proxy = Proxy::before("127.0.0.1", port);
+        let url = url.replace(&format!(":{port}"), &format!(":{}", proxy.port()));
+        (Some(proxy), url)
+    }
+
+    pub(crate) const fn allows(&self, fault: Fault) -> bool {
+        match fault {
+            Fault::Kill | Fault::Freeze | Fault::CutBroker | Fault::SilenceBroker | Fault::RestartBroker => true,
+            Fault::CutStore | Fault::RestartStore => !matches!(self, Self::Sqlite(_)),
+            Fault::SilenceStore | Fault::DropCommitAnswer => self.has_proxies(),
+            Fault::FailOver => matches!(
+                self,
+                Self::PostgresStandby(_) | Self::RedisSentinel(_) | Self::RedisCluster(_)
+            ),
+            Fault::MoveSlot => matches!(self, Self::RedisCluster(_)),
+        }
+    }
+
+    /// Returns bytes by which a proxy recognises a commit.
+    pub(crate) const fn commit(&self) -> &'static [u8] {
+        match self {
+            Self::Redis(_) => b"\nEXEC\r",
+            _ => b"; COMMIT",
+        }
+    }
+
+    /// Makes a primary without a proxy close its connections. Here and below, `key` selects a shard.
+    pub(crate) fn disconnect_clients(&self, key: &str) -> RedisResult<()> {
+        let primary = match self {
+            Self::RedisSentinel(servers) => servers.node(servers.primary()),
+            Self::RedisCluster(servers) => servers.node(servers.primary_of(key)),
+            _ => return Ok(()),
+        };
+        redis::cmd("CLIENT")
+            .arg(&["KILL", "TYPE", "normal"])
+            .exec(&mut redis::Client::open(primary.url())?)
+    }
+
+    pub(crate) fn restart(&mut self, rng: &mut Rng) {
+        match self {
+            Self::Sqlite(_) => unreachable!("there is no server"),
+            Self::Postgres(server) => {
+                server.stop(Stop::Immediate);
+                server.start_again();
+            }
+            Self::Mysql(server) => {
+                server.stop(Stop::Immediate);
+                server.start_again();
+            }
+            Self::Redis(server) => {
+                server.kill();
+                server.start_again();
+            }
+            Self::PostgresStandby(servers) => servers.restart_primary(),
+            Self::Galera(servers) => {
+                let node = rng.usize(..3);
+                servers.stop(node, Stop::Immediate);
+                servers.start_again(node);
+            }
+            Self::RedisSentinel(servers) => {
+                let node = rng.usize(..2);
+                servers.kill(node);
+                servers.start_again(node);
+                servers.wait_until_healthy();
+            }
+            Self::RedisCluster(servers) => {
+                let node = rng.usize(..6);
+                servers.kill(node);
+                servers.start_again(node);
+                servers.wait_until_healthy();
+            }
+        }
+    }
+
+    pub(crate) fn fail_over(&mut self, key: &str, crash: bool) {
+        match self {
+            // The worst case: for a while, the primary shows commits that the standby never gets.
+            Self::PostgresStandby(servers) => {
+                servers.stop_standby();
+                sleep(Duration::from_secs(1));
+                if crash {
+                    servers.restart_primary();
+                } else {
+                    servers.cancel_waiting_commits();
+                }
+                sleep(Duration::from_secs(4));
+                servers.fail_over();
+            }
+            Self::RedisSentinel(servers) => {
+                if crash {
+                    let node = servers.crash_primary();
+                    servers.start_again(node);
+                } else {
+                    servers.fail_over();
+                }
+                servers.wait_until_healthy();
+            }
+            Self::RedisCluster(servers) => {
+                if crash {
+                    let node = servers.crash_primary(key);
+                    servers.start_again(node);
+                } else {
+                    servers.fail_over(key);
+                }
+                servers.wait_until_healthy();
+            }
+            _ => unreachable!("there is no replica to promote"),
+        }
+    }
+
+    pub(crate) fn move_slot(&self, key: &str) {
+        let Self::RedisCluster(servers) = self else {
+            unreachable!("there are no slots")
+        };
+        servers.move_slot_with(key, || sleep(Duration::from_secs(1)));
+        servers.wait_until_healthy();
+    }
+}

@@ -1,0 +1,163 @@
+//! The producer and the operator, who work beside the consumers.
+
+use std::cell::{Cell, RefCell};
+use std::num::NonZeroU32;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use inbox::{BoxError, PendingState};
+use tokio::time::{MissedTickBehavior, sleep};
+
+use crate::broker::Client;
+use crate::check::{Observed, Published};
+use crate::ledger::{Ledger, inboxes};
+use crate::wait::{PATIENCE, insist};
+use crate::workload::{DUPLICATE_WINDOW, Event, Group, id_of};
+
+/// Messages are published this many at a time, so that consumers have batches and run handlers concurrently.
+const BURST: u32 = 5;
+
+pub(crate) struct Traffic<S> {
+    pub(crate) shards: Vec<S>,
+    client: Client,
+    /// The events, each with a time before it was first sent.
+    sent: RefCell<Vec<(Published, Instant)>>,
+    pub(crate) duplicates: Cell<u64>,
+    pub(crate) retried: Cell<u64>,
+    pub(crate) purged: Cell<u64>,
+}
+
+impl<S: Ledger> Traffic<S> {
+    pub(crate) fn new(shards: Vec<S>, client: Client) -> Self {
+        Self {
+            shards,
+            client,
+            sent: RefCell::default(),
+            duplicates: Cell::new(0),
+            retried: Cell::new(0),
+            purged: Cell::new(0),
+        }
+    }
+
+    pub(crate) fn published(&self) -> Vec<Published> {
+        self.sent.borrow().iter().map(|(published, _)| *published).collect()
+    }
+
+    /// Publishes events, and a fifth of them again. Returns the last position, which is that of a new event.
+    pub(crate) async fn produce(
+        &self,
+        rate: NonZeroU32,
+        mut rng: Rng,
+        is_over: impl Fn() -> bool,
+    ) -> Result<u64, BoxError> {
+        let mut bursts = tokio::time::interval(Duration::from_secs(BURST.into()) / rate.get());
+        bursts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut position = 0;
+        while !is_over() {
+            bursts.tick().await;
+            for _ in 0..BURST {
+                let count = self.sent.borrow().len();
+                if count > 0 && rng.u8(..5) == 0 {
+                    let (original, _) = self.sent.borrow()[rng.usize(count.saturating_sub(DUPLICATE_WINDOW)..count)];
+                    self.publish(original.event).await?;
+                    add(&self.duplicates, 1);
+                }
+                let event = Event::new(count.try_into()?, &mut rng);
+                let start = Instant::now();
+                position = self.publish(event).await?;
+                self.sent.borrow_mut().push((Published { event, position }, start));
+            }
+        }
+        Ok(position)
+    }
+
+    /// Waits for the broker's confirmation, so that the stream has the events in the order of their numbers.
+    async fn publish(&self, event: Event) -> Result<u64, BoxError> {
+        let position = insist(async || self.client.publish(event).await).await?;
+        tracing::info!(position, event.key, "published {}", id_of(event.number));
+        Ok(position)
+    }
+
+    /// Retries and purges until the future is dropped.
+    pub(crate) async fn operate(&self) -> ! {
+        loop {
+            for group in Group::ALL {
+                sleep(Duration::from_secs(1)).await;
+                if let Err(error) = self.retry_and_purge(group).await {
+                    tracing::info!("the operator will try again: {error}");
+                }
+            }
+        }
+    }
+
+    async fn retry_and_purge(&self, group: Group) -> Result<(), BoxError> {
+        let retention = self.retention(self.client.acknowledged(group).await?);
+        for inbox in inboxes(&self.shards, group)? {
+            for (state, limit) in [(PendingState::Dead, 100), (PendingState::Waiting, 1)] {
+                for pending in inbox.list_pending(state, None, limit).await? {
+                    if inbox.retry(pending.message.id).await? {
+                        let id = pending.message.original_id;
+                        tracing::info!(group = group.name(), ?state, pending.error, "the operator retried {id}");
+                        add(&self.retried, 1);
+                    }
+                }
+            }
+            add(&self.purged, inbox.purge(retention).await?);
+        }
+        Ok(())
+    }
+
+    /// Returns a retention that keeps the records of all messages that can still arrive, as the guide requires.
+    fn retention(&self, acknowledged: u64) -> Duration {
+        let sent = self.sent.borrow();
+        let done = sent.partition_point(|(published, _)| published.position <= acknowledged);
+        let oldest = sent.get(done.saturating_sub(DUPLICATE_WINDOW));
+        // A process can still hold a delivery that another one has acknowledged.
+        oldest.map_or(Duration::ZERO, |(_, start)| start.elapsed()) + PATIENCE
+    }
+
+    /// Waits until a group has finished everything up to the position `end`, or makes no more progress.
+    pub(crate) async fn drain(&self, group: Group, end: u64) -> Result<Observed, BoxError> {
+        let mut best = (0, 0);
+        let mut progress = Instant::now();
+        let mut was_idle = false;
+        loop {
+            let (observed, unfinished) = insist(async || self.observe(group).await).await?;
+            let is_idle = observed.acknowledged >= end && unfinished == 0;
+            let now = (
+                observed.acknowledged,
+                observed.effects.len().min(self.sent.borrow().len()),
+            );
+            if now > best {
+                (best, progress) = (now, Instant::now());
+            }
+            // Looks twice, because another node of a cluster can show a commit a moment later.
+            if (was_idle && is_idle) || progress.elapsed() > PATIENCE {
+                return Ok(observed);
+            }
+            was_idle = is_idle;
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// Also returns the number of pending messages, which only tells how long to wait. Reads in the order in which
+    /// messages move, so that it overlooks none.
+    async fn observe(&self, group: Group) -> Result<(Observed, u64), BoxError> {
+        let mut observed = Observed {
+            group,
+            acknowledged: self.client.acknowledged(group).await?,
+            effects: Vec::new(),
+        };
+        let mut unfinished = 0;
+        for inbox in inboxes(&self.shards, group)? {
+            let counts = inbox.count_pending().await?;
+            unfinished += counts.waiting + counts.running + counts.dead;
+            observed.effects.extend(inbox.store().effects(group).await?);
+        }
+        Ok((observed, unfinished))
+    }
+}
+
+fn add(counter: &Cell<u64>, amount: u64) {
+    counter.set(counter.get() + amount);
+}

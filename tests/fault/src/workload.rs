@@ -1,0 +1,108 @@
+//! The messages, and the consumer groups that process each of them.
+
+use std::fmt;
+use std::str::FromStr;
+
+use fastrand::Rng;
+use inbox::BoxError;
+
+/// The number of ordering keys.
+pub(crate) const KEYS: u16 = 100;
+
+/// A duplicate is published at most this many messages after its original.
+pub(crate) const DUPLICATE_WINDOW: usize = 50;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Group {
+    /// Keeps the order per key. All processes share one subscription.
+    Ordered,
+    /// Keeps no order. It has two subscriptions, so that processes race for every message.
+    Racing,
+}
+
+impl Group {
+    pub(crate) const ALL: [Self; 2] = [Self::Ordered, Self::Racing];
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Ordered => "ordered",
+            Self::Racing => "racing",
+        }
+    }
+
+    pub(crate) const fn subscriptions(self) -> &'static [&'static str] {
+        match self {
+            Self::Ordered => &["ordered"],
+            Self::Racing => &["racing-0", "racing-1"],
+        }
+    }
+}
+
+/// The payload of a message.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Event {
+    /// Counts up from 0, in the order of publishing.
+    pub(crate) number: i64,
+    pub(crate) key: u16,
+    /// A number below 100, which decides whether the handler fails.
+    pub(crate) luck: u8,
+}
+
+/// What the handler does apart from writing the effect.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Behaviour {
+    Succeeds,
+    FailsOnce,
+    /// Becomes a dead letter, and succeeds when the operator retries it.
+    Dies,
+    /// Locks two counters. The message next to it locks them in the opposite order.
+    Deadlocks,
+}
+
+impl Event {
+    pub(crate) fn new(number: i64, rng: &mut Rng) -> Self {
+        // Some keys are busy, so that a lost delivery has successors that could overtake it.
+        let keys = if rng.u8(..3) == 0 { 5 } else { KEYS };
+        Self {
+            number,
+            key: rng.u16(..keys),
+            luck: rng.u8(..100),
+        }
+    }
+
+    pub(crate) fn behaviour(self, group: Group) -> Behaviour {
+        match (self.luck, group) {
+            (0..5, _) => Behaviour::FailsOnce,
+            // Not in the ordered group, because later messages may overtake a dead letter.
+            (5..7, Group::Racing) => Behaviour::Dies,
+            (_, Group::Racing) if self.number % 30 < 2 => Behaviour::Deadlocks,
+            _ => Behaviour::Succeeds,
+        }
+    }
+}
+
+/// Returns the id of a message. No id is a part of another one, so that the journal can be searched for it.
+pub(crate) fn id_of(number: i64) -> String {
+    format!("message-{number:09}")
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.number, self.key, self.luck)
+    }
+}
+
+impl FromStr for Event {
+    type Err = BoxError;
+
+    fn from_str(text: &str) -> Result<Self, BoxError> {
+        match text.split(' ').collect::<Vec<_>>()[..] {
+            [number, key, luck] => Ok(Self {
+                number: number.parse()?,
+                key: key.parse()?,
+                luck: luck.parse()?,
+            }),
+            _ => Err(format!("{text:?} is not an event").into()),
+        }
+    }
+}
