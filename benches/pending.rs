@@ -1,4 +1,5 @@
 //! Compares the time per message with 100,000 pending messages and with 1,000. The target is a ratio of at most 1.5.
+//! Both stores have 100,000 records, so that they differ only in their backlogs.
 //!
 //! ```sh
 //! cargo bench --all-features --bench pending                       # all stores
@@ -92,8 +93,8 @@ async fn compare<S: Transactions + Upkeep + Pending>(
     open: impl AsyncFn(String) -> inbox::Result<S>,
 ) -> Result {
     for shape in [Shape::OneKey, Shape::ManyKeys, Shape::MostKeysBlocked] {
-        let mut small = Backlog::fill(open(unique_name()).await?, shape, SMALL).await?;
-        let mut large = Backlog::fill(open(unique_name()).await?, shape, size).await?;
+        let mut small = Backlog::fill(open(unique_name()).await?, shape, SMALL, size).await?;
+        let mut large = Backlog::fill(open(unique_name()).await?, shape, size, size).await?;
         let (mut small_times, mut large_times) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
             small_times.push(small.round().await?);
@@ -122,7 +123,7 @@ struct Backlog<S> {
 }
 
 impl<S: Transactions + Upkeep + Pending> Backlog<S> {
-    async fn fill(store: S, shape: Shape, size: u32) -> Result<Self> {
+    async fn fill(store: S, shape: Shape, size: u32, records: u32) -> Result<Self> {
         store.setup().await?;
         let mut backlog = Self {
             store,
@@ -131,10 +132,23 @@ impl<S: Transactions + Upkeep + Pending> Backlog<S> {
             size,
             parked: 0,
         };
+        backlog.add_records(records.saturating_sub(size)).await?;
         while backlog.parked < size {
             backlog.park((size - backlog.parked).min(500)).await?;
         }
         Ok(backlog)
+    }
+
+    /// Adds the records of processed messages.
+    async fn add_records(&self, count: u32) -> Result {
+        let ids = (0..count).map(|number| MessageId::new(format!("processed-{number}")).map(Delivery::new));
+        for batch in ids.collect::<inbox::Result<Vec<_>>>()?.chunks_mut(500) {
+            batch.sort_by_key(Delivery::id);
+            let mut tx = self.store.begin().await?;
+            self.store.try_claim_batch(&mut tx, &self.group, batch).await?;
+            self.store.commit(tx).await?;
+        }
+        Ok(())
     }
 
     /// Takes and settles a batch, and parks as many new messages. Returns the time per message.
