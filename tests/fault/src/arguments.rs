@@ -21,7 +21,7 @@ pub(crate) struct Arguments {
     /// Chooses the messages and the faults. The default is random.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// New messages per second.
+    /// New messages per second, as long as the consumers keep up.
     #[arg(long, default_value = "10")]
     pub(crate) rate: NonZeroU32,
     /// Injects only these faults, separated by commas.

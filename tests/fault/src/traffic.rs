@@ -1,11 +1,12 @@
 //! The producer and the operator, who work beside the consumers.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use inbox::{BoxError, PendingState};
+use inbox::{BoxError, Key, PendingState};
 use tokio::time::{MissedTickBehavior, sleep};
 
 use crate::broker::Client;
@@ -17,11 +18,19 @@ use crate::workload::{DUPLICATE_WINDOW, Event, Group, id_of};
 /// Messages are published this many at a time, so that consumers have batches and run handlers concurrently.
 const BURST: u32 = 5;
 
+/// The producer pauses if a group is this many seconds of messages behind. On a slow machine, most messages would
+/// otherwise be processed after the faults.
+const MAX_LAG: u64 = 30;
+
 pub(crate) struct Traffic<S> {
     pub(crate) shards: Vec<S>,
     client: Client,
     /// The events, each with a time before it was first sent.
     sent: RefCell<Vec<(Published, Instant)>>,
+    /// The position that each group had acknowledged when the operator last looked.
+    acknowledged: [Cell<u64>; 2],
+    /// The waiting messages that the operator has retried. Doing so again and again would keep them at their first attempt.
+    hurried: RefCell<HashSet<Key>>,
     pub(crate) duplicates: Cell<u64>,
     pub(crate) retried: Cell<u64>,
     pub(crate) purged: Cell<u64>,
@@ -33,6 +42,8 @@ impl<S: Ledger> Traffic<S> {
             shards,
             client,
             sent: RefCell::default(),
+            acknowledged: Default::default(),
+            hurried: RefCell::default(),
             duplicates: Cell::new(0),
             retried: Cell::new(0),
             purged: Cell::new(0),
@@ -55,6 +66,13 @@ impl<S: Ledger> Traffic<S> {
         let mut position = 0;
         while !is_over() {
             bursts.tick().await;
+            if self
+                .acknowledged
+                .iter()
+                .any(|done| position > done.get() + MAX_LAG * u64::from(rate.get()))
+            {
+                continue;
+            }
             for _ in 0..BURST {
                 let count = self.sent.borrow().len();
                 if count > 0 && rng.u8(..5) == 0 {
@@ -91,18 +109,20 @@ impl<S: Ledger> Traffic<S> {
     }
 
     async fn retry_and_purge(&self, group: Group) -> Result<(), BoxError> {
-        let retention = self.retention(self.client.acknowledged(group).await?);
+        let acknowledged = self.client.acknowledged(group).await?;
+        self.acknowledged[group as usize].set(acknowledged);
         for inbox in inboxes(&self.shards, group)? {
             for (state, limit) in [(PendingState::Dead, 100), (PendingState::Waiting, 1)] {
                 for pending in inbox.list_pending(state, None, limit).await? {
-                    if inbox.retry(pending.message.id).await? {
+                    let is_wanted = state == PendingState::Dead || self.hurried.borrow_mut().insert(pending.key());
+                    if is_wanted && inbox.retry(pending.message.id).await? {
                         let id = pending.message.original_id;
                         tracing::info!(group = group.name(), ?state, pending.error, "the operator retried {id}");
                         add(&self.retried, 1);
                     }
                 }
             }
-            add(&self.purged, inbox.purge(retention).await?);
+            add(&self.purged, inbox.purge(self.retention(acknowledged)).await?);
         }
         Ok(())
     }
