@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, ConsumerGroup, InFlight, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
-    async_trait, from_ticks, to_ticks,
+    Acquired, ConsumerGroup, InFlight, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result,
+    SchemaVersion, Take, async_trait, from_ticks, to_ticks,
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
 
@@ -13,6 +13,7 @@ use crate::error;
 use crate::renewals::Held;
 use crate::row::{millis, new_token, query, read, read_state, read_with_content};
 use crate::sql::{MILLISECOND, Statements};
+use crate::tx::Write;
 use crate::{SqliteInbox, SqliteTable, SqliteTx};
 
 /// Completes the message "could not .." if a renewal fails.
@@ -107,6 +108,7 @@ impl Pending for SqliteInbox {
         };
         let state = settle().map_err(|error| error::of_statement("settle the message", error))?;
         if state.is_some() {
+            tx.note(|| Write::Settled(key.clone(), token));
             self.renewals.settled((key.clone(), token));
         }
         Ok(state)
@@ -180,7 +182,7 @@ impl Pending for SqliteInbox {
                 read_with_content(row, &group)
             })
         };
-        Ok(self.read("look up the pending message", find).await?.pop())
+        Ok(self.inspect("look up the pending message", find).await?.pop())
     }
 
     async fn list_pending(
@@ -193,7 +195,7 @@ impl Pending for SqliteInbox {
         let group = group.clone();
         let after = after.map(|after| (to_ticks(after.created_at, MILLISECOND), *after.message.id.as_bytes()));
         let (time, id) = after.unwrap_or((i64::MIN, [0; 16]));
-        self.read("list the pending messages", move |table, connection| {
+        self.inspect("list the pending messages", move |table, connection| {
             let params = params![group.as_str(), state.map(PendingState::as_str), time, id, limit];
             query(connection, &table.sql.pending.list, params, |row| read(row, &group))
         })
@@ -208,7 +210,7 @@ impl Pending for SqliteInbox {
             })
         };
         let mut counts = PendingCounts::default();
-        for (state, count, oldest) in self.read("count the pending messages", count).await? {
+        for (state, count, oldest) in self.inspect("count the pending messages", count).await? {
             counts.set(state, count.unsigned_abs(), from_ticks(oldest, MILLISECOND));
         }
         Ok(counts)
@@ -216,6 +218,21 @@ impl Pending for SqliteInbox {
 }
 
 impl SqliteInbox {
+    /// Like [`read`](Self::read), but fails if dead letters of version 1 would be missing from the result.
+    async fn inspect<T: Send + 'static>(
+        &self,
+        what: &'static str,
+        work: impl FnOnce(&SqliteTable, &Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let read = self.read(what, |table, connection| {
+            Ok((table.version(connection)?, work(table, connection)?))
+        });
+        match read.await? {
+            (Some(old @ SchemaVersion::V1), value) => old.require_current().map(|()| value),
+            (_, value) => Ok(value),
+        }
+    }
+
     async fn renew_all(&self, leases: Vec<Held>, millis: i64) -> Result<Vec<bool>> {
         let tx = tokio::select! {
             biased;
@@ -249,8 +266,7 @@ impl SqliteInbox {
 
     async fn are_held(&self, leases: Vec<Held>) -> Result<Vec<bool>> {
         self.read(RENEW, move |table, connection| {
-            let mut statement = connection.prepare_cached(&table.sql.pending.is_held)?;
-            let is_held = |(key, token): &Held| statement.exists((key.id().as_bytes(), key.group().as_str(), token));
+            let is_held = |(key, token): &Held| table.is_held(connection, key, *token);
             leases.iter().map(is_held).collect()
         })
         .await

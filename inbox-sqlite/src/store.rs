@@ -153,11 +153,11 @@ impl Transactions for SqliteInbox {
 
     async fn commit(&self, tx: SqliteTx) -> Result<()> {
         self.files.ensure_in_place()?;
-        tx.commit().await
+        tx.commit(&self.table).await
     }
 
     async fn rollback(&self, tx: SqliteTx) -> Result<()> {
-        tx.rollback()
+        tx.rollback(&self.table)
     }
 
     async fn ready(&self) -> Result<()> {

@@ -121,6 +121,13 @@ impl SqliteTable {
             })
     }
 
+    /// Returns whether `token` belongs to the current lease on a message.
+    pub(crate) fn is_held(&self, connection: &Connection, key: &Key, token: i64) -> rusqlite::Result<bool> {
+        connection
+            .prepare_cached(&self.sql.pending.is_held)?
+            .exists((key.id().as_bytes(), key.group().as_str(), token))
+    }
+
     pub(crate) fn write_answer(&self, tx: &Connection, key: &Key, answer: &[u8]) -> Result<()> {
         let write = || {
             tx.prepare_cached(&self.sql.claims.write_answer)?.execute(params![

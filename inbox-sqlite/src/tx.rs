@@ -4,12 +4,12 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use inbox_core::{EarlyEnd, Result, blocking};
+use inbox_core::{EarlyEnd, Key, Result, blocking};
 use rusqlite::Connection;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::error;
 use crate::renewals::{Deferred, Renewals};
+use crate::{SqliteTable, error};
 
 /// A connection, and what SQLite's hooks have reported since the current transaction began.
 #[derive(Debug)]
@@ -19,7 +19,15 @@ pub(crate) struct Session {
     renewals: Arc<Renewals>,
     /// The renewals of the transaction that is ending, until they are committed.
     unwritten: Deferred,
+    first_write: Option<Write>,
     last_commit: Duration,
+}
+
+/// A change that shows whether a handler's `COMMIT` succeeded. SQLite calls its hook before it writes to the disk.
+#[derive(Debug)]
+pub(crate) enum Write {
+    Claimed(Key),
+    Settled(Key, i64),
 }
 
 /// What has happened to the current transaction.
@@ -31,8 +39,6 @@ enum State {
     /// After a rollback, the handler tried to commit more. That would have stored effects without their record.
     CommitRefused,
     Committed,
-    /// After a commit, later changes were rolled back.
-    PartlyCommitted,
 }
 
 #[derive(Debug, Default)]
@@ -62,7 +68,6 @@ impl Hooks {
     fn on_rollback(&self) {
         self.update(|state| match state {
             State::Open => State::RolledBack,
-            State::Committed => State::PartlyCommitted,
             other => other,
         });
     }
@@ -81,6 +86,7 @@ impl Session {
             hooks,
             renewals,
             unwritten: Deferred::new(),
+            first_write: None,
             last_commit: Duration::MAX,
         }
     }
@@ -122,7 +128,10 @@ impl SqliteTx {
 
     /// Commits the transaction. Does this on the current thread if the disk is fast, because switching threads takes up
     /// to half a millisecond.
-    pub(crate) async fn commit(self) -> Result<()> {
+    pub(crate) async fn commit(self, table: &SqliteTable) -> Result<()> {
+        if let Some(end) = self.early_end(table) {
+            return Err(error::ended().with_early_end(end));
+        }
         if self.0.last_commit < Duration::from_millis(5) {
             self.commit_here()
         } else {
@@ -131,9 +140,6 @@ impl SqliteTx {
     }
 
     fn commit_here(mut self) -> Result<()> {
-        if let Some(end) = self.early_end() {
-            return Err(error::ended().with_early_end(end));
-        }
         self.0.unwritten = self.0.renewals.close();
         self.write_renewals()
             .map_err(|error| error::of_statement("renew leases", error))?;
@@ -148,9 +154,9 @@ impl SqliteTx {
 
     /// Rolls back the transaction. Fails if the handler has already committed, because those changes can no longer be
     /// rolled back.
-    pub(crate) fn rollback(self) -> Result<()> {
+    pub(crate) fn rollback(self, table: &SqliteTable) -> Result<()> {
         // Dropping `self` rolls back the rest.
-        match self.early_end() {
+        match self.early_end(table) {
             // After some errors, SQLite rolls back by itself. That is an ordinary failure.
             Some(end) if self.0.hooks.state() != State::RolledBack => Err(error::ended().with_early_end(end)),
             _ => Ok(()),
@@ -158,12 +164,26 @@ impl SqliteTx {
     }
 
     /// Returns what is stored if the transaction has already ended.
-    fn early_end(&self) -> Option<EarlyEnd> {
+    fn early_end(&self, table: &SqliteTable) -> Option<EarlyEnd> {
         match self.0.hooks.state() {
             State::Open if !self.is_autocommit() => None,
             State::Open | State::RolledBack | State::CommitRefused => Some(EarlyEnd::RolledBack),
+            State::Committed if !self.has_first_write(table) => Some(EarlyEnd::RolledBack),
             State::Committed if self.is_autocommit() => Some(EarlyEnd::Committed),
-            State::Committed | State::PartlyCommitted => Some(EarlyEnd::PartlyCommitted),
+            State::Committed => Some(EarlyEnd::PartlyCommitted),
+        }
+    }
+
+    /// Remembers a change, unless this transaction has already made one.
+    pub(crate) fn note(&mut self, write: impl FnOnce() -> Write) {
+        self.0.first_write.get_or_insert_with(write);
+    }
+
+    fn has_first_write(&self, table: &SqliteTable) -> bool {
+        match &self.0.first_write {
+            None => true,
+            Some(Write::Claimed(key)) => table.record(self, key.group(), key.id()).is_ok(),
+            Some(Write::Settled(key, token)) => matches!(table.is_held(self, key, *token), Ok(false)),
         }
     }
 
@@ -192,6 +212,7 @@ impl Deref for SqliteTx {
 
 impl Drop for SqliteTx {
     fn drop(&mut self) {
+        self.0.first_write = None;
         let deferred = self.0.renewals.close();
         self.0.unwritten.extend(deferred);
         if !self.0.unwritten.is_empty() {

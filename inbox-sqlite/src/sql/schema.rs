@@ -128,14 +128,16 @@ pub(crate) fn move_dead_letters(names: &Names, limit: Option<u32>) -> String {
 CREATE TABLE IF NOT EXISTS {dead_letters} (
     event_id, consumer_group, died_at, state, attempts, published_at, subject, origin, error, headers, payload);
 -- A dead letter was committed together with its record, and letters in other states have none. Any other record means
--- that the message was processed after all, so it must not become a dead letter.
+-- that the message was processed after all, so it must not become a dead letter. A letter's own record can be a
+-- moment later, because version 1 set its time again before a slow commit.
 INSERT INTO {pending} (event_id, consumer_group, message_id, state, available_at, attempts, error, created_at,
     published_at, subject, origin, token, headers, payload)
 SELECT event_id, consumer_group,
     printf('%.8s-%.4s-%.4s-%.4s-%s', id, substr(id, 9), substr(id, 13), substr(id, 17), substr(id, 21)),
     iif(is_later, 'discarded', 'dead'), iif(is_later, {NOW}, NULL),
-    attempts, error, died_at, published_at, subject, origin, 0, headers, payload
-FROM (SELECT letter.*, lower(hex(event_id)) AS id, processed_at > died_at + 60000 AS is_later
+    attempts, iif(is_later, 'do not retry, because a later delivery was processed: ', '') || error,
+    died_at, published_at, subject, origin, 0, headers, payload
+FROM (SELECT letter.*, lower(hex(event_id)) AS id, processed_at > died_at + 1000 AS is_later
       FROM {dead_letters} letter LEFT JOIN {table} USING (event_id, consumer_group)
       WHERE letter.rowid IN ({step}) AND (state = 'dead' OR processed_at IS NULL)) moved
 WHERE NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = moved.event_id AND consumer_group = moved.consumer_group);

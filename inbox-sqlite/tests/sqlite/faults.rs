@@ -97,11 +97,7 @@ async fn early_end_says_what_is_stored() {
             EarlyEnd::PartlyCommitted,
             0,
         ),
-        (
-            "COMMIT; BEGIN; INSERT INTO effects VALUES ('a'); ROLLBACK",
-            EarlyEnd::PartlyCommitted,
-            0,
-        ),
+        ("COMMIT; INSERT INTO effects VALUES (NULL)", EarlyEnd::Committed, 0),
         // This effect would have no record, so the redelivery would repeat it.
         ("ROLLBACK; INSERT INTO effects VALUES ('a')", EarlyEnd::RolledBack, 0),
     ] {

@@ -117,11 +117,23 @@ async fn version_1_is_migrated_by_setup_or_by_its_sql() {
 #[tokio::test]
 async fn old_dead_letter_that_was_processed_later_is_discarded() {
     let (_database, inbox) = load(&format!(
-        "{V1} UPDATE inbox_events SET processed_at = processed_at + 86400000"
+        "{V1} UPDATE inbox_events SET processed_at = processed_at + 5000"
     ))
     .await;
     inbox.setup().await.unwrap();
-    assert_pending(&inbox, "dead", PendingState::Discarded).await;
+    let found = inbox.find_pending(id("dead")).await.unwrap().unwrap();
+    assert_eq!(found.state, PendingState::Discarded);
+    assert!(found.error.starts_with("do not retry"), "{found:?}");
+}
+
+#[tokio::test]
+async fn dead_letters_that_version_2_overlooked_are_not_hidden() {
+    let pending = &V2[V2.find("CREATE TABLE IF NOT EXISTS \"inbox_pending\"").unwrap()..];
+    let (create, _) = pending.split_once(';').unwrap();
+    let (_database, inbox) = load(&format!("{V1} {create}")).await;
+    assert_eq!(inbox.count_pending().await.unwrap_err().kind(), ErrorKind::Schema);
+    inbox.setup().await.unwrap();
+    assert_eq!(inbox.count_pending().await.unwrap().dead, 4);
 }
 
 #[tokio::test]
