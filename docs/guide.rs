@@ -31,6 +31,7 @@ pages! {
     MySql: "stores/mysql.md",
     Sqlite: "stores/sqlite.md",
     Redis: "stores/redis.md",
+    Replication: "replication.md",
     Retention: "retention.md",
     Monitoring: "monitoring.md",
     OnCall: "on-call.md",
