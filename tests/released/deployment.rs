@@ -85,6 +85,9 @@ impl Deployment {
     pub(crate) fn inbox(&self, version: Version, arguments: &str) -> Command {
         let mut command = version.command("inbox", arguments);
         command.env("INBOX_STORE", self.store.url());
+        if self.store.url().starts_with("redis") {
+            command.env("INBOX_TABLE", "{billing}:inbox"); // the prefix that `billing` uses
+        }
         command
     }
 
