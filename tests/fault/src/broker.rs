@@ -32,6 +32,11 @@ impl Servers {
         })
     }
 
+    /// Returns whether an old ack is final. A cluster's new leader can deliver a message again minutes after its ack.
+    pub(crate) fn remembers_acks(&self) -> bool {
+        self.0.len() == 1
+    }
+
     pub(crate) fn urls(&self) -> Vec<String> {
         self.0.iter().map(Nats::url).collect()
     }

@@ -37,9 +37,10 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, Bo
     std::fs::write(&journal, "")?;
     journal::attach(&journal)?;
     let (system, traffic) = start::<S>(arguments, folder.path(), &journal).await?;
+    let may_purge = system.broker.remembers_acks();
     let violations = tokio::select! {
         violations = test(arguments, Rng::with_seed(seed), system, &traffic, &journal) => violations,
-        never = traffic.operate() => never,
+        never = traffic.operate(may_purge) => never,
     };
     match violations {
         Ok(0) => {

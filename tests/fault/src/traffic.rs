@@ -97,18 +97,18 @@ impl<S: Ledger> Traffic<S> {
     }
 
     /// Retries and purges until the future is dropped.
-    pub(crate) async fn operate(&self) -> ! {
+    pub(crate) async fn operate(&self, may_purge: bool) -> ! {
         loop {
             for group in Group::ALL {
                 sleep(Duration::from_secs(1)).await;
-                if let Err(error) = self.retry_and_purge(group).await {
+                if let Err(error) = self.retry_and_purge(group, may_purge).await {
                     tracing::info!("the operator will try again: {error}");
                 }
             }
         }
     }
 
-    async fn retry_and_purge(&self, group: Group) -> Result<(), BoxError> {
+    async fn retry_and_purge(&self, group: Group, may_purge: bool) -> Result<(), BoxError> {
         let acknowledged = self.client.acknowledged(group).await?;
         self.acknowledged[group as usize].set(acknowledged);
         for inbox in inboxes(&self.shards, group)? {
@@ -122,7 +122,9 @@ impl<S: Ledger> Traffic<S> {
                     }
                 }
             }
-            add(&self.purged, inbox.purge(self.retention(acknowledged)).await?);
+            if may_purge {
+                add(&self.purged, inbox.purge(self.retention(acknowledged)).await?);
+            }
         }
         Ok(())
     }
