@@ -82,8 +82,7 @@ impl<S: Upkeep> Inbox<S> {
         Ok(async move {
             let group = purge.group.as_ref().unwrap_or(inbox.group());
             loop {
-                let kept = inbox.store.keep_records_for(group, purge.older_than);
-                if let Ok(Err(error)) = tokio::time::timeout(interval, kept).await {
+                if let Err(error) = inbox.store.keep_records_for(group, purge.older_than).await {
                     tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
                 }
                 tokio::time::sleep(pauses.pause_after(1)).await;
