@@ -1,7 +1,7 @@
 //! [`IdSource`]: where a broker finds the id of a message.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
 use inbox_core::uuid::Uuid;
@@ -47,8 +47,16 @@ impl IdSource {
     /// Creates a message without an id. For brokers, which set its other fields and then call
     /// [`identify`](Self::identify).
     pub fn unidentified(payload: impl Into<Vec<u8>>) -> Message {
-        let placeholder = MessageId::from_uuid(Uuid::max()).unwrap_or_else(|_| unreachable!("only zero is invalid"));
-        Message::new(placeholder, payload)
+        // A clone of this allocates nothing, whereas `Message::new` formats the id.
+        static EMPTY: LazyLock<Message> = LazyLock::new(|| {
+            let id = MessageId::from_uuid(Uuid::max()).unwrap_or_else(|_| unreachable!("only zero is invalid"));
+            let mut message = Message::new(id, []);
+            message.original_id.clear();
+            message
+        });
+        let mut message = EMPTY.clone();
+        message.payload = payload.into();
+        message
     }
 
     /// Sets the id of a message, and returns its first delivery. For brokers.

@@ -10,6 +10,8 @@ use tracing::Span;
 pub(crate) struct Job<T> {
     /// The message, as the store keeps it or would keep it.
     pub(crate) pending: Box<PendingMessage>,
+    /// The [size](Message::size) of the message.
+    pub(crate) bytes: usize,
     pub(crate) origin: Origin,
     /// The position of the message's inbox among those of the consumer.
     pub(crate) shard: usize,
@@ -111,6 +113,7 @@ impl<T> Job<T> {
     pub(crate) fn new(pending: PendingMessage, origin: Origin, batch: usize) -> Self {
         Self {
             span: pending.message.span(&pending.group),
+            bytes: pending.message.size(),
             pending: Box::new(pending),
             origin,
             shard: 0,

@@ -12,7 +12,6 @@ use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::message::convert;
 use crate::order::{Recovery, Sequencer};
 use crate::pull::{Puller, WAIT};
 use crate::receipt::Receipt;
@@ -21,7 +20,6 @@ use crate::receipt::Receipt;
 #[derive(Debug)]
 pub struct JetStream {
     puller: Puller,
-    ids: IdSource,
     /// Set if the consumer has ordering keys.
     sequencer: OnceLock<Mutex<Sequencer>>,
 }
@@ -57,7 +55,6 @@ impl JetStream {
         }
         Ok(Self {
             puller: Puller::new(consumer),
-            ids: IdSource::header("Nats-Msg-Id"),
             sequencer: OnceLock::new(),
         })
     }
@@ -73,16 +70,8 @@ impl JetStream {
     /// Sets where message ids come from. A message without a usable id becomes a dead letter.
     #[must_use]
     pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
-        self.ids = source.into();
+        self.puller.ids = source.into();
         self
-    }
-
-    async fn pull(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
-        let messages = self.puller.pull(limit).await?;
-        Ok(messages
-            .iter()
-            .filter_map(|message| convert(message, &self.ids))
-            .collect())
     }
 
     /// Returns messages that no lost delivery precedes. Returns none if it is still waiting for lost ones.
@@ -97,9 +86,9 @@ impl JetStream {
             let pulled = if sequencer.lock().is_full(limit) {
                 // Lost messages only return to a client that pulls. They come before new ones, so one is enough.
                 sleep(2 * WAIT).await;
-                self.pull(FetchLimit::new(1, limit.bytes)).await?
+                self.puller.pull(FetchLimit::new(1, limit.bytes)).await?
             } else {
-                self.pull(limit).await?
+                self.puller.pull(limit).await?
             };
             sequencer.lock().receive(pulled);
             if sequencer.lock().needs_info() {
@@ -128,7 +117,7 @@ impl Broker for JetStream {
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         match self.sequencer.get() {
             Some(sequencer) => self.fetch_in_order(sequencer, limit).await,
-            None => self.pull(limit).await,
+            None => self.puller.pull(limit).await,
         }
     }
 

@@ -1,18 +1,20 @@
 //! [`Puller`]: requests messages within the limits of the server.
 
 use std::ops::RangeInclusive;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_nats::jetstream::Message;
+use async_nats::Client;
 use async_nats::jetstream::consumer::{Config, Info, PullConsumer};
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
 use futures_util::StreamExt;
-use inbox_consumer::FetchLimit;
+use inbox_consumer::{FetchLimit, Fetched, IdSource};
 use inbox_core::{BoxError, Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::receipt::REPLY;
+use crate::message::convert;
+use crate::receipt::{REPLY, Receipt};
 
 /// How long a request waits for a message. It is short, because at `max_ack_pending` the server keeps a request open
 /// that already has some messages.
@@ -24,6 +26,9 @@ const MAX_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct Puller {
     consumer: PullConsumer,
+    pub(crate) ids: IdSource,
+    /// Known from the first message on.
+    client: OnceLock<Arc<Client>>,
     limits: Mutex<Limits>,
     unreadable: Mutex<Unreadable>,
     last_delivery: Mutex<Option<u64>>,
@@ -89,6 +94,8 @@ impl Puller {
         let limits = Mutex::new(Limits::of(&consumer.cached_info().config));
         Self {
             consumer,
+            ids: IdSource::header("Nats-Msg-Id"),
+            client: OnceLock::new(),
             limits,
             unreadable: Mutex::new(Unreadable::NoSign),
             last_delivery: Mutex::new(None),
@@ -113,7 +120,7 @@ impl Puller {
     }
 
     /// Waits briefly for a message, and returns all that are available then.
-    pub(crate) async fn pull(&self, limit: FetchLimit) -> Result<Vec<Message>> {
+    pub(crate) async fn pull(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         let mut limits = *self.limits.lock();
         limits.messages = if self.is_one_by_one() {
             1
@@ -121,7 +128,7 @@ impl Puller {
             limits.messages.min(limit.messages)
         };
         limits.bytes = limits.bytes.min(limit.bytes);
-        let mut messages = Vec::new();
+        let mut messages = Vec::with_capacity(limits.messages.min(1_000));
         let mut end = self.request(limits, &mut messages).await;
         if messages.is_empty() && matches!(end, End::Refused(_)) {
             // The next message is too large for the request, or the consumer's limits have changed.
@@ -138,7 +145,7 @@ impl Puller {
                 .await;
         }
         if let Some(last) = messages.last() {
-            *self.last_delivery.lock() = delivery_number(last);
+            *self.last_delivery.lock() = Some(last.receipt.delivery);
         }
         let error = match end {
             End::Complete => return Ok(messages),
@@ -155,7 +162,7 @@ impl Puller {
         if messages.is_empty() { Err(error) } else { Ok(messages) }
     }
 
-    async fn request(&self, limits: Limits, messages: &mut Vec<Message>) -> End {
+    async fn request(&self, limits: Limits, messages: &mut Vec<Fetched<Receipt>>) -> End {
         let bytes = if limits.messages == 1 { 0 } else { limits.bytes };
         let request = self
             .consumer
@@ -169,27 +176,28 @@ impl Puller {
             Err(_elapsed) => return End::Silent,
         };
         loop {
+            // The timers start only if no message is ready.
             let next = tokio::select! {
                 biased;
-                next = timeout(limits.wait + REPLY, batch.next()) => next,
-                true = self.has_expired(limits.wait, messages.last()) => return End::Complete,
+                next = batch.next() => next,
+                () = async { sleep(limits.wait + REPLY).await } => return End::Silent,
+                true = async { Box::pin(self.has_expired(limits.wait, messages.last())).await } => return End::Complete,
             };
             match next {
-                Ok(Some(Ok(message))) => messages.push(message),
-                Ok(Some(Err(error))) => return End::Refused(error),
-                Ok(None) => return End::Complete,
-                Err(_elapsed) => return End::Silent,
+                Some(Ok(message)) => messages.extend(convert(&message, &self.ids, &self.client)),
+                Some(Err(error)) => return End::Refused(error),
+                None => return End::Complete,
             }
         }
     }
 
     /// Returns whether an overdue request is gone without losing a delivery. nats-server 2.9 sends no answer if a request
     /// expires just when it has a message for it.
-    async fn has_expired(&self, wait: Duration, last: Option<&Message>) -> bool {
+    async fn has_expired(&self, wait: Duration, last: Option<&Fetched<Receipt>>) -> bool {
         sleep(wait + WAIT).await;
         // Only once without a message, so that missing permissions are still reported.
         let Some(seen) = last
-            .and_then(delivery_number)
+            .map(|last| last.receipt.delivery)
             .or_else(|| self.last_delivery.lock().take())
         else {
             return false;
@@ -248,8 +256,4 @@ impl Puller {
         *self.limits.lock() = Limits::of(&info.config);
         Ok(info)
     }
-}
-
-fn delivery_number(message: &Message) -> Option<u64> {
-    message.info().ok().map(|info| info.consumer_sequence)
 }

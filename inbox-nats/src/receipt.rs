@@ -1,5 +1,6 @@
 //! [`Receipt`], which answers a delivery.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::AckKind;
@@ -13,7 +14,8 @@ pub(crate) const REPLY: Duration = Duration::from_secs(2);
 /// Identifies a delivery when it is acknowledged.
 #[derive(Debug, Clone)]
 pub struct Receipt {
-    pub(crate) client: Client,
+    /// Shared, because a clone of a client costs a dozen atomic operations.
+    pub(crate) client: Arc<Client>,
     pub(crate) reply: Subject,
     /// The message's position in the stream.
     pub(crate) position: u64,

@@ -56,7 +56,7 @@ impl Load {
     pub(super) fn of<T>(job: &Job<T>) -> Self {
         Self {
             messages: 1,
-            bytes: job.message().size(),
+            bytes: job.bytes,
         }
     }
 }
