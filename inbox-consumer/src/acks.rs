@@ -23,7 +23,7 @@ const LINGER: Duration = Duration::from_millis(2);
 const FULL_BATCH: usize = 100;
 
 /// While this many acks wait, the consumer fetches nothing.
-const MAX_BACKLOG: usize = 10_000;
+const MAX_BACKLOG: usize = 500;
 
 /// The time limit for the confirmation of a batch.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
