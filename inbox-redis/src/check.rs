@@ -150,7 +150,8 @@ async fn check_disk(shared: &Shared, info: &InfoDict, required: Fsync, health: &
 }
 
 fn check_topology(shared: &Shared, info: &InfoDict, health: &mut Health) {
-    if info.get("cluster_enabled") == Some(1_u8) && shared.keys.tag().is_none() {
+    let is_cluster = info.get("cluster_enabled") == Some(1_u8);
+    if is_cluster && shared.keys.tag().is_none() {
         health.fault(
             "the server is a cluster, and the inbox's prefix has no hash tag",
             "start the prefix with a hash tag, as described for `Builder::prefix`",
@@ -164,6 +165,12 @@ fn check_topology(shared: &Shared, info: &InfoDict, health: &mut Health) {
         return;
     }
     let connected: u32 = info.get("connected_slaves").unwrap_or(0);
+    if is_cluster && connected > 0 {
+        health.warning(
+            "if a primary fails while a hash slot moves, Redis can lose records and effects",
+            "stop the consumers while you reshard",
+        );
+    }
     let awaited = shared.wait_for.map_or(0, WaitFor::replicas);
     if connected < awaited {
         health.fault(

@@ -12,7 +12,9 @@ use crate::{connect, id, patiently, query};
 
 async fn spread_and_reshard(mut cluster: RedisCluster) {
     let shards = connect(&format!("{}?replicas=1", cluster.url()), 6).await;
-    assert_eq!(shards.check().await.unwrap().to_string(), "healthy");
+    let health = shards.check().await.unwrap();
+    assert!(health.is_healthy() && health.findings().len() == 1, "{health}");
+    assert!(health.to_string().contains("while a hash slot moves"), "{health}");
     let mut load = Load::start(&shards).await;
     load.advance().await;
     let key = |shard: usize| shards.stores()[shard].tagged("effects");
