@@ -23,7 +23,7 @@ type Result<T = ()> = std::result::Result<T, BoxError>;
 
 const SMALL: u32 = 1_000;
 const BATCH: u32 = 100;
-const ROUNDS: usize = 21;
+const ROUNDS: u32 = 30;
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Parser)]
@@ -95,15 +95,13 @@ async fn compare<S: Transactions + Upkeep + Pending>(
     for shape in [Shape::OneKey, Shape::ManyKeys, Shape::MostKeysBlocked] {
         let mut small = Backlog::fill(open(unique_name()).await?, shape, SMALL, size).await?;
         let mut large = Backlog::fill(open(unique_name()).await?, shape, size, size).await?;
-        let (mut small_times, mut large_times) = (Vec::new(), Vec::new());
+        // The mean, because a median would count SQLite's checkpoints either in every round or in none.
+        let (mut small_time, mut large_time) = (Duration::ZERO, Duration::ZERO);
         for _ in 0..ROUNDS {
-            small_times.push(small.round().await?);
-            large_times.push(large.round().await?);
+            small_time += small.round().await?;
+            large_time += large.round().await?;
         }
-        let [small, large] = [small_times, large_times].map(|mut times| {
-            times.sort();
-            times[ROUNDS / 2].as_secs_f64() * 1e6
-        });
+        let [small, large] = [small_time, large_time].map(|time| (time / ROUNDS).as_secs_f64() * 1e6);
         println!(
             "  {:<16} {SMALL} pending {small:>8.1} us   {size} pending {large:>8.1} us   ratio {:.2}",
             format!("{shape:?}"),
