@@ -43,6 +43,10 @@
 //! | `redis-tls` | `redis` with TLS |
 //! | `http` | `http`, a layer for axum that answers each repeated request with the first response |
 //! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream (Rust 1.89) |
+//! | `kafka` | `kafka`, which connects it to Kafka (needs a C compiler and `make`) |
+//! | `kafka-tls` | `kafka` with TLS |
+//! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ (Rust 1.89) |
+//! | `rabbitmq-tls` | `rabbitmq` with TLS |
 //! | `ui` | `ui`, a web page for operators |
 //! | `opentelemetry` | no module; the consumer continues the trace in a message's `traceparent` header |
 //! | `metrics` | no module; reports metrics through the [`metrics`](https://docs.rs/metrics) crate |
@@ -56,6 +60,11 @@ pub use inbox_core::*;
 #[cfg(feature = "http")]
 #[doc(inline)]
 pub use inbox_http as http;
+
+/// Connects the [`Consumer`] to Kafka.
+#[cfg(feature = "kafka")]
+#[doc(inline)]
+pub use inbox_kafka as kafka;
 
 /// The store for MySQL and MariaDB.
 #[cfg(feature = "mysql")]
@@ -76,6 +85,11 @@ pub use inbox_nats as nats;
 ))]
 #[doc(inline)]
 pub use inbox_postgres as postgres;
+
+/// Connects the [`Consumer`] to RabbitMQ.
+#[cfg(feature = "rabbitmq")]
+#[doc(inline)]
+pub use inbox_rabbitmq as rabbitmq;
 
 /// The Redis store.
 #[cfg(feature = "redis")]

@@ -39,6 +39,11 @@ impl Headers {
             .find_map(|(_, value)| std::str::from_utf8(value).ok())
     }
 
+    /// Returns the first value of a header, text or not. The name is case-sensitive.
+    pub fn get_bytes(&self, name: &str) -> Option<&[u8]> {
+        self.iter().find_map(|(other, value)| (other == name).then_some(value))
+    }
+
     /// Returns all headers, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_slice()))

@@ -40,6 +40,12 @@ pub struct Message {
 }
 
 impl Message {
+    /// The reserved header that holds the [key](Self::key). As a header, the key survives a retry in every store.
+    pub const KEY_HEADER: &'static str = "Inbox-Key";
+
+    /// The reserved header that marks a [tombstone](Self::is_tombstone). Its value does not matter.
+    pub const TOMBSTONE_HEADER: &'static str = "Inbox-Tombstone";
+
     /// Creates a message with this id and payload. Its `original_id` is the text of `id`, and everything else is empty.
     pub fn new(id: MessageId, payload: impl Into<Vec<u8>>) -> Self {
         Self {
@@ -53,6 +59,25 @@ impl Message {
             attempt: 0,
             token: 0,
         }
+    }
+
+    /// Returns the key of a Kafka message, or the ordering key with which an outbox sent the message.
+    pub fn key(&self) -> Option<&[u8]> {
+        self.headers.get_bytes(Self::KEY_HEADER)
+    }
+
+    /// Returns the [key](Self::key) as text for ordering: `consumer.in_order_of(Message::ordering_key)`. A key that is
+    /// not printable text is hashed.
+    pub fn ordering_key(&self) -> Option<String> {
+        self.key().map(|key| match std::str::from_utf8(key) {
+            Ok(text) if !text.is_empty() && !text.contains(char::is_control) => text.to_owned(),
+            _ => uuid::Uuid::new_v5(&MessageId::NAMESPACE, key).to_string(),
+        })
+    }
+
+    /// Returns `true` for a Kafka message without a value, which deletes its key. Its `payload` is empty.
+    pub fn is_tombstone(&self) -> bool {
+        self.headers.get_bytes(Self::TOMBSTONE_HEADER).is_some()
     }
 
     /// Returns the number of bytes in the payload and the headers.

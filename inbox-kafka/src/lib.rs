@@ -1,0 +1,3 @@
+//! Connects the consumer of the inbox pattern to Kafka.
+
+pub use rdkafka;

@@ -1,0 +1,3 @@
+//! Connects the consumer of the inbox pattern to RabbitMQ.
+
+pub use lapin;
