@@ -47,6 +47,7 @@
 //! | detecting producers that reuse ids | [`Delivery`], [`Fingerprint`] |
 //! | effects outside the database | [`Inbox::process_leased`], [`Lease`] |
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
+//! | work for later | [`Inbox::enqueue`], [`NewMessage`] |
 //! | unit tests | [`MemoryInbox`] |
 //! | authors of stores | [`InboxStore`], [`Transactions`], [`ClaimIn`], [`Upkeep`], [`Pending`] |
 //! | authors of consumers | [`for_consumers`] |
@@ -84,6 +85,7 @@ pub use outcome::Outcome;
 pub use retry::RetryPolicy;
 pub use store::blocking::blocking;
 pub use store::claim::{Claim, InFlight, Processed, WaitPolicy};
+pub use store::enqueue::{EnqueueIn, Enqueued, NewMessage};
 pub use store::health::{Finding, Health, Severity, try_tables};
 pub use store::ordering_key::stored_ordering_key;
 pub use store::pending::{Acquired, Pending, PendingCounts, PendingMessage, PendingState, Take};

@@ -2,6 +2,7 @@
 
 pub(crate) mod answer;
 mod claim;
+mod enqueue;
 pub mod for_consumers;
 mod lease;
 pub(crate) mod operators;

@@ -2,6 +2,7 @@
 
 pub(crate) mod blocking;
 pub(crate) mod claim;
+pub(crate) mod enqueue;
 pub(crate) mod health;
 pub(crate) mod ordering_key;
 pub(crate) mod pending;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Key, Pending, Result};
+use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Pending, PendingMessage, Result};
 
 /// A store that keeps a record of each processed message. Implement this trait to use the inbox with another database.
 ///
@@ -256,6 +257,19 @@ pub trait Transactions: InboxStore {
     /// Otherwise, consumers return failed messages to the broker and never give them up, and there are no leases.
     fn pending(&self) -> Option<&dyn Pending<Tx = Self::Tx>> {
         None
+    }
+
+    /// Claims a waiting message in `tx` and, if it is new, [parks](Pending::park) it.
+    ///
+    /// The default implementation makes these two calls. Handlers call this method between their own statements, so
+    /// override it if their settings can hide the store's tables, or to save round trips.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the errors of [`Pending::park`], and [`Error::not_enqueued`] if the message is in flight
+    /// or leased. That is no duplicate, because the other side may still fail.
+    async fn enqueue(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        enqueue::claim_and_park(self, tx, message, delay).await
     }
 }
 

@@ -1,0 +1,50 @@
+//! [`Inbox::enqueue`]: messages that come from the application, and not from a broker.
+
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::{EnqueueIn, Enqueued, Inbox, InboxStore, NewMessage, Result};
+
+impl<S: InboxStore> Inbox<S> {
+    /// Enqueues a message for this inbox's group. If `tx` commits, a consumer of the group processes the message.
+    ///
+    /// `tx` is a handler's transaction, or one that you began with your database driver. To enqueue for another group,
+    /// call this method on [`for_group`](Self::for_group).
+    ///
+    /// An id is enqueued once, for as long as its record is kept. Payloads are not compared.
+    ///
+    /// ```
+    /// use inbox_core::{Enqueued, Inbox, MemoryInbox, MessageId, NewMessage, Outcome};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// let billing = Inbox::new(MemoryInbox::new(), "billing")?;
+    /// let mails = billing.for_group("mails")?;
+    /// let outcome = billing.process(MessageId::new("order-17")?, async |tx| {
+    ///     mails.enqueue(tx, NewMessage::new("invoice-17", "Your invoice is ready")?).await
+    /// }).await?;
+    /// assert_eq!(outcome, Outcome::Processed(Enqueued::New));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`.
+    ///
+    /// # Errors
+    ///
+    /// After any error, roll back `tx`; in a handler, return the error. Besides the errors of
+    /// [`InboxStore::try_claim`], there are:
+    ///
+    /// - [`ErrorKind::InFlight`], which is retryable, if someone else is working on a message with this id.
+    /// - [`ErrorKind::InvalidInput`] if the message is too large for the store.
+    /// - [`ErrorKind::Unsupported`] if the store keeps no [pending messages](crate::Pending).
+    pub async fn enqueue<T>(&self, tx: &mut T, message: NewMessage) -> Result<Enqueued>
+    where
+        T: Send,
+        S: EnqueueIn<T>,
+    {
+        let (pending, delay) = message.into_pending(self.group.clone());
+        let enqueued = self.store.enqueue_in(tx, &pending, delay).await?;
+        tracing::debug!(group = %self.group, message_id = %pending.message.id, ?enqueued, "enqueued");
+        Ok(enqueued)
+    }
+}

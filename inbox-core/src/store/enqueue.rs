@@ -1,0 +1,157 @@
+//! [`NewMessage`], and [`EnqueueIn`], by which a store enqueues it in an open transaction.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use crate::{
+    Claim, ConsumerGroup, Error, ErrorKind, InboxStore, Key, Message, MessageId, PendingMessage, PendingState, Result,
+    Transactions,
+};
+
+/// A message to [enqueue](crate::Inbox::enqueue).
+///
+/// ```
+/// use std::time::Duration;
+/// use inbox_core::NewMessage;
+///
+/// let reminder = NewMessage::new("reminder-17", r#"{"invoice":17}"#)?
+///     .subject("invoices.remind")
+///     .header("Content-Type", "application/json")
+///     .delay(Duration::from_secs(3600));
+/// assert_eq!(reminder.message.original_id, "reminder-17");
+/// # Ok::<_, inbox_core::Error>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use = "a message does nothing until it is enqueued"]
+pub struct NewMessage {
+    /// The message that a consumer gets. Its attempt and token are ignored.
+    pub message: Message,
+    /// See [`delay`](Self::delay()).
+    pub delay: Duration,
+    /// See [`ordering_key`](Self::ordering_key()).
+    pub ordering_key: Option<String>,
+}
+
+impl NewMessage {
+    /// Creates a message that is due at once. `id` is read as by [`MessageId::new`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `id` is blank or the nil UUID.
+    pub fn new(id: impl AsRef<str>, payload: impl Into<Vec<u8>>) -> Result<Self> {
+        let mut message = Message::new(MessageId::new(&id)?, payload);
+        id.as_ref().clone_into(&mut message.original_id);
+        Ok(message.into())
+    }
+
+    /// Sets the subject, topic or routing key.
+    pub fn subject(mut self, subject: impl Into<String>) -> Self {
+        self.message.subject = subject.into();
+        self
+    }
+
+    /// Appends a header.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+        self.message.headers.push(name, value);
+        self
+    }
+
+    /// Makes the message due this long after it is enqueued, by the store's clock. Later messages with the same ordering
+    /// key wait for it.
+    pub const fn delay(mut self, delay: Duration) -> Self {
+        self.delay = delay;
+        self
+    }
+
+    /// Sets the ordering key. Only one consumer at a time has messages with this key.
+    ///
+    /// The message runs after those that its transaction has enqueued earlier, and after those that were committed
+    /// before it was enqueued. Messages of overlapping transactions run in either order.
+    pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
+        self.ordering_key = Some(key.into());
+        self
+    }
+
+    /// Returns the message as a store keeps it for `group`, and its delay.
+    pub fn into_pending(mut self, group: ConsumerGroup) -> (PendingMessage, Duration) {
+        (self.message.attempt, self.message.token) = (0, 0);
+        let mut pending = PendingMessage::new(group, self.message, PendingState::Waiting);
+        pending.ordering_key = self.ordering_key;
+        (pending, self.delay)
+    }
+}
+
+impl From<Message> for NewMessage {
+    fn from(message: Message) -> Self {
+        Self {
+            message,
+            delay: Duration::ZERO,
+            ordering_key: None,
+        }
+    }
+}
+
+/// The result of [`Inbox::enqueue`](crate::Inbox::enqueue).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Enqueued {
+    /// The message is stored when the transaction commits.
+    New,
+    /// The group already has a message with this id, pending or processed. Nothing was changed.
+    Duplicate,
+}
+
+/// Enqueues a message inside a transaction of type `T` that the caller began directly through the database driver.
+///
+/// Implement this trait for the same types as [`ClaimIn`](crate::ClaimIn). Every store can enqueue in its own
+/// [`InboxStore::Tx`] without it.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot enqueue messages on `{T}`",
+    label = "not a transaction that this store supports",
+    note = "begin a transaction with the database driver, and pass it as `&mut tx`"
+)]
+#[async_trait]
+pub trait EnqueueIn<T: Send>: InboxStore {
+    /// Like [`Transactions::enqueue`], but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Transactions::enqueue`].
+    async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued>;
+}
+
+#[async_trait]
+impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
+    async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        self.enqueue(tx, message, delay).await
+    }
+}
+
+impl Error {
+    /// Creates the [`ErrorKind::InFlight`] error of [`Transactions::enqueue`]. For authors of stores.
+    pub fn not_enqueued(key: &Key) -> Self {
+        let message = format!(
+            "could not enqueue {key}, because someone else is working on a message with this id and may still fail; \
+             roll back, and run the transaction again"
+        );
+        Self::new(ErrorKind::InFlight, message)
+    }
+}
+
+pub(super) async fn claim_and_park<S: Transactions + ?Sized>(
+    store: &S,
+    tx: &mut S::Tx,
+    message: &PendingMessage,
+    delay: Duration,
+) -> Result<Enqueued> {
+    let Some(pending) = store.pending() else {
+        let why = "this store cannot enqueue messages, because it keeps no pending messages";
+        return Err(Error::new(ErrorKind::Unsupported, why));
+    };
+    match store.try_claim(tx, &message.group, message.message.id.into()).await? {
+        Claim::Duplicate(_) => Ok(Enqueued::Duplicate),
+        Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
+        Claim::New | Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
+    }
+}
