@@ -8,6 +8,8 @@ use std::time::Duration;
 use inbox::{BoxError, Consumer, Error, Inbox, MemoryBroker, MemoryInbox, Message, MessageId};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
+const ALERT_CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/alerts.yml");
+
 /// Returns the value of the first line that starts with `metric` and contains `labels`.
 #[cfg(feature = "nats")]
 fn value(text: &str, metric: &str, labels: &str) -> u64 {
@@ -84,7 +86,9 @@ async fn billing_reports_the_figures_of_the_sample() {
         "{text}"
     );
     assert_eq!(
-        text.matches(&format!("\n{messages}{{")).count(),
+        text.lines()
+            .filter(|line| line.starts_with(messages) && !line.ends_with(" 0"))
+            .count(),
         2,
         "there are other outcomes: {text}"
     );
@@ -223,8 +227,8 @@ fn dashboard_alerts_and_guide_use_the_names_of_the_metrics() {
     let dashboard: serde_json::Value = serde_json::from_str(&dashboard).unwrap();
     let mut used = Vec::new();
     strings(&dashboard, &mut used);
-    // SQL in the alerts contains the names of tables.
-    let alerts = alerts.replace("FROM inbox_pending\n", "");
+    let cases = fs::read_to_string(ALERT_CASES).unwrap();
+    used.extend(cases.lines().filter(|line| line.contains("- series:")));
     used.extend(alerts.lines());
     for line in used {
         let unknown: Vec<_> = names(line).difference(&names(&samples)).copied().collect();
@@ -254,6 +258,26 @@ fn dashboard_alerts_and_guide_use_the_names_of_the_metrics() {
         assert!(
             page.contains(&format!("`{label}`")),
             "the guide does not explain {label}"
+        );
+    }
+}
+
+#[test]
+fn alerts_fire_when_they_should() {
+    let output = std::process::Command::new("promtool")
+        .args(["test", "rules", ALERT_CASES])
+        .output();
+    let output = output.expect("promtool is missing; add the folder that `scripts/program prometheus` prints to PATH");
+    let text = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
+
+    let cases = fs::read_to_string(ALERT_CASES).unwrap();
+    let rules = include_str!("../../docs/src/monitoring/alerts.yml").lines();
+    for alert in rules.filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        assert!(cases.contains(alert), "{alert} has no test");
+        assert!(
+            include_str!("../../docs/src/monitoring.md").contains(alert),
+            "the guide does not explain {alert}"
         );
     }
 }

@@ -1,6 +1,9 @@
 # Alert rules for Prometheus. The page "Monitoring" of the guide explains the metrics.
 #
 # Every process reports the pending messages of its whole group, so the rules take the maximum.
+#
+# `increase` misses what a process counted before its first scrape. So the rules take the whole value of a counter that
+# is new: `counter unless counter offset 10m`.
 groups:
   - name: inbox
     rules:
@@ -13,8 +16,7 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: there are dead letters ({{ $value }})"
           description: >-
             These messages are not retried any more. First, find out why they failed:
-            SELECT error, count(*) FROM inbox_pending
-            WHERE state = 'dead' AND consumer_group = '{{ $labels.messaging_consumer_group_name }}' GROUP BY error;
+            inbox pending list --by-error --group {{ $labels.messaging_consumer_group_name }}.
             Then fix the cause, and retry or discard the messages.
 
       - alert: InboxWaitingMessagesGrow
@@ -31,10 +33,16 @@ groups:
       - alert: InboxNothingSucceeds
         # A single bad message fails ten times at most, and must not wake anybody.
         expr: >-
-          sum by (messaging_consumer_group_name)
-          (increase(messaging_client_consumed_messages_total{inbox_outcome="failed"}[10m])) > 20
-          unless sum by (messaging_consumer_group_name)
-          (increase(messaging_client_consumed_messages_total{inbox_outcome="processed"}[10m])) > 0
+          sum by (messaging_consumer_group_name) (
+            (messaging_client_consumed_messages_total{inbox_outcome="failed"}
+              unless messaging_client_consumed_messages_total{inbox_outcome="failed"} offset 10m)
+            or increase(messaging_client_consumed_messages_total{inbox_outcome="failed"}[10m])
+          ) > 20
+          unless sum by (messaging_consumer_group_name) (
+            (messaging_client_consumed_messages_total{inbox_outcome="processed"}
+              unless messaging_client_consumed_messages_total{inbox_outcome="processed"} offset 10m)
+            or increase(messaging_client_consumed_messages_total{inbox_outcome="processed"}[10m])
+          ) > 0
         for: 5m
         labels:
           severity: critical
@@ -45,7 +53,11 @@ groups:
             was deployed, and roll it back. Otherwise, read the consumer's warnings "the message failed".
 
       - alert: InboxLeasesLost
-        expr: sum by (messaging_consumer_group_name) (increase(inbox_lost_leases_total[15m])) > 0
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_lost_leases_total unless inbox_lost_leases_total offset 15m)
+            or increase(inbox_lost_leases_total[15m])
+          ) > 0
         labels:
           severity: warning
         annotations:
@@ -56,7 +68,11 @@ groups:
             leases.
 
       - alert: InboxMessageNotStored
-        expr: sum by (messaging_consumer_group_name) (increase(inbox_not_stored_total[15m])) > 0
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_not_stored_total unless inbox_not_stored_total offset 15m)
+            or increase(inbox_not_stored_total[15m])
+          ) > 0
         labels:
           severity: warning
         annotations:
@@ -66,7 +82,11 @@ groups:
             "cannot store the message". They name the message and the limit of the database.
 
       - alert: InboxOutOfOrder
-        expr: sum by (messaging_consumer_group_name) (increase(inbox_out_of_order_total[15m])) > 0
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_out_of_order_total unless inbox_out_of_order_total offset 15m)
+            or increase(inbox_out_of_order_total[15m])
+          ) > 0
         labels:
           severity: warning
         annotations:
@@ -74,3 +94,27 @@ groups:
           description: >-
             No effect is lost or repeated. First, read the consumer's warnings "the message may be processed out of
             order", and check the data that belongs to these messages.
+
+      - alert: InboxStoreUnavailable
+        # A server that answers only for a moment must not start the five minutes again.
+        expr: max by (messaging_consumer_group_name) (max_over_time(inbox_outages{inbox_server="store"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: the store is unavailable"
+          description: >-
+            Consumers wait and lose nothing, but process nothing either. First, run "inbox check", and read the
+            consumer's warning "the store is unavailable".
+
+      - alert: InboxBrokerUnavailable
+        # A server that answers only for a moment must not start the five minutes again.
+        expr: max by (messaging_consumer_group_name) (max_over_time(inbox_outages{inbox_server="broker"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: the broker is unavailable"
+          description: >-
+            No messages arrive, or those of an outbox wait in the store. First, read the warnings "the broker is
+            unavailable".

@@ -72,7 +72,7 @@ impl<S: Transactions> Inbox<S> {
         outcome
     }
 
-    async fn run_leased<T, U, E, F, W, H>(
+    pub(crate) async fn run_leased<T, U, E, F, W, H>(
         &self,
         delivery: Delivery,
         lease: Duration,

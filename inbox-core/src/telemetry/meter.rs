@@ -15,7 +15,8 @@ mod on {
     use std::time::{Duration, SystemTime};
 
     use metrics::{
-        Histogram, SharedString, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+        Counter, Gauge, Histogram, SharedString, Unit, counter, describe_counter, describe_gauge, describe_histogram,
+        gauge, histogram,
     };
     use tokio::time::{Instant, sleep, timeout};
 
@@ -31,6 +32,7 @@ mod on {
     const LOST_LEASES: &str = "inbox.lost_leases";
     const OUT_OF_ORDER: &str = "inbox.out_of_order";
     const NOT_STORED: &str = "inbox.not_stored";
+    const OUTAGES: &str = "inbox.outages";
     const PURGED: &str = "inbox.purged_records";
 
     const GROUP: &str = "messaging.consumer.group.name";
@@ -38,12 +40,34 @@ mod on {
     const OUTCOME: &str = "inbox.outcome";
     const STATE: &str = "inbox.state";
     const ERROR: &str = "error.type";
+    const SERVER: &str = "inbox.server";
+
+    /// The kinds of errors with which an attempt can fail.
+    const FAILURES: [ErrorKind; 17] = [
+        ErrorKind::InvalidInput,
+        ErrorKind::Schema,
+        ErrorKind::Denied,
+        ErrorKind::Busy,
+        ErrorKind::TimedOut,
+        ErrorKind::Conflict,
+        ErrorKind::InFlight,
+        ErrorKind::Unavailable,
+        ErrorKind::OutcomeUnknown,
+        ErrorKind::Transient,
+        ErrorKind::TransactionEnded,
+        ErrorKind::PayloadMismatch,
+        ErrorKind::Handler,
+        ErrorKind::Poison,
+        ErrorKind::Broker,
+        ErrorKind::Unsupported,
+        ErrorKind::Store,
+    ];
 
     /// How often consumers record their pending messages.
     const INTERVAL: Duration = Duration::from_secs(15);
 
-    /// Describes the metrics, and starts the counters of rare events at zero. Otherwise, Prometheus would not see the
-    /// first event as an increase.
+    /// Describes the metrics, and starts the counters at zero. Otherwise, Prometheus would not see the first events as
+    /// an increase.
     pub fn start(group: &ConsumerGroup) {
         describe_counter!(MESSAGES, Unit::Count, "Deliveries and retries of messages, by outcome");
         describe_histogram!(
@@ -80,6 +104,24 @@ mod on {
             Unit::Count,
             "Times that the store refused to take a message over"
         );
+        describe_gauge!(
+            OUTAGES,
+            Unit::Count,
+            "Above 0 while a consumer waits for its store or broker"
+        );
+        for server in ["store", "broker"] {
+            // Not `set`, because another consumer of the group may be waiting.
+            outages(group, server).increment(0);
+        }
+        for outcome in ["processed", "duplicate", "in_flight"] {
+            messages(group, outcome).increment(0);
+        }
+        for kind in FAILURES {
+            failures(group, kind).increment(0);
+            if kind.is_retryable() {
+                retries(group, kind).increment(0);
+            }
+        }
         for rare in [DEAD_LETTERS, LOST_LEASES, OUT_OF_ORDER, NOT_STORED, PURGED] {
             counter!(rare, GROUP => name(group)).increment(0);
         }
@@ -88,14 +130,21 @@ mod on {
     /// Counts a message by its outcome.
     pub fn message<T>(group: &ConsumerGroup, outcome: Result<&Outcome<T>, &Error>) {
         let counter = match outcome {
-            Ok(Outcome::Processed(_)) => counter!(MESSAGES, GROUP => name(group), OUTCOME => "processed"),
-            Ok(Outcome::Duplicate(_)) => counter!(MESSAGES, GROUP => name(group), OUTCOME => "duplicate"),
-            Ok(Outcome::InFlight(_)) => counter!(MESSAGES, GROUP => name(group), OUTCOME => "in_flight"),
-            Err(error) => {
-                counter!(MESSAGES, GROUP => name(group), OUTCOME => "failed", ERROR => format!("{:?}", error.kind()))
-            }
+            Ok(Outcome::Processed(_)) => messages(group, "processed"),
+            Ok(Outcome::Duplicate(_)) => messages(group, "duplicate"),
+            Ok(Outcome::InFlight(_)) => messages(group, "in_flight"),
+            Err(error) => failures(group, error.kind()),
         };
         counter.increment(1);
+    }
+
+    fn messages(group: &ConsumerGroup, outcome: &'static str) -> Counter {
+        counter!(MESSAGES, GROUP => name(group), OUTCOME => outcome, OPERATION => "process")
+    }
+
+    fn failures(group: &ConsumerGroup, kind: ErrorKind) -> Counter {
+        let kind = format!("{kind:?}");
+        counter!(MESSAGES, GROUP => name(group), OUTCOME => "failed", ERROR => kind, OPERATION => "process")
     }
 
     /// Counts a message that became a dead letter.
@@ -105,7 +154,11 @@ mod on {
 
     /// Counts a transaction that runs again.
     pub fn retry(group: &ConsumerGroup, kind: ErrorKind) {
-        counter!(RETRIES, GROUP => name(group), ERROR => format!("{kind:?}")).increment(1);
+        retries(group, kind).increment(1);
+    }
+
+    fn retries(group: &ConsumerGroup, kind: ErrorKind) -> Counter {
+        counter!(RETRIES, GROUP => name(group), ERROR => format!("{kind:?}"))
     }
 
     /// Counts a message that may be processed out of order.
@@ -125,6 +178,38 @@ mod on {
 
     pub(crate) fn purged(group: &ConsumerGroup, records: u64) {
         counter!(PURGED, GROUP => name(group)).increment(records);
+    }
+
+    /// Reports an outage until it is dropped. So a consumer that ends or recovers does not hide the outage of another.
+    #[derive(Debug)]
+    #[must_use = "it reports the outage until it is dropped"]
+    pub struct Outage(Gauge);
+
+    /// Reports that a consumer waits for its store.
+    pub fn store_outage(group: &ConsumerGroup) -> Outage {
+        Outage::begin(outages(group, "store"))
+    }
+
+    /// Reports that a consumer or relay waits for its broker.
+    pub fn broker_outage(group: &ConsumerGroup) -> Outage {
+        Outage::begin(outages(group, "broker"))
+    }
+
+    fn outages(group: &ConsumerGroup, server: &'static str) -> Gauge {
+        gauge!(OUTAGES, GROUP => name(group), SERVER => server)
+    }
+
+    impl Outage {
+        fn begin(gauge: Gauge) -> Self {
+            gauge.increment(1);
+            Self(gauge)
+        }
+    }
+
+    impl Drop for Outage {
+        fn drop(&mut self) {
+            self.0.decrement(1);
+        }
     }
 
     /// Records the time until it is dropped, so that it includes code that is cancelled or panics.
@@ -231,6 +316,9 @@ mod off {
     #[derive(Debug)]
     pub struct Timer;
 
+    #[derive(Debug)]
+    pub struct Outage;
+
     pub fn start(_: &ConsumerGroup) {}
     pub fn message<T>(_: &ConsumerGroup, _: Result<&Outcome<T>, &Error>) {}
     pub fn dead_letter(_: &ConsumerGroup) {}
@@ -239,6 +327,14 @@ mod off {
     pub fn not_stored(_: &ConsumerGroup) {}
     pub fn lost_leases(_: &ConsumerGroup, _: usize) {}
     pub(crate) fn purged(_: &ConsumerGroup, _: u64) {}
+
+    pub fn store_outage(_: &ConsumerGroup) -> Outage {
+        Outage
+    }
+
+    pub fn broker_outage(_: &ConsumerGroup) -> Outage {
+        Outage
+    }
 
     pub fn time(_: &ConsumerGroup, _: &'static str) -> Timer {
         Timer

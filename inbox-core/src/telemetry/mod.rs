@@ -3,3 +3,4 @@
 pub(crate) mod counts;
 pub mod meter;
 mod trace;
+mod uncounted;

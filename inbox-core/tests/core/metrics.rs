@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use inbox_core::for_consumers::meter;
 use inbox_core::{Error, ErrorKind, Inbox, Lease, MemoryInbox, MessageId, Pending, Result};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
@@ -28,6 +29,42 @@ fn assert_values(text: &str, metric: &str, expected: &[&str]) {
     let mut values: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix(&*start)).collect();
     values.sort_unstable();
     assert_eq!(values, expected, "{text}");
+}
+
+/// Removes the counters that have counted nothing.
+fn without_zeros(text: &str) -> String {
+    let lines: Vec<&str> = text.lines().filter(|line| !line.ends_with("} 0")).collect();
+    lines.join("\n")
+}
+
+#[test]
+fn counters_start_at_zero() {
+    let text = record(async { drop(inbox()) });
+    for labels in [
+        r#"inbox_outcome="processed""#,
+        r#"inbox_outcome="failed",error_type="Handler""#,
+    ] {
+        assert!(
+            text.contains(&format!(r#"{labels},messaging_operation_name="process"}} 0"#)),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn outage_lasts_until_the_last_consumer_has_recovered() {
+    let mut lasting = None;
+    let text = record(async {
+        let group = inbox().group().clone();
+        lasting = Some(meter::store_outage(&group));
+        drop((meter::store_outage(&group), meter::broker_outage(&group)));
+        meter::start(&group);
+    });
+    assert_values(
+        &text,
+        "inbox_outages",
+        &[r#",inbox_server="broker"} 0"#, r#",inbox_server="store"} 1"#],
+    );
 }
 
 #[test]
@@ -78,6 +115,7 @@ fn each_message_counts_once() {
         r#",inbox_outcome="in_flight"} 1"#,
         r#",inbox_outcome="processed"} 3"#,
     ];
+    let text = without_zeros(&text).replace(r#",messaging_operation_name="process""#, "");
     assert_values(&text, "messaging_client_consumed_messages_total", &expected);
 }
 
@@ -148,7 +186,7 @@ fn retries_lost_leases_and_purged_records_are_counted() {
     });
     assert_values(&text, "inbox_purged_records_total", &["} 7"]);
     assert_values(
-        &text,
+        &without_zeros(&text),
         "inbox_transaction_retries_total",
         &[r#",error_type="Conflict"} 1"#],
     );

@@ -1,0 +1,32 @@
+//! Processing for inbox-http, which counts outcomes itself: a request with another fingerprint can still be a duplicate.
+
+use std::time::Duration;
+
+use crate::{BoxError, Delivery, Inbox, Lease, Outcome, Result, Transactions};
+
+impl<S: Transactions> Inbox<S> {
+    /// Like [`process`](Self::process), but leaves `meter::message` to the caller.
+    #[doc(hidden)]
+    pub fn process_uncounted<T, F>(&self, delivery: Delivery, handler: F) -> impl Future<Output = Result<Outcome<T>>>
+    where
+        F: AsyncFnOnce(&mut S::Tx) -> Result<T, BoxError> + Clone,
+    {
+        self.run(delivery, handler)
+    }
+
+    /// Like [`process_leased`](Self::process_leased), but leaves `meter::message` to the caller.
+    #[doc(hidden)]
+    pub fn process_leased_uncounted<T, W, H>(
+        &self,
+        delivery: Delivery,
+        lease: Duration,
+        work: W,
+        handler: H,
+    ) -> impl Future<Output = Result<Outcome<()>>>
+    where
+        W: AsyncFnOnce(Lease) -> Result<T, BoxError>,
+        H: AsyncFnOnce(&mut S::Tx, &T) -> Result<()> + Clone,
+    {
+        self.run_leased(delivery, lease, work, handler)
+    }
+}

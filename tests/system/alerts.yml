@@ -1,0 +1,175 @@
+# Cases for `promtool test rules`. The values are one minute apart, and each check lists all alerts that fire.
+rule_files:
+  - ../../docs/src/monitoring/alerts.yml
+tests:
+  - name: 30 failures after the start
+    interval: 1m
+    input_series:
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="failed", error_type="Handler"}
+        values: 0 30+0x30
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="processed"}
+        values: 0+0x31
+    promql_expr_test:
+      - expr: &firing count by (alertname) (ALERTS{alertstate="firing", messaging_consumer_group_name="billing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="InboxNothingSucceeds"}', value: 1 }
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: 30 failures before the first scrape
+    interval: 1m
+    input_series:
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="failed", error_type="Handler"}
+        values: 30+0x30
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="processed"}
+        values: 0+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="InboxNothingSucceeds"}', value: 1 }
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: everything fails after an hour of success
+    interval: 1m
+    input_series:
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="failed", error_type="Handler"}
+        values: 0+0x60 5+5x30
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="processed"}
+        values: 0+10x60 600+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 80m
+        exp_samples:
+          - { labels: '{alertname="InboxNothingSucceeds"}', value: 1 }
+
+  - name: some messages fail and others succeed
+    interval: 1m
+    input_series:
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="failed", error_type="Handler"}
+        values: 0+30x30
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="processed"}
+        values: 0+1x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 25m
+        exp_samples: []
+
+  - name: one bad message becomes a dead letter, and is discarded
+    interval: 1m
+    input_series:
+      - series: messaging_client_consumed_messages_total{messaging_consumer_group_name="billing", inbox_outcome="failed", error_type="Handler"}
+        values: 0 10+0x30
+      - series: inbox_pending_messages{messaging_consumer_group_name="billing", inbox_state="dead"}
+        values: 0 1+0x10 0+0x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="InboxDeadLetters"}', value: 1 }
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+
+  - name: waiting messages grow, and then stay
+    interval: 1m
+    input_series:
+      - series: inbox_pending_messages{messaging_consumer_group_name="billing", inbox_state="waiting"}
+        values: 0+2x40 80+0x60
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="InboxWaitingMessagesGrow"}', value: 1 }
+      - expr: *firing
+        eval_time: 90m
+        exp_samples: []
+
+  - name: rare events
+    interval: 1m
+    input_series:
+      - series: inbox_lost_leases_total{messaging_consumer_group_name="billing"}
+        values: 0+0x20 1+0x30
+      - series: inbox_not_stored_total{messaging_consumer_group_name="billing"}
+        values: 0+0x20 1+0x30
+      - series: inbox_out_of_order_total{messaging_consumer_group_name="billing"}
+        values: 0+0x20 1+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 19m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 22m
+        exp_samples:
+          - { labels: '{alertname="InboxLeasesLost"}', value: 1 }
+          - { labels: '{alertname="InboxMessageNotStored"}', value: 1 }
+          - { labels: '{alertname="InboxOutOfOrder"}', value: 1 }
+      - expr: *firing
+        eval_time: 45m
+        exp_samples: []
+
+  - name: rare events before the first scrape
+    interval: 1m
+    input_series:
+      - series: inbox_lost_leases_total{messaging_consumer_group_name="billing"}
+        values: 1+0x30
+      - series: inbox_not_stored_total{messaging_consumer_group_name="billing"}
+        values: 1+0x30
+      - series: inbox_out_of_order_total{messaging_consumer_group_name="billing"}
+        values: 1+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="InboxLeasesLost"}', value: 1 }
+          - { labels: '{alertname="InboxMessageNotStored"}', value: 1 }
+          - { labels: '{alertname="InboxOutOfOrder"}', value: 1 }
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: the store is down, and answers once in between
+    interval: 1m
+    input_series:
+      - series: inbox_outages{messaging_consumer_group_name="billing", inbox_server="store"}
+        values: 0 1 1 1 0 1+0x5 0+0x10
+      - series: inbox_outages{messaging_consumer_group_name="billing", inbox_server="broker"}
+        values: 0+0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="InboxStoreUnavailable"}', value: 1 }
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+
+  - name: the broker restarts, and is down later
+    interval: 1m
+    input_series:
+      - series: inbox_outages{messaging_consumer_group_name="billing", inbox_server="broker"}
+        values: 0 1 0+0x8 1+0x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 7m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - { labels: '{alertname="InboxBrokerUnavailable"}', value: 1 }
