@@ -44,6 +44,7 @@ pub(crate) struct Acknowledger<B: Broker> {
     counts: LiveCounts,
     state: Mutex<State<B::Receipt>>,
     has_replies: Notify,
+    backlog_drained: Notify,
     /// Held while replies are on their way.
     sending: tokio::sync::Mutex<()>,
 }
@@ -68,6 +69,7 @@ impl<B: Broker> Acknowledger<B> {
             counts,
             state: Mutex::new(state),
             has_replies: Notify::new(),
+            backlog_drained: Notify::new(),
             sending: tokio::sync::Mutex::new(()),
         }
     }
@@ -92,6 +94,11 @@ impl<B: Broker> Acknowledger<B> {
     pub(crate) fn has_room(&self) -> bool {
         let state = self.state.lock();
         state.acks.len() + state.nacks.len() < MAX_BACKLOG
+    }
+
+    /// Waits until there is [room](Self::has_room) again, after there was none.
+    pub(crate) async fn drained(&self) {
+        self.backlog_drained.notified().await;
     }
 
     /// Queues replies, and returns at once.
@@ -131,6 +138,9 @@ impl<B: Broker> Acknowledger<B> {
         let (acks, mut spans): (Vec<_>, Vec<_>) = mem::take(&mut self.state.lock().acks).into_iter().unzip();
         let nacks = mem::take(&mut self.state.lock().nacks);
         spans.extend(nacks.iter().map(|(.., span)| span.clone()));
+        if spans.len() >= MAX_BACKLOG {
+            self.backlog_drained.notify_one();
+        }
 
         let acked = async {
             if acks.is_empty() {

@@ -186,6 +186,12 @@ impl<R> Committed<R> {
         Self(receipt)
     }
 
+    /// Creates the proof without a commit, to test a broker. In an application, this would lose messages.
+    #[cfg(feature = "test-util")]
+    pub const fn for_tests(receipt: R) -> Self {
+        Self(receipt)
+    }
+
     /// Returns the receipt of the delivery.
     pub const fn receipt(&self) -> &R {
         &self.0

@@ -12,7 +12,8 @@ use crate::broker::Broker;
 use crate::counts::{ConsumerCounts, LiveCounts};
 use crate::handler::application::{AnyError, BatchClosure, Closures, Parallel, Single};
 use crate::handler::{BatchHandler, Handler};
-use crate::options::{Options, Selector, Step};
+use crate::no_broker::NoBroker;
+use crate::options::{Options, Selector, Sources, Step, YEAR};
 use crate::parts::Parts;
 use crate::retention::Retention;
 use crate::run::Run;
@@ -74,10 +75,22 @@ pub struct Consumer<B, S> {
     broker: B,
     /// One per shard.
     inboxes: Vec<Inbox<S>>,
-    options: Options,
+    pub(crate) options: Options,
     shutdown: BoxFuture<'static, ()>,
     retention: Option<Retention<S>>,
     counts: LiveCounts,
+}
+
+impl<S: Transactions> Consumer<NoBroker, S> {
+    /// Creates a consumer without a broker. It processes the messages that were [enqueued](Inbox::enqueue) for the
+    /// inbox's group, in the order of the keys that they got there.
+    ///
+    /// This requires a store that keeps [pending messages](inbox_core::Pending).
+    pub fn from_store(inbox: Inbox<S>) -> Self {
+        let mut consumer = Self::new(NoBroker, inbox);
+        consumer.options.sources = Sources::Store;
+        consumer
+    }
 }
 
 impl<B: Broker, S: Transactions> Consumer<B, S> {
@@ -114,7 +127,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Runs up to this many transactions at the same time. The default is 1.
     ///
     /// New messages and retries share these workers evenly. Give the pool one more connection than this, so that the
-    /// consumer can ask for due retries meanwhile.
+    /// consumer can ask for due retries, or open its next transaction, meanwhile.
     ///
     /// All handlers run in the consumer's task. To use several processor cores, call
     /// [`run_parallel`](Self::run_parallel).
@@ -182,7 +195,21 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn in_order_of(mut self, key: impl Fn(&Message) -> String + Send + Sync + 'static) -> Self {
-        self.options.ordering_key = Some(Selector(Box::new(key)));
+        self.options.ordering_key = Some(Selector(Box::new(move |message| Some(key(message)))));
+        self
+    }
+
+    /// Like [`in_order_of`](Self::in_order_of), with the [key](Message::key) that a Kafka producer or an outbox gave each
+    /// message. Messages without a key have no order.
+    pub fn in_order_of_keys(mut self) -> Self {
+        self.options.ordering_key = Some(Selector(Box::new(Message::ordering_key)));
+        self
+    }
+
+    /// Sets how often an idle consumer asks the store for due messages, such as those that another process has enqueued.
+    /// The default is 500 ms, and the minimum 1 ms.
+    pub fn poll_interval(mut self, interval: Duration) -> Self {
+        self.options.poll_interval = interval.clamp(Duration::from_millis(1), YEAR);
         self
     }
 
@@ -321,7 +348,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     {
         let handler =
             async |tx: &mut S::Tx, messages: &[&Message]| handler.clone()(tx, messages).await.map_err(AnyError::new);
-        self.start().in_this_task(BatchClosure(handler)).await
+        self.start()?.in_this_task(BatchClosure(handler)).await
     }
 
     /// Runs the consumer like [`run`](Self::run), but each [transaction](Self::concurrency) in a task of its own. On a
@@ -331,7 +358,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
     pub async fn run_parallel(self, handler: impl Handler<S::Tx>) -> Result<ConsumerCounts> {
-        self.start().in_parallel(Parallel::<_, 1>(Single(handler))).await
+        self.start()?.in_parallel(Parallel::<_, 1>(Single(handler))).await
     }
 
     /// Combines [`run_batches`](Self::run_batches) and [`run_parallel`](Self::run_parallel).
@@ -340,15 +367,15 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
     pub async fn run_batches_parallel(self, handler: impl BatchHandler<S::Tx>) -> Result<ConsumerCounts> {
-        self.start().in_parallel(Parallel::<_, { usize::MAX }>(handler)).await
+        self.start()?.in_parallel(Parallel::<_, { usize::MAX }>(handler)).await
     }
 
-    fn start(self) -> Run<B, S> {
-        Run {
-            parts: Arc::new(Parts::new(self.broker, self.inboxes, self.options, self.counts)),
+    pub(crate) fn start(self) -> Result<Run<B, S>> {
+        Ok(Run {
+            parts: Arc::new(Parts::new(self.broker, self.inboxes, self.options, self.counts)?),
             retention: self.retention,
             until: self.shutdown,
-        }
+        })
     }
 }
 
@@ -387,7 +414,8 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn leased(mut self, lease: Duration) -> Self {
-        self.consumer.options.step = Step::Leased(lease);
+        self.consumer.options.step = Step::Leased;
+        self.consumer.options.lease = lease.min(YEAR);
         self
     }
 
@@ -408,6 +436,6 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
         let handler = async |tx: &mut S::Tx, message: &Message, prepared: &T| {
             handler.clone()(tx, message, prepared).await.map_err(AnyError::new)
         };
-        consumer.start().in_this_task(Closures { step, handler }).await
+        consumer.start()?.in_this_task(Closures { step, handler }).await
     }
 }

@@ -7,15 +7,16 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use inbox_core::{Error, Lease, Result, Transactions};
+use inbox_core::{Error, Lease, Result, Transactions, for_consumers};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::broker::{Broker, DeliveryOrder, Fetched};
 use crate::job::Company;
-use crate::options::POLL_INTERVAL;
+use crate::options::Sources;
 use crate::parts::Parts;
 use crate::scheduler::{Batch, Draining, Finished, Scheduler, Source};
+use crate::source::polling::Polling;
 use crate::source::store::Taken;
 use crate::source::{broker, store};
 use crate::standby::Role;
@@ -23,7 +24,7 @@ use crate::standby::Role;
 /// How often the loop looks at conditions that do not wake it, such as the end of an outage.
 const TICK: Duration = Duration::from_millis(100);
 
-pub(crate) struct Dispatcher<'p, B: Broker, S, T> {
+pub(crate) struct Dispatcher<'p, B: Broker, S: Transactions, T> {
     parts: &'p Parts<B, S>,
     order: DeliveryOrder,
     role: watch::Receiver<Result<Role>>,
@@ -31,6 +32,7 @@ pub(crate) struct Dispatcher<'p, B: Broker, S, T> {
     requests: FuturesUnordered<BoxFuture<'p, Result<Answer<B::Receipt>>>>,
     is_fetching: bool,
     taking: Taking,
+    polling: Polling,
     /// The shard that the next take asks first.
     next_shard: usize,
 }
@@ -54,6 +56,7 @@ enum Taking {
 
 impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
     pub(crate) fn new(parts: &'p Parts<B, S>, order: DeliveryOrder, role: watch::Receiver<Result<Role>>) -> Self {
+        let wakeups = parts.shards.iter().map(|shard| for_consumers::wakeups(&shard.inbox));
         Self {
             parts,
             order,
@@ -62,6 +65,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             requests: FuturesUnordered::new(),
             is_fetching: false,
             taking: Taking::At(Instant::now()),
+            polling: Polling::new(parts.options.poll_interval, wakeups),
             next_shard: 0,
         }
     }
@@ -82,6 +86,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                 while let Some(batch) = self.scheduler.next_batch(now) {
                     workers.push(start_worker(batch));
                 }
+                self.parts.head_start.set_wanted(self.scheduler.has_ready_jobs());
                 self.fetch();
                 let wake = next_take
                     .into_iter()
@@ -91,6 +96,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                     timer.as_mut().reset(wake);
                 }
             } else {
+                self.parts.head_start.set_wanted(false);
                 while let Some(batch) = self.scheduler.next_begun_batch(Instant::now()) {
                     workers.push(start_worker(batch));
                 }
@@ -101,7 +107,12 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                 Some(finished) = workers.next() => finished.map(|finished| self.finish(finished)),
                 () = &mut shutdown, if is_running => Ok(()),
                 () = &mut timer, if is_running => Ok(()),
+                () = self.parts.acks.drained(), if is_running => Ok(()),
                 Ok(()) = self.role.changed(), if is_running => self.role.borrow().clone().map(drop),
+                Some(delay) = self.polling.woken(), if is_running => {
+                    self.parts.due.add(delay);
+                    Ok(())
+                }
                 else => return,
             };
             result.unwrap_or_else(&stop);
@@ -116,7 +127,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
 
     /// Asks the broker for messages if there is room.
     fn fetch(&mut self) {
-        if self.is_fetching || !self.is_active() {
+        if self.parts.options.sources == Sources::Store || self.is_fetching || !self.is_active() {
             return;
         }
         let parts = self.parts;
@@ -161,7 +172,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             }
             Answer::Taken(Taken { shard, messages }, draining) => {
                 let pause = if messages.is_empty() {
-                    POLL_INTERVAL
+                    self.polling.pause()
                 } else {
                     Duration::ZERO
                 };

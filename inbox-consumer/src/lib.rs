@@ -22,8 +22,9 @@
 //! | --- | --- |
 //! | applications | [`Consumer`], [`ConsumerCounts`] |
 //! | handlers that run on all cores | [`Handler`], [`BatchHandler`] |
+//! | sending messages in a transaction | [`Outbox`], [`Relay`] |
 //! | unit tests | [`MemoryBroker`] |
-//! | authors of broker crates | [`Broker`], [`Fetched`], [`Committed`] |
+//! | authors of broker crates | [`Broker`], [`Fetched`], [`Committed`], [`IdSource`], [`Publisher`] |
 
 // Messages move one way: `source` → `scheduler` → `worker` → `acks`. `run` connects these parts.
 mod acks;
@@ -33,12 +34,15 @@ mod counts;
 mod decision;
 mod dispatch;
 mod handler;
+mod head_start;
 mod ids;
 mod job;
 mod leases;
 mod memory_broker;
+mod no_broker;
 mod options;
 mod outage;
+mod outbox;
 mod parts;
 mod publisher;
 mod retention;
@@ -54,4 +58,6 @@ pub use counts::{ConsumerCounts, LiveCounts};
 pub use handler::{BatchHandler, Handler};
 pub use ids::IdSource;
 pub use memory_broker::{BrokerEvent, MemoryBroker};
+pub use no_broker::NoBroker;
+pub use outbox::{Outbox, Relay};
 pub use publisher::Publisher;

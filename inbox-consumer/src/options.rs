@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use inbox_core::{Message, RetryPolicy};
 
-/// How often an idle consumer asks the store for due messages.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
 /// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
 pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[derive(Debug)]
 pub(crate) struct Options {
+    pub(crate) sources: Sources,
     pub(crate) batch: usize,
     pub(crate) concurrency: usize,
     pub(crate) prefetch: Option<usize>,
@@ -21,9 +19,20 @@ pub(crate) struct Options {
     pub(crate) retry: RetryPolicy,
     pub(crate) handler_timeout: Duration,
     pub(crate) shutdown_timeout: Duration,
+    /// How often an idle consumer asks the store for due messages.
+    pub(crate) poll_interval: Duration,
+    /// The duration of the leases on messages from the store.
+    pub(crate) lease: Duration,
     pub(crate) step: Step,
-    pub(crate) ordering_key: Option<Selector<String>>,
+    pub(crate) ordering_key: Option<Selector<Option<String>>>,
     pub(crate) shard: Option<Selector<usize>>,
+}
+
+/// Where messages come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sources {
+    BrokerAndStore,
+    Store,
 }
 
 /// What runs before the transaction.
@@ -31,8 +40,17 @@ pub(crate) struct Options {
 pub(crate) enum Step {
     None,
     Plain,
-    /// A step that runs only under a lease of this duration.
-    Leased(Duration),
+    /// A step that runs only under a lease.
+    Leased,
+    /// A relay publishes the whole batch.
+    Publish,
+}
+
+impl Step {
+    /// Returns whether no code of the application runs.
+    const fn is_quick(self) -> bool {
+        matches!(self, Self::None | Self::Publish)
+    }
 }
 
 /// A function of the application that derives a value from a message.
@@ -47,6 +65,7 @@ impl<T> fmt::Debug for Selector<T> {
 impl Default for Options {
     fn default() -> Self {
         Self {
+            sources: Sources::BrokerAndStore,
             batch: 1,
             concurrency: 1,
             prefetch: None,
@@ -54,6 +73,8 @@ impl Default for Options {
             retry: RetryPolicy::default().with_pauses(Duration::from_millis(500), Duration::from_secs(60)),
             handler_timeout: Duration::from_secs(60),
             shutdown_timeout: Duration::from_secs(30),
+            poll_interval: Duration::from_millis(500),
+            lease: Duration::from_secs(30),
             step: Step::None,
             ordering_key: None,
             shard: None,
@@ -63,15 +84,7 @@ impl Default for Options {
 
 impl Options {
     pub(crate) const fn is_leased(&self) -> bool {
-        matches!(self.step, Step::Leased(_))
-    }
-
-    /// Returns the duration of the leases on messages from the store.
-    pub(crate) fn lease(&self) -> Duration {
-        match self.step {
-            Step::Leased(lease) => lease.min(YEAR),
-            Step::None | Step::Plain => Duration::from_secs(30),
-        }
+        matches!(self.step, Step::Leased)
     }
 
     /// Returns how many messages from the broker may wait for a worker.
@@ -81,12 +94,12 @@ impl Options {
 
     /// Returns the batch size for messages from the store. A step can be slow, and must not delay other retries.
     pub(crate) fn store_batch(&self) -> usize {
-        if self.step == Step::None { self.batch } else { 1 }
+        if self.step.is_quick() { self.batch } else { 1 }
     }
 
     /// Returns how many messages from the store may wait for a worker. Another consumer could start a slow step sooner.
     pub(crate) fn store_prefetch(&self) -> usize {
-        if self.step == Step::None {
+        if self.step.is_quick() {
             self.batch.max(self.concurrency)
         } else {
             0

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions, for_consumers};
+use inbox_core::for_consumers::meter;
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Inbox, Result, Transactions, for_consumers};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -12,14 +13,16 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 pub(crate) struct StoreHealth {
+    group: ConsumerGroup,
     /// The number of requests that wait for the end of an outage.
     waiting: AtomicUsize,
     shutdown: CancellationToken,
 }
 
 impl StoreHealth {
-    pub(crate) const fn new(shutdown: CancellationToken) -> Self {
+    pub(crate) const fn new(group: ConsumerGroup, shutdown: CancellationToken) -> Self {
         Self {
+            group,
             waiting: AtomicUsize::new(0),
             shutdown,
         }
@@ -61,7 +64,7 @@ impl StoreHealth {
                 }
                 Err(error) if !error.is_retryable() || stop.is_cancelled() => return Err(error),
                 Err(error) if error.kind() == ErrorKind::Conflict || waiting.is_some() => {}
-                Err(error) => waiting = Some(Waiting::new(&self.waiting, &error)),
+                Err(error) => waiting = Some((Waiting::new(&self.waiting, &error), meter::store_outage(&self.group))),
             }
             let pause = (started.elapsed() / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
             stop.run_until_cancelled(sleep(pause)).await;
@@ -90,20 +93,35 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Since when all fetches have failed.
-#[derive(Default)]
-pub(crate) struct BrokerHealth(Mutex<Option<Instant>>);
+/// Knows since when all requests to the broker have failed.
+pub(crate) struct BrokerHealth {
+    group: ConsumerGroup,
+    outage: Mutex<Option<(Instant, meter::Outage)>>,
+}
 
 impl BrokerHealth {
-    pub(crate) fn failed(&self) {
-        self.0.lock().get_or_insert_with(Instant::now);
+    pub(crate) const fn new(group: ConsumerGroup) -> Self {
+        Self {
+            group,
+            outage: Mutex::new(None),
+        }
+    }
+
+    pub(crate) fn failed(&self, error: &Error) {
+        tracing::warn!(error = format!("{error:#}"), "the broker is unavailable; trying again");
+        self.outage
+            .lock()
+            .get_or_insert_with(|| (Instant::now(), meter::broker_outage(&self.group)));
     }
 
     pub(crate) fn reset(&self) {
-        *self.0.lock() = None;
+        *self.outage.lock() = None;
     }
 
     pub(crate) fn outage(&self) -> Duration {
-        self.0.lock().map(|since| since.elapsed()).unwrap_or_default()
+        self.outage
+            .lock()
+            .as_ref()
+            .map_or(Duration::ZERO, |(since, _)| since.elapsed())
     }
 }

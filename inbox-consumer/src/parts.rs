@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Inbox, Transactions};
+use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -12,16 +12,18 @@ use tokio_util::sync::CancellationToken;
 use crate::acks::Acknowledger;
 use crate::broker::Broker;
 use crate::counts::LiveCounts;
+use crate::head_start::HeadStart;
 use crate::leases::Leases;
 use crate::options::{Options, YEAR};
 use crate::outage::{BrokerHealth, StoreHealth};
 
-pub(crate) struct Parts<B: Broker, S> {
+pub(crate) struct Parts<B: Broker, S: Transactions> {
     pub(crate) options: Options,
     pub(crate) broker: Arc<B>,
     pub(crate) acks: Arc<Acknowledger<B>>,
     /// At least one.
     pub(crate) shards: Vec<Shard<S>>,
+    pub(crate) head_start: HeadStart<S::Tx>,
     pub(crate) due: DueTimes,
     pub(crate) health: StoreHealth,
     pub(crate) broker_health: Arc<BrokerHealth>,
@@ -36,24 +38,31 @@ pub(crate) struct Shard<S> {
 }
 
 impl<B: Broker, S: Transactions> Parts<B, S> {
-    pub(crate) fn new(broker: B, inboxes: Vec<Inbox<S>>, options: Options, counts: LiveCounts) -> Self {
+    pub(crate) fn new(broker: B, inboxes: Vec<Inbox<S>>, options: Options, counts: LiveCounts) -> Result<Self> {
+        let Some(group) = inboxes.first().map(|inbox| inbox.group().clone()) else {
+            return Err(Error::new(
+                ErrorKind::InvalidInput,
+                "the consumer has no inbox; pass at least one to `sharded`",
+            ));
+        };
         let broker = Arc::new(broker);
         let shutdown = CancellationToken::new();
         let shard = |inbox: Inbox<S>| Shard {
-            leases: Arc::new(Leases::new(inbox.clone(), options.lease())),
+            leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             inbox,
         };
-        Self {
+        Ok(Self {
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: inboxes.into_iter().map(shard).collect(),
+            head_start: HeadStart::new(),
             due: DueTimes::default(),
-            health: StoreHealth::new(shutdown.clone()),
-            broker_health: Arc::default(),
+            health: StoreHealth::new(group.clone(), shutdown.clone()),
+            broker_health: Arc::new(BrokerHealth::new(group)),
             options,
             broker,
             counts,
             shutdown,
-        }
+        })
     }
 
     pub(crate) fn keeps_pending(&self) -> bool {

@@ -18,6 +18,7 @@ use crate::counts::ConsumerCounts;
 use crate::dispatch::Dispatcher;
 use crate::handler::BatchHandler;
 use crate::handler::application::{Application, Parallel};
+use crate::options::{Sources, Step};
 use crate::parts::Parts;
 use crate::retention::Retention;
 use crate::scheduler::{Batch, Finished};
@@ -25,7 +26,7 @@ use crate::standby::{Election, Role};
 use crate::worker;
 
 /// A consumer that is about to run.
-pub(crate) struct Run<B: Broker, S> {
+pub(crate) struct Run<B: Broker, S: Transactions> {
     pub(crate) parts: Arc<Parts<B, S>>,
     pub(crate) retention: Option<Retention<S>>,
     pub(crate) until: BoxFuture<'static, ()>,
@@ -58,7 +59,8 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         Box::pin(self.run(spawn)).await
     }
 
-    async fn run<T, W>(self, start_worker: impl Fn(Batch<T>) -> W) -> Result<ConsumerCounts>
+    /// Runs the consumer with a worker for each batch.
+    pub(crate) async fn run<T, W>(self, start_worker: impl Fn(Batch<T>) -> W) -> Result<ConsumerCounts>
     where
         W: Future<Output = Result<Finished<T>>>,
     {
@@ -106,6 +108,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         };
         tokio::select! {
             result = work => result.unwrap_or_else(&stop),
+            () = parts.head_start.keep_offering(&parts.shards[0].inbox), if begins_early(&parts) => {}
             () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
         }
 
@@ -115,15 +118,16 @@ impl<B: Broker, S: Transactions> Run<B, S> {
     }
 }
 
+/// With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
+fn begins_early<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> bool {
+    parts.options.step == Step::None && matches!(&parts.shards[..], [only] if only.inbox.store().can_begin_early())
+}
+
 fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<()> {
-    if parts.shards.is_empty() {
-        return Err(Error::new(
-            ErrorKind::InvalidInput,
-            "the consumer has no inbox; pass at least one to `sharded`",
-        ));
-    }
-    if (parts.options.ordering_key.is_some() || parts.options.is_leased()) && !parts.keeps_pending() {
-        let message = "ordering keys and leases require a store that keeps pending messages";
+    let options = &parts.options;
+    let needs_pending = options.ordering_key.is_some() || options.is_leased() || options.sources == Sources::Store;
+    if needs_pending && !parts.keeps_pending() {
+        let message = "enqueued messages, ordering keys and leases require a store that keeps pending messages";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     Ok(())

@@ -11,8 +11,10 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::options::POLL_INTERVAL;
 use crate::outage::BrokerHealth;
+
+/// How often a consumer that stands by asks for the lease.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const SHORTEST_LEASE: Duration = Duration::from_secs(1);
 const LONGEST_LEASE: Duration = Duration::from_secs(10);

@@ -57,6 +57,7 @@ mod broker;
 mod deprecated;
 mod message;
 mod order;
+mod publisher;
 mod pull;
 mod receipt;
 
@@ -66,4 +67,5 @@ pub use async_nats;
 pub use broker::JetStream;
 #[allow(deprecated, reason = "programs still use it")]
 pub use deprecated::MessageIds;
+pub use publisher::JetStreamPublisher;
 pub use receipt::Receipt;

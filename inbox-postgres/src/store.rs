@@ -205,6 +205,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         error::kind_of::<P::Connection>(error)
     }
 
+    fn can_begin_early(&self) -> bool {
+        true
+    }
+
     fn longest_wait(&self) -> Duration {
         self.longest_wait.max(self.in_flight_after.unwrap_or_default())
     }

@@ -101,7 +101,7 @@ pub(crate) struct Finished<T> {
 }
 
 impl<T> Finished<T> {
-    const fn new(turn: Turn, took: Duration) -> Self {
+    pub(crate) const fn new(turn: Turn, took: Duration) -> Self {
         Self {
             turn,
             took,
@@ -161,6 +161,11 @@ impl<T> Scheduler<T> {
     /// Returns the number of workers without a batch.
     pub(crate) fn idle_workers(&self) -> usize {
         self.workers - self.running[Source::Broker] - self.running[Source::Store]
+    }
+
+    /// Returns whether jobs wait only for a worker.
+    pub(crate) fn has_ready_jobs(&self) -> bool {
+        self.next_source().is_some()
     }
 
     /// Returns when the next delayed job can run.

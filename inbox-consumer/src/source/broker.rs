@@ -22,7 +22,10 @@ const IDLE_PAUSE: Duration = Duration::from_millis(50);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns how much to fetch now, or `None` if a request is not worth its round trip yet.
-pub(crate) fn limit<B: Broker, S, T>(parts: &Parts<B, S>, scheduler: &Scheduler<T>) -> Option<FetchLimit> {
+pub(crate) fn limit<B: Broker, S: Transactions, T>(
+    parts: &Parts<B, S>,
+    scheduler: &Scheduler<T>,
+) -> Option<FetchLimit> {
     let options = &parts.options;
     let room = scheduler.room(Source::Broker);
     let enough = match scheduler.idle_workers() {
@@ -35,17 +38,19 @@ pub(crate) fn limit<B: Broker, S, T>(parts: &Parts<B, S>, scheduler: &Scheduler<
 }
 
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
-pub(crate) async fn fetch<B: Broker, S>(parts: &Parts<B, S>, limit: FetchLimit) -> Result<Vec<Fetched<B::Receipt>>> {
+pub(crate) async fn fetch<B: Broker, S: Transactions>(
+    parts: &Parts<B, S>,
+    limit: FetchLimit,
+) -> Result<Vec<Fetched<B::Receipt>>> {
     let started = Instant::now();
     let result = parts.broker.fetch_within(limit).await;
-    match result {
-        Ok(_) => parts.broker_health.reset(),
-        Err(_) => parts.broker_health.failed(),
+    if result.is_ok() {
+        parts.broker_health.reset();
     }
     let pause = match result {
         Ok(fetched) if fetched.is_empty() => IDLE_PAUSE,
         Err(error) if error.is_retryable() => {
-            tracing::warn!(error = format!("{error:#}"), "the broker is unavailable; trying again");
+            parts.broker_health.failed(&error);
             OUTAGE_PAUSE
         }
         result => return result,
@@ -77,7 +82,7 @@ pub(crate) fn job<B: Broker, S: Transactions, T>(
         message,
         PendingState::Waiting,
     );
-    pending.ordering_key = key.unwrap_or_default();
+    pending.ordering_key = key.unwrap_or_default().flatten();
     let mut job = Job::new(pending, Origin::Broker(parts.acks.open(fetched.receipt)), options.batch);
     job.shard = shard;
 

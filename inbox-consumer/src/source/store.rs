@@ -1,6 +1,5 @@
 //! Takes due messages from the store, and turns them into jobs.
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Lease, PendingMessage, PendingState, Result, Take, Transactions, for_consumers};
@@ -8,6 +7,7 @@ use inbox_core::{Error, ErrorKind, Lease, PendingMessage, PendingState, Result, 
 use super::shard_of;
 use crate::broker::Broker;
 use crate::job::{Company, Job, Origin, Task};
+use crate::options::Sources;
 use crate::parts::{Parts, Shard};
 use crate::scheduler::{Scheduler, Source};
 
@@ -19,12 +19,12 @@ pub(crate) struct Taken {
 }
 
 /// Returns how much to take now, or `None` if there is no room.
-pub(crate) fn limit<B: Broker, S, T>(parts: &Parts<B, S>, scheduler: &Scheduler<T>) -> Option<Take> {
+pub(crate) fn limit<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, scheduler: &Scheduler<T>) -> Option<Take> {
     let options = &parts.options;
     let room = scheduler.room(Source::Store);
     let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
     let limit = room.messages.min(options.batch.max(options.concurrency));
-    let take = Take::new(count(limit), options.lease()).per_key(count(options.store_batch()));
+    let take = Take::new(count(limit), options.lease).per_key(count(options.store_batch()));
     (limit > 0 && room.bytes > 0).then_some(take)
 }
 
@@ -55,12 +55,9 @@ pub(crate) async fn take<B: Broker, S: Transactions>(parts: &Parts<B, S>, first:
 pub(crate) async fn release<B: Broker, S: Transactions>(
     parts: &Parts<B, S>,
     shard: usize,
-    mut leases: Vec<Lease>,
+    leases: Vec<Lease>,
 ) -> Result<()> {
     let shard = &parts.shards[shard];
-    // The consumer has a message twice if it took it again after its own lease had expired.
-    leases.sort_by_key(|lease| (lease.id, Reverse(lease.token)));
-    leases.dedup_by_key(|lease| lease.id);
     parts
         .health
         .ask(|| for_consumers::release(&shard.inbox, &leases))
@@ -72,7 +69,7 @@ pub(crate) async fn release<B: Broker, S: Transactions>(
     Ok(())
 }
 
-pub(crate) fn job<B: Broker, S, T>(parts: &Parts<B, S>, shard: usize, pending: PendingMessage) -> Job<T> {
+pub(crate) fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, pending: PendingMessage) -> Job<T> {
     let options = &parts.options;
     let mut job = Job::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
@@ -90,6 +87,10 @@ pub(crate) fn job<B: Broker, S, T>(parts: &Parts<B, S>, shard: usize, pending: P
             job.pending.error
         );
         job.task = Task::Fail(Error::new(ErrorKind::Handler, text));
+    }
+    // An enqueued message belongs to the shard of its transaction.
+    if options.sources == Sources::Store {
+        return job;
     }
     // In the wrong shard, a redelivery would not find the message's record.
     match shard_of(parts, job.message()) {

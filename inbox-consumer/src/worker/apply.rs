@@ -15,7 +15,7 @@ use crate::options::YEAR;
 use crate::parts::{Parts, Shard};
 
 /// Collects what the broker and the scheduler learn about a batch.
-pub(super) struct Results<'p, B: Broker, S, T> {
+pub(super) struct Results<'p, B: Broker, S: Transactions, T> {
     parts: &'p Parts<B, S>,
     shard: &'p Shard<S>,
     pub(super) replies: Vec<(DeliveryNumber, Reply, Span)>,

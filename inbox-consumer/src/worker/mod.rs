@@ -28,14 +28,17 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
 
     let transaction = async {
         steps::prepare(parts, shard, application, &mut jobs).await?;
-        let mut tx = steps::begin_and_claim(inbox, &mut jobs).await?;
+        let mut tx = steps::begin_and_claim(inbox, &parts.head_start, &mut jobs).await?;
         let work = async {
             // All statements of the inbox come before the handlers, which may change the connection's settings.
             steps::park(inbox, &mut tx, &mut jobs).await?;
             steps::handle(inbox, application, &parts.options, &mut tx, &mut jobs).await
         };
         match work.await {
-            Ok(()) => steps::commit(inbox, tx, &jobs).await,
+            Ok(()) => {
+                parts.head_start.committing();
+                steps::commit(inbox, tx, &jobs).await
+            }
             Err(abort) => Err(steps::roll_back(inbox, tx, abort).await),
         }
     };

@@ -12,6 +12,7 @@ use inbox_core::{
 use crate::broker::Broker;
 use crate::handler::application::Application;
 use crate::handler::guard::{classify, guarded};
+use crate::head_start::HeadStart;
 use crate::job::{Job, Origin, Parking, Progress, Task};
 use crate::options::{Options, Step};
 use crate::parts::{Parts, Shard};
@@ -89,9 +90,16 @@ async fn run_step<S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
 }
 
 /// Claims messages from the broker, and settles messages from the store. From then on, the transaction guards them.
-pub(super) async fn begin_and_claim<S: Transactions, T>(inbox: &Inbox<S>, jobs: &mut [Job<T>]) -> Result<S::Tx, Abort> {
+pub(super) async fn begin_and_claim<S: Transactions, T>(
+    inbox: &Inbox<S>,
+    head_start: &HeadStart<S::Tx>,
+    jobs: &mut [Job<T>],
+) -> Result<S::Tx, Abort> {
     let deliveries: Vec<Delivery> = jobs.iter().map(Job::delivery).collect();
-    let (tx, claims) = for_consumers::begin(inbox, &deliveries).await?;
+    let (tx, claims) = match head_start.take().await {
+        Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
+        None => for_consumers::begin(inbox, &deliveries).await?,
+    };
     for (job, claim) in jobs.iter_mut().zip(claims) {
         job.progress = match claim {
             Ok(Claim::New) => Progress::Claimed,

@@ -4,7 +4,10 @@
 mod batches;
 mod brokers;
 mod chaos;
+mod enqueued;
 mod failures;
+mod head_start;
+mod ids;
 mod leases;
 mod logs;
 mod messages;
@@ -12,6 +15,7 @@ mod messages;
 mod metrics;
 mod order;
 mod outages;
+mod outbox;
 mod retention;
 mod shards;
 mod shutdown;

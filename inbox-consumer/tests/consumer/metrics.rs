@@ -109,3 +109,22 @@ fn consumer_records_pending_messages_regularly() {
     assert_eq!(sum(&text, "inbox_pending_messages", r#"state="dead""#), 1, "{text}");
     assert_eq!(sum(&text, "inbox_pending_messages", ""), 1, "{text}");
 }
+
+#[test]
+fn outage_of_the_store_is_reported_while_it_lasts() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let outages = || sum(&recorder.handle().render(), "inbox_outages", r#"server="store""#);
+    record(async {
+        let _recording = metrics::set_default_local_recorder(&recorder);
+        let setup = Setup::new();
+        setup.publish(["one"]);
+        setup.store().set_down(true);
+        let consumer = tokio::spawn(setup.consumer().until(std::future::pending()).run(handle));
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(outages(), 1);
+        setup.store().set_down(false);
+        setup.done().await;
+        assert_eq!(outages(), 0);
+        consumer.abort();
+    });
+}

@@ -30,6 +30,10 @@ pub(crate) struct Store {
     /// The results of the next commits. Later commits succeed.
     commits: Arc<Mutex<VecDeque<Commit>>>,
     keeps_pending: bool,
+    /// If set, beginning and committing take this long each, and transactions can begin early.
+    pub(crate) latency: Option<Duration>,
+    /// The number of transactions that were neither committed nor rolled back.
+    pub(crate) open: Arc<AtomicU32>,
     /// Whether the database user lacks the privileges to settle and acquire.
     pub(crate) denies_leases: bool,
     /// What the store says about a transaction that a handler has ended.
@@ -54,6 +58,8 @@ impl Store {
             ended: Arc::default(),
             commits: Arc::default(),
             keeps_pending: true,
+            latency: None,
+            open: Arc::default(),
             denies_leases: false,
             early_end: None,
         }
@@ -100,6 +106,12 @@ impl Store {
         self.memory.state(Clone::clone)
     }
 
+    async fn round_trip(&self) {
+        if let Some(latency) = self.latency {
+            tokio::time::sleep(latency).await;
+        }
+    }
+
     fn allowed(&self) -> Result<&MemoryInbox<Effects>> {
         if self.denies_leases {
             return Err(Error::new(ErrorKind::Denied, "test: permission denied"));
@@ -130,10 +142,19 @@ impl InboxStore for Store {
 #[async_trait]
 impl Transactions for Store {
     async fn begin(&self) -> Result<Tx> {
-        self.up()?.begin().await
+        self.round_trip().await;
+        let tx = self.up()?.begin().await?;
+        self.open.fetch_add(1, Ordering::Relaxed);
+        Ok(tx)
+    }
+
+    fn can_begin_early(&self) -> bool {
+        self.latency.is_some()
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {
+        self.round_trip().await;
+        self.open.fetch_sub(1, Ordering::Relaxed);
         let next = self.commits.lock().unwrap().pop_front();
         match next.unwrap_or(Commit::Succeeds) {
             Commit::Succeeds => self.up()?.commit(tx).await,
@@ -150,6 +171,7 @@ impl Transactions for Store {
     }
 
     async fn rollback(&self, tx: Tx) -> Result<()> {
+        self.open.fetch_sub(1, Ordering::Relaxed);
         let ended = self
             .ended
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |ended| ended.checked_sub(1));

@@ -1,5 +1,6 @@
 //! [`Inbox::enqueue`]: messages that come from the application, and not from a broker.
 
+use super::wakeups::Wakeup;
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::{EnqueueIn, Enqueued, Inbox, InboxStore, NewMessage, Result};
@@ -45,6 +46,9 @@ impl<S: InboxStore> Inbox<S> {
         let (pending, delay) = message.into_pending(self.group.clone());
         let enqueued = self.store.enqueue_in(tx, &pending, delay).await?;
         tracing::debug!(group = %self.group, message_id = %pending.message.id, ?enqueued, "enqueued");
+        if enqueued == Enqueued::New && delay.is_zero() {
+            self.wakeups.send(&self.group, Wakeup::Enqueued);
+        }
         Ok(enqueued)
     }
 }

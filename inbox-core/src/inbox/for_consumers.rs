@@ -6,7 +6,10 @@
 
 use std::time::Duration;
 
+use tokio::sync::watch;
+
 use super::process::attempts::Deadline;
+pub use super::wakeups::Wakeup;
 pub use crate::telemetry::meter;
 use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};
 
@@ -21,6 +24,19 @@ use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transac
 /// Returns the errors of [`Transactions::begin`] and [`Inbox::try_claim_batch`], after a rollback.
 pub async fn begin<S: Transactions>(inbox: &Inbox<S>, deliveries: &[Delivery]) -> Result<(S::Tx, Vec<Result<Claim>>)> {
     Ok(inbox.begin(deliveries, deadline(inbox)).await?)
+}
+
+/// Like [`begin`], for a transaction that has [begun early](Transactions::can_begin_early) and is still empty.
+///
+/// # Errors
+///
+/// Returns the errors of [`Inbox::try_claim_batch`], after a rollback.
+pub async fn claim<S: Transactions>(
+    inbox: &Inbox<S>,
+    tx: S::Tx,
+    deliveries: &[Delivery],
+) -> Result<(S::Tx, Vec<Result<Claim>>)> {
+    Ok(inbox.claim_or_abort(tx, deliveries, deadline(inbox)).await?)
 }
 
 /// Commits a transaction.
@@ -59,14 +75,20 @@ pub async fn find_processed<S: Transactions>(inbox: &Inbox<S>, delivery: Deliver
     answer(inbox, inbox.find_processed(delivery)).await
 }
 
-/// Ends the leases of distinct messages without counting their attempts.
+/// Ends leases without counting their attempts.
 ///
 /// # Errors
 ///
 /// Returns the errors of [`Pending::release_batch`](crate::Pending::release_batch). The leases then expire.
 pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Result<()> {
-    let released = inbox.pending()?.release_batch(inbox.group(), leases);
+    let leases = Lease::newest(leases.to_vec());
+    let released = inbox.pending()?.release_batch(inbox.group(), &leases);
     answer(inbox, released).await.map(drop)
+}
+
+/// Subscribes to hints that this process has enqueued messages for the inbox's group.
+pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
+    inbox.wakeups.subscribe(inbox.group())
 }
 
 fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {

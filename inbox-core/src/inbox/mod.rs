@@ -10,11 +10,13 @@ mod probe;
 pub(crate) mod process;
 mod purge;
 mod upkeep;
+mod wakeups;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::wakeups::{Wakeup, Wakeups};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::telemetry::counts::Counters;
@@ -52,6 +54,7 @@ pub struct Inbox<S> {
     pub(crate) retry: RetryPolicy,
     pub(crate) time_limit: Duration,
     counters: Arc<Counters>,
+    wakeups: Arc<Wakeups>,
 }
 
 impl<S: InboxStore> Inbox<S> {
@@ -73,6 +76,7 @@ impl<S: InboxStore> Inbox<S> {
             retry: RetryPolicy::default(),
             time_limit: Duration::from_secs(60),
             counters: Arc::default(),
+            wakeups: Arc::default(),
         })
     }
 
@@ -141,6 +145,13 @@ impl<S: InboxStore> Inbox<S> {
         Key::new(self.group.clone(), id)
     }
 
+    /// Makes the group's consumers look for due messages now, if their inboxes share an origin with this one through
+    /// `clone` or [`for_group`](Self::for_group). Call it after you have committed an enqueued message with your database
+    /// driver. Without the call, the message is found a little later.
+    pub fn wake_consumers(&self) {
+        self.wakeups.send(&self.group, Wakeup::Committed);
+    }
+
     /// Returns how many claims this inbox and its clones have made so far.
     pub fn counts(&self) -> Counts {
         self.counters.read()
@@ -155,6 +166,7 @@ impl<S> Inbox<S> {
             retry: self.retry,
             time_limit: self.time_limit,
             counters: Arc::clone(&self.counters),
+            wakeups: Arc::clone(&self.wakeups),
         }
     }
 }

@@ -32,6 +32,11 @@ impl Headers {
         self.0.push((name.into(), value.into()));
     }
 
+    /// Removes all values of a header. The name is not case-sensitive.
+    pub fn remove(&mut self, name: &str) {
+        self.0.retain(|(other, _)| !other.eq_ignore_ascii_case(name));
+    }
+
     /// Returns the first text value of a header. The name is case-sensitive.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.iter()

@@ -5,6 +5,7 @@ pub(crate) mod headers;
 pub(crate) mod id;
 pub(crate) mod key;
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::time::SystemTime;
 
@@ -66,8 +67,7 @@ impl Message {
         self.headers.get_bytes(Self::KEY_HEADER)
     }
 
-    /// Returns the [key](Self::key) as text for ordering: `consumer.in_order_of(Message::ordering_key)`. A key that is
-    /// not printable text is hashed.
+    /// Returns the [key](Self::key) as an ordering key. A key that is not printable text is hashed.
     pub fn ordering_key(&self) -> Option<String> {
         self.key().map(|key| match std::str::from_utf8(key) {
             Ok(text) if !text.is_empty() && !text.contains(char::is_control) => text.to_owned(),
@@ -119,4 +119,13 @@ pub struct Lease {
     pub token: i64,
     /// The number of attempts so far, including this one.
     pub attempt: u32,
+}
+
+impl Lease {
+    /// Keeps one lease per message, because only the newest can be valid.
+    pub(crate) fn newest(mut leases: Vec<Self>) -> Vec<Self> {
+        leases.sort_by_key(|lease| (lease.id, Reverse(lease.token)));
+        leases.dedup_by_key(|lease| lease.id);
+        leases
+    }
 }

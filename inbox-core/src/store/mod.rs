@@ -240,6 +240,12 @@ pub trait Transactions: InboxStore {
         Duration::from_secs(5)
     }
 
+    /// Returns whether a busy consumer should call [`begin`](Self::begin) while its previous transaction still commits,
+    /// which hides the round trips. Return `true` only if `begin` takes no lock and no snapshot. The default is `false`.
+    fn can_begin_early(&self) -> bool {
+        false
+    }
+
     /// Returns how long records are kept if the store deletes them automatically. `None` means that they are kept until
     /// a purge.
     fn retention(&self) -> Option<Duration> {

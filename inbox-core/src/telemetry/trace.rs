@@ -6,6 +6,7 @@ use crate::{ConsumerGroup, Headers, Message};
 
 /// The header that says which trace a message is part of: <https://www.w3.org/TR/trace-context/>.
 const TRACEPARENT: &str = "traceparent";
+const TRACESTATE: &str = "tracestate";
 
 impl Message {
     /// A span for everything that is logged about this run of the message.
@@ -31,6 +32,28 @@ impl Message {
         }
         span
     }
+
+    /// Adds the headers `traceparent` and `tracestate` to a message that is about to be sent, unless it has a
+    /// `traceparent`.
+    ///
+    /// With the feature `opentelemetry`, the current span becomes the message's parent. If there is none, the message
+    /// gets the headers of `cause`, the message that led to it.
+    pub fn continue_trace(&mut self, cause: Option<&Self>) {
+        let headers = &mut self.headers;
+        #[cfg(feature = "opentelemetry")]
+        if text(headers, TRACEPARENT).is_none() {
+            otel::inject(headers);
+        }
+        if let (None, Some(cause)) = (text(headers, TRACEPARENT), cause) {
+            for name in [TRACEPARENT, TRACESTATE] {
+                // A broker would reject the whole message because of a malformed header.
+                let is_valid = |value: &&str| value.len() <= 512 && !value.contains(char::is_control);
+                if let Some(value) = text(&cause.headers, name).filter(is_valid) {
+                    headers.push(name, value);
+                }
+            }
+        }
+    }
 }
 
 /// The first value of a header that is text. The specification allows its name in any case.
@@ -41,6 +64,8 @@ fn text<'h>(headers: &'h Headers, name: &str) -> Option<&'h str> {
 
 #[cfg(feature = "opentelemetry")]
 mod otel {
+    use std::collections::HashMap;
+
     use opentelemetry::propagation::{Extractor, TextMapPropagator};
     use opentelemetry::trace::TraceContextExt;
     use opentelemetry_sdk::propagation::TraceContextPropagator;
@@ -55,6 +80,15 @@ mod otel {
         if context.span().span_context().is_valid() {
             // It fails if the subscriber has no layer for OpenTelemetry.
             let _ = span.set_parent(context);
+        }
+    }
+
+    /// Adds the headers that describe the current span, if it is part of a trace.
+    pub(super) fn inject(headers: &mut Headers) {
+        let mut fields = HashMap::new();
+        TraceContextPropagator::new().inject_context(&Span::current().context(), &mut fields);
+        for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_empty()) {
+            headers.push(name, value);
         }
     }
 

@@ -28,3 +28,27 @@ fn message_span_continues_the_producers_trace() {
         [SpanId::from_hex("00f067aa0ba902b7").unwrap(), SpanId::INVALID]
     );
 }
+
+#[test]
+fn sent_message_has_the_handlers_span_as_its_parent() {
+    let exporter = InMemorySpanExporter::default();
+    let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone());
+    let provider = provider.build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(layer));
+
+    let [mut order, mut invoice] = ["order", "invoice"].map(|id| Message::new(MessageId::new(id).unwrap(), ""));
+    let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
+    order
+        .headers
+        .push("traceparent", format!("00-{trace}-00f067aa0ba902b7-01"));
+    order
+        .span(&ConsumerGroup::new("billing").unwrap())
+        .in_scope(|| invoice.continue_trace(Some(&order)));
+
+    let handler = exporter.get_finished_spans().unwrap()[0].span_context.span_id();
+    assert_eq!(
+        invoice.headers,
+        Headers::from_iter([("traceparent", format!("00-{trace}-{handler}-01"))])
+    );
+}

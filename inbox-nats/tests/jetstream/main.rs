@@ -4,6 +4,7 @@
 
 mod limits;
 mod order;
+mod publisher;
 
 use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Begins, commits and rolls back the transaction of one attempt.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -24,10 +23,20 @@ impl<S: Transactions> Inbox<S> {
             }
         };
         let answer = deadline.answer(begin, ErrorKind::Busy).await;
-        let (mut tx, is_new) = answer.map_err(Failure::of_the_store)?;
+        let (tx, is_new) = answer.map_err(Failure::of_the_store)?;
         if is_new {
             return Ok((tx, vec![self.verify(Ok(Claim::New), &deliveries[0])]));
         }
+        self.claim_or_abort(tx, deliveries, deadline).await
+    }
+
+    /// Claims the messages in a transaction that has just begun.
+    pub(crate) async fn claim_or_abort(
+        &self,
+        mut tx: S::Tx,
+        deliveries: &[Delivery],
+        deadline: Deadline,
+    ) -> Result<(S::Tx, Vec<Result<Claim>>), Failure> {
         let claims = self.claim_or_settle_all(&mut tx, deliveries);
         match deadline.answer(claims, ErrorKind::Busy).await {
             Ok(claims) => Ok((tx, claims)),
@@ -37,13 +46,10 @@ impl<S: Transactions> Inbox<S> {
 
     /// Claims messages. If a delivery has a lease, ends the lease in the same transaction.
     async fn claim_or_settle_all(&self, tx: &mut S::Tx, deliveries: &[Delivery]) -> Result<Vec<Result<Claim>>> {
-        let mut leases: Vec<Lease> = deliveries.iter().filter_map(lease_of).collect();
+        let leases = Lease::newest(deliveries.iter().filter_map(lease_of).collect());
         if leases.is_empty() {
             return self.try_claim_batch(tx, deliveries).await;
         }
-        // Of several leases on a message, only the newest can be valid.
-        leases.sort_by_key(|lease| (lease.id, Reverse(lease.token)));
-        leases.dedup_by_key(|lease| lease.id);
         let states = self.pending()?.settle_batch(tx, self.group(), &leases).await?;
         let mut settled: HashMap<Lease, Option<PendingState>> = leases.into_iter().zip(states).collect();
 
@@ -87,6 +93,7 @@ impl<S: Transactions> Inbox<S> {
     pub(crate) async fn commit(&self, tx: S::Tx, deadline: Deadline) -> Result<(), Failure> {
         let _time = meter::time_commit(self.group());
         let committed = deadline.answer(self.store.commit(tx), ErrorKind::TimedOut).await;
+        self.wakeups.committed();
         committed.map_err(|error| {
             let error = match error.kind() {
                 ErrorKind::TimedOut => Error::new(

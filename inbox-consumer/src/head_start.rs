@@ -1,0 +1,74 @@
+//! [`HeadStart`]: opens the next transaction of a busy consumer while the previous one commits.
+//!
+//! Getting a connection and beginning take two of a message's five round trips, and a commit mostly waits for the disk.
+//! Nothing is claimed early, so handlers still see all earlier commits.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use inbox_core::for_consumers::{answer, roll_back};
+use inbox_core::{Inbox, Result, Transactions};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+
+/// A transaction that no worker takes in this time is rolled back, because others may need its connection.
+const LIFETIME: Duration = Duration::from_millis(50);
+
+/// Where a worker waits for the transaction.
+type Taker<Tx> = oneshot::Sender<Result<Tx>>;
+
+pub(crate) struct HeadStart<Tx> {
+    is_wanted: AtomicBool,
+    commits: Notify,
+    /// Set from the moment that a transaction begins. At most one worker can accept it.
+    offer: Mutex<Option<oneshot::Sender<Taker<Tx>>>>,
+}
+
+impl<Tx> HeadStart<Tx> {
+    pub(crate) fn new() -> Self {
+        Self {
+            is_wanted: AtomicBool::new(false),
+            commits: Notify::new(),
+            offer: Mutex::new(None),
+        }
+    }
+
+    /// Says whether a batch starts as soon as a worker has finished.
+    pub(crate) fn set_wanted(&self, is_wanted: bool) {
+        self.is_wanted.store(is_wanted, Ordering::Relaxed);
+    }
+
+    /// Says that a worker is about to commit.
+    pub(crate) fn committing(&self) {
+        if self.is_wanted.load(Ordering::Relaxed) {
+            self.commits.notify_waiters();
+        }
+    }
+
+    /// Returns the transaction that has begun early, if there is one.
+    pub(crate) async fn take(&self) -> Option<Result<Tx>> {
+        let offer = self.offer.lock().take()?;
+        let (taker, tx) = oneshot::channel();
+        offer.send(taker).ok()?;
+        tx.await.ok()
+    }
+
+    /// Begins and offers transactions, in an endless loop.
+    pub(crate) async fn keep_offering<S: Transactions<Tx = Tx>>(&self, inbox: &Inbox<S>) {
+        loop {
+            self.commits.notified().await;
+            let (offer, taker) = oneshot::channel();
+            *self.offer.lock() = Some(offer);
+            let tx = answer(inbox, inbox.store().begin()).await;
+            let taker = timeout(LIFETIME, taker).await;
+            let unused = match taker {
+                Ok(Ok(taker)) => taker.send(tx).err(),
+                _ => Some(tx),
+            };
+            if let Some(Ok(tx)) = unused {
+                let _ = roll_back(inbox, tx).await;
+            }
+        }
+    }
+}

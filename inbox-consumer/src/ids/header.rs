@@ -1,0 +1,26 @@
+//! Reads an id, or a part of one, from a header.
+
+use inbox_core::{Error, ErrorKind, Headers, Result};
+
+/// Returns the only value of a header.
+pub(super) fn header<'h>(headers: &'h Headers, name: &str) -> Result<&'h [u8]> {
+    let mut values = headers
+        .iter()
+        .filter(|(other, _)| other.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value);
+    let Some(value) = values.next() else {
+        return Err(invalid(format!(
+            "the message has no header {name}; configure the producer to set it to a unique id"
+        )));
+    };
+    if values.any(|other| other != value) {
+        return Err(invalid(format!(
+            "the message has several headers {name} with different values; configure the producer to set only one"
+        )));
+    }
+    Ok(value)
+}
+
+pub(super) fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::InvalidInput, text)
+}

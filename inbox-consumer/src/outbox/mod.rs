@@ -1,0 +1,162 @@
+//! [`Outbox`]: sends messages in a transaction of the store.
+//!
+//! A message to send is a pending message, and the [`Relay`] is a consumer whose only source is the store.
+
+mod publish;
+mod relay;
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::{
+    EnqueueIn, Enqueued, Error, ErrorKind, Inbox, Message, MessageId, NewMessage, PendingCounts, Result, Transactions,
+    for_consumers,
+};
+use tokio::time::{Instant, sleep};
+
+pub use self::relay::Relay;
+use crate::publisher::Publisher;
+
+/// The longest id that all brokers can carry, in bytes. A longer one is sent as its UUID.
+const LONGEST_ID: usize = 255;
+
+/// Sends messages in a transaction of the store. A [`Relay`] publishes them if, and only if, the transaction commits.
+///
+/// **Publishing is at least once.** Every copy of a message has the same id, so the receiver's inbox applies its effect
+/// once.
+///
+/// ```
+/// use inbox_consumer::{Consumer, MemoryBroker, Outbox};
+/// use inbox_core::{BoxError, Inbox, MemoryInbox};
+///
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+/// let (orders, invoices) = (MemoryBroker::new(), MemoryBroker::new());
+/// orders.publish("orders.created", "order-17", "250");
+///
+/// let inbox = Inbox::new(MemoryInbox::with_state(0), "billing")?;
+/// let outbox = Outbox::new(&inbox)?;
+/// # let (drained, sent) = (orders.clone(), invoices.clone());
+/// let consumer = Consumer::new(orders, inbox)
+/// #   .until(async move { drained.drained().await })
+///     .run(async |tx, order| {
+///         tx.apply(|invoices| *invoices += 1);
+///         outbox.send(tx, outbox.follow_up(order, "invoices.created", "invoice-17")).await?;
+///         Ok::<_, BoxError>(())
+///     });
+/// let relay = outbox.relay(invoices.clone())
+/// #   .until(async move { while sent.unacknowledged() == 0 { tokio::task::yield_now().await } })
+///     .run();
+/// tokio::try_join!(consumer, relay)?;
+/// assert_eq!(invoices.unacknowledged(), 1);
+/// # Ok(()) }
+/// ```
+pub struct Outbox<S> {
+    inbox: Inbox<S>,
+}
+
+impl<S: Transactions> Outbox<S> {
+    /// Creates the outbox of an inbox. Its messages are in the same store, in a group of their own: that of `billing` is
+    /// `billing-outbox`. Do not run a [`Consumer`](crate::Consumer) for that group.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the group's name would be too long.
+    pub fn new(inbox: &Inbox<S>) -> Result<Self> {
+        let inbox = inbox.for_group(format!("{}-outbox", inbox.group().as_str()))?;
+        Ok(Self { inbox })
+    }
+
+    /// Returns the inbox that holds the unpublished messages, to count, retry or discard them.
+    pub const fn inbox(&self) -> &Inbox<S> {
+        &self.inbox
+    }
+
+    /// Creates a message that results from `cause`, and continues its trace.
+    ///
+    /// The id is derived from the outbox's group, the id of `cause`, the subject and the payload. So two follow-ups that
+    /// differ only in headers, key or delay are one message. To choose the id yourself, call [`NewMessage::new`].
+    pub fn follow_up(&self, cause: &Message, subject: impl Into<String>, payload: impl Into<Vec<u8>>) -> NewMessage {
+        let (subject, payload) = (subject.into(), payload.into());
+        // The labels keep each part from being blank.
+        let id = MessageId::from_parts([
+            format!("{}/{}", self.inbox.group().as_str(), cause.id).into_bytes(),
+            format!("subject:{subject}").into_bytes(),
+            [b"payload:", &payload[..]].concat(),
+        ]);
+        let mut message = Message::new(id.unwrap_or_else(|_| unreachable!("no part is blank")), payload);
+        message.continue_trace(Some(cause));
+        NewMessage::from(message).subject(subject)
+    }
+
+    /// Stores a message in `tx`, which is a handler's transaction or one that you began with your database driver.
+    /// An id is sent once, for as long as its record is [kept](Relay::retention).
+    ///
+    /// The [ordering key](NewMessage::ordering_key()) is also published as the message's [key](Message::key). With the
+    /// feature `opentelemetry`, the message continues the current trace.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the message has no subject, and the errors of [`Inbox::enqueue`]. After an
+    /// error, or if you drop the future, roll back `tx`.
+    pub async fn send<T: Send>(&self, tx: &mut T, mut outgoing: NewMessage) -> Result<Enqueued>
+    where
+        S: EnqueueIn<T>,
+    {
+        let message = &mut outgoing.message;
+        if message.subject.trim().is_empty() {
+            let text = "cannot send a message without a subject; set its subject, topic or routing key with `subject`";
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        }
+        // Receivers derive the id from this text. That of a forwarded message may be only a part of its id.
+        if message.original_id.len() > LONGEST_ID || MessageId::new(&message.original_id).ok() != Some(message.id) {
+            message.original_id = message.id.to_string();
+        }
+        if let Some(key) = &outgoing.ordering_key {
+            message.headers.remove(Message::KEY_HEADER);
+            message.headers.push(Message::KEY_HEADER, key.as_str());
+        }
+        message.continue_trace(None);
+        self.inbox.enqueue(tx, outgoing).await
+    }
+
+    /// Creates a relay that publishes this outbox's messages. Any number of relays can share the work, in any processes.
+    pub fn relay<P: Publisher>(&self, publisher: P) -> Relay<P, S> {
+        Relay::new(publisher, self.inbox.clone())
+    }
+
+    /// Waits until each committed message is confirmed by the broker or a dead letter, and returns the counts. This
+    /// includes delayed messages, and outlasts outages. A relay must be running. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns errors of the store that are not [retryable](Error::is_retryable).
+    pub async fn drained(&self) -> Result<PendingCounts> {
+        // Nothing can be sent through a store without pending messages.
+        let Some(store) = self.inbox.store().pending() else {
+            return Ok(PendingCounts::default());
+        };
+        loop {
+            let started = Instant::now();
+            match for_consumers::answer(&self.inbox, store.count_pending(self.inbox.group())).await {
+                Ok(counts) if counts.waiting + counts.running == 0 => return Ok(counts),
+                Err(error) if !error.is_retryable() => return Err(error),
+                // Counting a large backlog is slow, and should leave the store to the relay.
+                _ => sleep((10 * started.elapsed()).clamp(Duration::from_millis(20), Duration::from_secs(5))).await,
+            }
+        }
+    }
+}
+
+impl<S> Clone for Outbox<S> {
+    fn clone(&self) -> Self {
+        Self {
+            inbox: self.inbox.clone(),
+        }
+    }
+}
+
+impl<S> fmt::Debug for Outbox<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Outbox").field(&self.inbox).finish()
+    }
+}

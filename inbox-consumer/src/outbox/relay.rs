@@ -1,0 +1,120 @@
+//! [`Relay`] and its options.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Inbox, Result, Transactions, Upkeep};
+
+use super::publish::publish_and_settle;
+use crate::consumer::Consumer;
+use crate::counts::{ConsumerCounts, LiveCounts};
+use crate::no_broker::NoBroker;
+use crate::options::{Step, YEAR};
+use crate::publisher::Publisher;
+
+/// Publishes the messages of an [`Outbox`](crate::Outbox). Create it with [`Outbox::relay`](crate::Outbox::relay).
+///
+/// | if | then |
+/// | --- | --- |
+/// | the broker confirms a message | the relay deletes it from the store, and counts it as [processed](ConsumerCounts::processed) |
+/// | the broker is unavailable or full | the message stays in the store for as long as that lasts. This is no attempt |
+/// | the broker rejects it for good | it becomes a dead letter, and all other messages continue |
+/// | the relay crashes | another one publishes the message after the [lease](Self::lease), perhaps for the second time |
+///
+/// A message is published only after the previous one with its ordering key is confirmed or a dead letter.
+#[must_use = "a relay does nothing until it runs"]
+pub struct Relay<P, S> {
+    publisher: P,
+    consumer: Consumer<NoBroker, S>,
+}
+
+impl<P: Publisher, S: Transactions> Relay<P, S> {
+    pub(super) fn new(publisher: P, inbox: Inbox<S>) -> Self {
+        // No handler runs, so a message is never to blame if the process crashes.
+        let mut consumer = Consumer::from_store(inbox).attempts(u32::MAX);
+        consumer.options.step = Step::Publish;
+        Self {
+            publisher,
+            consumer: consumer.batch(250).concurrency(2),
+        }
+    }
+
+    /// Stops the relay when `shutdown` completes. It finishes the batches that it has begun, and leaves other messages
+    /// in the store. By default, the relay never stops.
+    pub fn until(mut self, shutdown: impl Future<Output = ()> + Send + 'static) -> Self {
+        self.consumer = self.consumer.until(shutdown);
+        self
+    }
+
+    /// Publishes up to this many messages together. The default is 250; choose fewer if they are large.
+    pub fn batch(mut self, size: usize) -> Self {
+        self.consumer = self.consumer.batch(size);
+        self
+    }
+
+    /// Works on up to this many batches at the same time, and holds one more in memory. The default is 2.
+    pub fn concurrency(mut self, batches: usize) -> Self {
+        self.consumer = self.consumer.concurrency(batches);
+        self
+    }
+
+    /// Sets how long other relays wait for the messages of this one if it crashes. The default is 30 s, and the minimum
+    /// 1 s. The relay renews its leases while it runs.
+    pub fn lease(mut self, lease: Duration) -> Self {
+        self.consumer.options.lease = lease.clamp(Duration::from_secs(1), YEAR);
+        self
+    }
+
+    /// Sets how often an idle relay looks for delayed messages, and for those of other processes. The default is 500 ms.
+    /// Messages that are sent through its own outbox, or a clone, wake it.
+    pub fn poll_interval(mut self, interval: Duration) -> Self {
+        self.consumer = self.consumer.poll_interval(interval);
+        self
+    }
+
+    /// Limits the duration of the shutdown. The default is 30 s.
+    pub fn shutdown_timeout(mut self, timeout: Duration) -> Self {
+        self.consumer = self.consumer.shutdown_timeout(timeout);
+        self
+    }
+
+    /// Deletes the records of published messages after `retention`, like [`Consumer::retention`]. An id can then be sent
+    /// again. By default, the relay deletes no records.
+    pub fn retention(mut self, retention: Duration) -> Self
+    where
+        S: Upkeep,
+    {
+        self.consumer = self.consumer.retention(retention);
+        self
+    }
+
+    /// Returns a handle that reads this relay's counts while it runs.
+    pub fn counts(&self) -> LiveCounts {
+        self.consumer.counts()
+    }
+
+    /// Runs the relay until its [shutdown](Self::until).
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, no message is lost. Those that were on their way are published again.
+    ///
+    /// # Errors
+    ///
+    /// Returns errors of the store that are not [retryable](inbox_core::Error::is_retryable).
+    pub async fn run(self) -> Result<ConsumerCounts> {
+        let run = self.consumer.start()?;
+        let parts = Arc::clone(&run.parts);
+        Box::pin(run.run(|batch| publish_and_settle(&parts, &self.publisher, batch))).await
+    }
+}
+
+impl<P, S> fmt::Debug for Relay<P, S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Relay")
+            .field("publisher", &std::any::type_name::<P>())
+            .field("consumer", &self.consumer)
+            .finish()
+    }
+}

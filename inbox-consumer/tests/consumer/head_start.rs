@@ -1,0 +1,50 @@
+//! A busy consumer opens its next transaction while the previous one commits.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use inbox_core::{BoxError, ErrorKind};
+use tokio::time::{Instant, sleep};
+
+use crate::store::{Commit, Setup, Store, handle, write};
+
+const LATENCY: Duration = Duration::from_millis(10);
+
+fn remote() -> Setup {
+    let mut store = Store::new();
+    store.latency = Some(LATENCY);
+    Setup::with(store)
+}
+
+#[tokio::test(start_paused = true)]
+async fn begin_overlaps_the_previous_commit_but_the_handler_does_not() {
+    let setup = remote();
+    setup.publish((0..100).map(|n| n.to_string()));
+    let started = Instant::now();
+    let run = setup.consumer().run(async |tx, message| {
+        assert_eq!(setup.store().effects().len().to_string(), message.original_id);
+        write(tx, message);
+        sleep(LATENCY).await;
+        Ok::<_, BoxError>(())
+    });
+    let counts = run.await.unwrap();
+    assert_eq!((counts.processed, counts.failed), (100, 0));
+    // The clock is simulated. One after another, the three steps would take 300 round trips.
+    assert!(started.elapsed() < 220 * LATENCY, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn unused_transaction_is_rolled_back() {
+    let setup = remote();
+    setup.publish(["a", "b", "c", "d"]);
+    setup
+        .store()
+        .next_commits([Commit::Succeeds, Commit::Hangs, Commit::Fails(ErrorKind::Unavailable)]);
+    let during_the_hanging_commit = async {
+        sleep(Duration::from_secs(5)).await;
+        setup.store().open.load(Ordering::Relaxed)
+    };
+    let (counts, open) = tokio::join!(setup.consumer().run(handle), during_the_hanging_commit);
+    assert_eq!((counts.unwrap().processed, open), (4, 0));
+    assert_eq!(setup.store().effects(), ["a", "b", "c", "d"]);
+}

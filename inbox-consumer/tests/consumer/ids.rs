@@ -1,0 +1,85 @@
+//! Where ids come from. They are stored, so these derivations must never change.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_consumer::IdSource;
+use inbox_core::{Message, MessageId};
+
+fn message(headers: &[(&str, &str)], payload: &str) -> Message {
+    let mut message = IdSource::unidentified(payload);
+    message.headers = headers.iter().copied().collect();
+    message.origin = "orders/0/17".into();
+    message
+}
+
+fn id(source: &IdSource, message: Message) -> Result<MessageId, String> {
+    let fetched = source.identify(message, ());
+    fetched
+        .invalid
+        .map_or(Ok(fetched.message.id), |error| Err(error.details()))
+}
+
+#[test]
+fn cloud_event_has_one_id_in_every_binding_and_mode() {
+    for event in [
+        message(&[("ce_source", "/shop"), ("ce_id", "17")], ""),
+        message(&[("Ce-Source", "/shop"), ("Ce-Id", "17")], r#"{"id":"other"}"#),
+        message(&[("cloudEvents_source", "/shop"), ("cloudEvents_id", "17")], ""),
+        message(&[("cloudEvents:source", "/shop"), ("cloudEvents:id", "17")], ""),
+        message(
+            &[],
+            r#"{"specversion":"1.0","source":"\/shop","id":"17","data":{"id":"other"}}"#,
+        ),
+    ] {
+        assert_eq!(
+            id(&IdSource::cloud_events(), event),
+            Ok(MessageId::from_parts(["/shop", "17"]).unwrap())
+        );
+    }
+}
+
+#[test]
+fn incomplete_cloud_event_says_what_is_missing() {
+    for (event, reason) in [
+        (message(&[("ce_id", "17")], ""), "no header ce_source"),
+        (message(&[("ce_source", "/shop"), ("ce_id", " ")], ""), "blank"),
+        (message(&[], "250"), "specversion"),
+        (message(&[], r#"{"source":"web","id":"customer-1"}"#), "specversion"),
+        (
+            message(&[], r#"{"specversion":"1.0","source":"/shop","id":17}"#),
+            "`id`",
+        ),
+        (message(&[], &"[".repeat(100_000)), "not JSON"),
+    ] {
+        let error = id(&IdSource::cloud_events(), event).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn position_includes_the_time_because_a_new_topic_repeats_offsets() {
+    let mut message = message(&[], "");
+    assert!(
+        id(&IdSource::position(), message.clone())
+            .unwrap_err()
+            .contains("no timestamp")
+    );
+    message.published_at = Some(SystemTime::UNIX_EPOCH + Duration::from_millis(5));
+    assert_eq!(
+        id(&IdSource::position(), message),
+        Ok(MessageId::from_parts(["orders/0/17", "5000000"]).unwrap())
+    );
+}
+
+#[test]
+fn binary_keys_stay_distinct_as_ordering_keys() {
+    let key = |bytes: &[u8]| {
+        let mut message = message(&[], "");
+        message.headers.push(Message::KEY_HEADER, bytes);
+        message.ordering_key().unwrap()
+    };
+    assert_eq!(key(b"customer-7"), "customer-7");
+    assert_ne!(key(&[0xfe]), key(&[0xff]));
+    assert!(!key(&[0, 0, 0, 7]).contains('\0'));
+    assert_eq!(message(&[], "").ordering_key(), None);
+}

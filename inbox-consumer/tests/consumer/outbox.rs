@@ -1,0 +1,297 @@
+//! The outbox and its relay.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use inbox_consumer::{ConsumerCounts, Outbox, Publisher};
+use inbox_core::{
+    Error, ErrorKind, Headers, Message, MessageId, NewMessage, Pending, Result, Transactions, async_trait,
+};
+use tokio::time::{Instant, sleep};
+
+use crate::store::{Commit, Setup, Store, handle};
+
+#[derive(Clone, Copy, PartialEq)]
+enum Answer {
+    Confirms,
+    Rejects,
+    IsDown,
+    /// It stores the message, but the confirmation is lost.
+    IsUnheard,
+    Forgets,
+    Hangs,
+}
+
+/// Chooses the answer for a message, given the number of answers so far.
+type Script = dyn Fn(&Message, usize) -> Answer + Send + Sync;
+
+#[derive(Clone)]
+struct Scripted {
+    script: Arc<Script>,
+    answers: Arc<AtomicUsize>,
+    stored: Arc<Mutex<Vec<Message>>>,
+}
+
+impl Scripted {
+    fn new(script: impl Fn(&Message, usize) -> Answer + Send + Sync + 'static) -> Self {
+        Self {
+            script: Arc::new(script),
+            answers: Arc::default(),
+            stored: Arc::default(),
+        }
+    }
+
+    fn stored(&self) -> Vec<Message> {
+        self.stored.lock().unwrap().clone()
+    }
+
+    fn ids(&self) -> Vec<String> {
+        self.stored().into_iter().map(|message| message.original_id).collect()
+    }
+}
+
+#[async_trait]
+impl Publisher for Scripted {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        sleep(Duration::from_millis(1)).await;
+        let mut results = Vec::new();
+        for &message in messages {
+            let answer = (self.script)(message, self.answers.fetch_add(1, Ordering::Relaxed));
+            if matches!(answer, Answer::Confirms | Answer::IsUnheard) {
+                self.stored.lock().unwrap().push(message.clone());
+            }
+            results.push(match answer {
+                Answer::Confirms => Ok(()),
+                Answer::Rejects => Err(Error::new(ErrorKind::InvalidInput, "test: too large")),
+                Answer::IsDown | Answer::IsUnheard => Err(Error::new(ErrorKind::Unavailable, "test: no answer")),
+                Answer::Forgets => continue,
+                Answer::Hangs => std::future::pending().await,
+            });
+        }
+        results
+    }
+}
+
+/// Creates a message. If its id is `KEY-NUMBER`, it has an ordering key.
+fn event(id: impl AsRef<str>) -> NewMessage {
+    let mut message = NewMessage::new(&id, "").unwrap().subject("invoices");
+    message.ordering_key = id.as_ref().split_once('-').map(|(key, _)| key.to_owned());
+    message
+}
+
+async fn outbox_with(messages: impl IntoIterator<Item = NewMessage>) -> Outbox<Store> {
+    let setup = Setup::new();
+    let outbox = Outbox::new(&setup.inbox).unwrap();
+    let mut tx = setup.store().begin().await.unwrap();
+    for message in messages {
+        outbox.send(&mut tx, message).await.unwrap();
+    }
+    setup.store().commit(tx).await.unwrap();
+    outbox
+}
+
+async fn drain(outbox: &Outbox<Store>, broker: &Scripted) -> ConsumerCounts {
+    let observed = outbox.clone();
+    let relay = outbox.relay(broker.clone()).batch(8).until(async move {
+        observed.drained().await.unwrap();
+    });
+    tokio::spawn(relay.run()).await.unwrap().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_committed_follow_ups_are_published_with_their_key_and_trace() {
+    let setup = Setup::new();
+    let outbox = Outbox::new(&setup.inbox).unwrap();
+    for id in ["bad", "good", "good"] {
+        let headers = Headers::from_iter([("Message-Id", id), ("traceparent", "00-trace"), ("secret", "1")]);
+        setup.broker.publish_with_headers("orders", headers, id);
+    }
+    let run = setup.consumer().attempts(2).run(async |tx, order| {
+        for item in ["pen", "ink"] {
+            outbox
+                .send(tx, outbox.follow_up(order, "items", item).ordering_key("customer"))
+                .await?;
+        }
+        handle(tx, order).await
+    });
+    run.await.unwrap();
+
+    let broker = Scripted::new(|_, _| Answer::Confirms);
+    assert_eq!(drain(&outbox, &broker).await.processed, 2);
+    let cause = format!("billing-outbox/{}", MessageId::new("good").unwrap());
+    let id = |item| {
+        MessageId::from_parts([&cause, "subject:items", item])
+            .unwrap()
+            .to_string()
+    };
+    assert_eq!(broker.ids(), [id("payload:pen"), id("payload:ink")]);
+    let headers = Headers::from_iter([("traceparent", "00-trace"), ("Inbox-Key", "customer")]);
+    assert_eq!(broker.stored()[0].headers, headers);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_longer_than_all_retries_uses_no_attempt_and_leaves_no_dead_letter() {
+    let outbox = outbox_with(["a-1", "a-2", "free"].map(event)).await;
+    let end = Instant::now() + Duration::from_secs(30 * 60);
+    let broker = Scripted::new(move |_, _| {
+        if Instant::now() < end {
+            Answer::IsDown
+        } else {
+            Answer::Confirms
+        }
+    });
+    let counts = drain(&outbox, &broker).await;
+    assert_eq!((counts.processed, counts.failed, counts.dead), (3, 0, 0));
+    assert!(broker.stored().iter().all(|message| message.attempt == 1));
+    assert!(broker.answers.load(Ordering::Relaxed) < 4_000, "the relay must pause");
+}
+
+#[tokio::test(start_paused = true)]
+async fn crashes_of_relays_make_no_dead_letter() {
+    let outbox = outbox_with([event("a")]).await;
+    let (store, lease) = (outbox.inbox().store(), Duration::from_secs(1));
+    for _ in 0..30 {
+        assert_eq!(store.take(outbox.inbox().group(), 1, lease).await.unwrap().len(), 1);
+        sleep(2 * lease).await;
+    }
+    assert_eq!(
+        drain(&outbox, &Scripted::new(|_, _| Answer::Confirms)).await.processed,
+        1
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_message_becomes_a_dead_letter_and_stops_no_other() {
+    let outbox = outbox_with(["a-1", "a-2", "a-3", "b-1", "b-2", "free"].map(event)).await;
+    let broker = Scripted::new(|message, _| {
+        if message.original_id == "a-2" {
+            Answer::Rejects
+        } else {
+            Answer::Confirms
+        }
+    });
+    assert_eq!(drain(&outbox, &broker).await.dead, 1);
+    let mut ids = broker.ids();
+    ids.sort();
+    assert_eq!(ids, ["a-1", "a-3", "b-1", "b-2", "free"]);
+
+    let id = MessageId::new("a-2").unwrap();
+    assert!(
+        outbox
+            .inbox()
+            .find_pending(id)
+            .await
+            .unwrap()
+            .unwrap()
+            .error
+            .contains("too large")
+    );
+    assert!(outbox.inbox().retry(id).await.unwrap());
+    assert_eq!(
+        drain(&outbox, &Scripted::new(|_, _| Answer::Confirms)).await.processed,
+        1
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn unavailable_destination_stops_no_other() {
+    let outbox = outbox_with(
+        (0..100)
+            .map(|n| event(n.to_string()).subject("full"))
+            .chain([event("last")]),
+    )
+    .await;
+    let broker = Scripted::new(|message, _| {
+        if message.subject == "full" {
+            Answer::IsDown
+        } else {
+            Answer::Confirms
+        }
+    });
+    outbox
+        .relay(broker.clone())
+        .batch(8)
+        .until(sleep(Duration::from_secs(60)))
+        .run()
+        .await
+        .unwrap();
+    assert_eq!(broker.ids(), ["last"]);
+    assert_eq!(outbox.inbox().count_pending().await.unwrap().waiting, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_copies_arrive_in_order_although_two_relays_and_their_broker_fail() {
+    for period in 4..20 {
+        let outbox = outbox_with((0..200).map(|n| event(format!("{}-{n:03}", n % 5)))).await;
+        let commits = [
+            Commit::Succeeds,
+            Commit::IsUnknown,
+            Commit::Fails(ErrorKind::Unavailable),
+        ];
+        outbox.inbox().store().next_commits(commits.repeat(5));
+        let broker = Scripted::new(move |_, number| match number % period {
+            0 => Answer::IsDown,
+            2 => Answer::IsUnheard,
+            _ => Answer::Confirms,
+        });
+        tokio::join!(drain(&outbox, &broker), drain(&outbox, &broker));
+
+        let (mut ids, mut seen) = (broker.ids(), HashSet::new());
+        ids.retain(|id| seen.insert(id.clone()));
+        assert_eq!(ids.len(), 200);
+        for key in '0'..'5' {
+            assert!(
+                ids.iter().filter(|id| id.starts_with(key)).is_sorted(),
+                "{period}: {ids:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_commit_does_not_publish_again() {
+    let outbox = outbox_with(["a", "b"].map(event)).await;
+    outbox
+        .inbox()
+        .store()
+        .next_commits([Commit::Fails(ErrorKind::Unavailable), Commit::IsUnknown]);
+    let broker = Scripted::new(|_, _| Answer::Confirms);
+    drain(&outbox, &broker).await;
+    assert_eq!(broker.ids().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn publisher_that_hangs_panics_or_miscounts_loses_nothing() {
+    let outbox = outbox_with(["a", "b"].map(event)).await;
+    let broker = Scripted::new(|_, number| match number {
+        0 => Answer::Hangs,
+        1 => panic!("test panic"),
+        2 => Answer::Forgets,
+        _ => Answer::Confirms,
+    });
+    drain(&outbox, &broker).await;
+    assert_eq!(broker.ids().into_iter().collect::<HashSet<_>>().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn receivers_derive_the_same_id_and_see_no_replaced_payload() {
+    let mut forwarded = event("17").header("Inbox-Original-Payload", "typo");
+    forwarded.message.id = MessageId::from_parts(["/shop", "17"]).unwrap();
+    let outbox = outbox_with([forwarded, event("x".repeat(300))]).await;
+    let broker = Scripted::new(|_, _| Answer::Confirms);
+    assert_eq!(drain(&outbox, &broker).await.processed, 2);
+    for message in broker.stored() {
+        assert_eq!(message.original_id, message.id.to_string());
+        assert!(message.headers.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_without_a_subject_is_refused() {
+    let outbox = outbox_with([]).await;
+    let mut tx = outbox.inbox().store().begin().await.unwrap();
+    let sent = outbox.send(&mut tx, event("a").subject("")).await;
+    assert_eq!(sent.unwrap_err().kind(), ErrorKind::InvalidInput);
+}

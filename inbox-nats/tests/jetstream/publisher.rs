@@ -1,0 +1,105 @@
+//! Publishing: which failures concern one message, and which are outages.
+
+use std::time::Duration;
+
+use inbox_consumer::{Broker, Publisher};
+use inbox_core::{ErrorKind, Message, NewMessage};
+use inbox_nats::async_nats::jetstream::consumer::pull::Config;
+use inbox_nats::async_nats::jetstream::stream;
+use inbox_nats::{JetStream, JetStreamPublisher};
+
+use crate::Server;
+
+fn event(id: &str) -> NewMessage {
+    NewMessage::new(id, "250").unwrap().subject("orders.a")
+}
+
+/// Returns the kind of each error.
+async fn publish(server: &Server, events: &[NewMessage]) -> Vec<Option<ErrorKind>> {
+    let messages: Vec<&Message> = events.iter().map(|event| &event.message).collect();
+    let results = JetStreamPublisher::new(server.context.clone()).publish(&messages).await;
+    results
+        .into_iter()
+        .map(|result| result.err().map(|error| error.kind()))
+        .collect()
+}
+
+#[tokio::test]
+async fn consumer_finds_the_ids_and_headers_of_published_messages() {
+    let server = Server::start().await;
+    let events =
+        ["17", " 17", "17\r\nX: y"].map(|id| event(id).header("nats-msg-id", "other").header("Inbox-Key", "k"));
+    for _copy in 0..2 {
+        assert_eq!(publish(&server, &events).await, [None; 3]);
+    }
+    let broker = JetStream::new(server.consumer(Config::default()).await).unwrap();
+    assert_eq!(server.deliveries().await, (0, 3));
+    let mut fetched = Vec::new();
+    while fetched.len() < 3 {
+        fetched.extend(broker.fetch(3).await.unwrap());
+    }
+    for (sent, received) in events.iter().zip(fetched) {
+        assert_eq!(
+            (received.message.id, received.message.key()),
+            (sent.message.id, Some(&b"k"[..]))
+        );
+    }
+}
+
+#[tokio::test]
+async fn rejected_messages_do_not_affect_their_neighbours() {
+    let server = Server::start().await;
+    let small = stream::Config {
+        name: "small".into(),
+        max_message_size: 10,
+        ..stream::Config::default()
+    };
+    server.context.create_stream(small).await.unwrap();
+    let events = [
+        event("1").subject("unknown"),
+        event("2").subject("small"),
+        event("3").subject("orders.a b"),
+        event("4").subject("orders.*"),
+        event("5").subject(format!("orders.{}", "a".repeat(5_000))),
+        event("6").subject("$JS.API.STREAM.DELETE.ORDERS"),
+        event("7").header("note", "a\r\nNats-Rollup: all"),
+        event("8").header("binary", [0xff]),
+        event("9").header("Nats-Expected-Stream", "other"),
+        NewMessage::new("10", vec![0; 2 << 20]).unwrap().subject("orders.a"),
+        event("good"),
+    ];
+    let mut errors = publish(&server, &events).await;
+    assert_eq!(errors.pop(), Some(None));
+    assert_eq!(errors, [Some(ErrorKind::InvalidInput); 10]);
+}
+
+#[tokio::test]
+async fn full_stream_is_an_outage_and_takes_the_message_later() {
+    let server = Server::start().await;
+    let config = stream::Config {
+        name: "tiny".into(),
+        max_messages: 1,
+        discard: stream::DiscardPolicy::New,
+        ..stream::Config::default()
+    };
+    let stream = server.context.create_stream(config).await.unwrap();
+    let events = ["1", "2"].map(|id| event(id).subject("tiny"));
+    for _try in 0..2 {
+        assert_eq!(publish(&server, &events).await, [None, Some(ErrorKind::Unavailable)]);
+    }
+    stream.purge().await.unwrap();
+    assert_eq!(publish(&server, &events[1..]).await, [None]);
+    assert_eq!(stream.get_info().await.unwrap().state.messages, 1);
+}
+
+#[tokio::test]
+async fn restart_of_the_server_rejects_nothing() {
+    let mut server = Server::start().await;
+    server.context.set_timeout(Duration::from_millis(500));
+    server.nats.kill();
+    assert_eq!(publish(&server, &[event("1")]).await, [Some(ErrorKind::Unavailable)]);
+    server.nats.start_again();
+    while let Some(kind) = publish(&server, &[event("1")]).await[0] {
+        assert_eq!(kind, ErrorKind::Unavailable);
+    }
+}
