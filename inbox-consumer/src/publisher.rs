@@ -1,5 +1,7 @@
 //! [`Publisher`], the trait through which an outbox sends messages to a broker.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use inbox_core::{Message, Result};
 
@@ -31,4 +33,12 @@ pub trait Publisher: Send + Sync + 'static {
     ///
     /// If the future is dropped, any of the messages may have been published. Later calls must still work.
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>>;
+}
+
+/// Lets relays share a publisher, or choose one at run time with `Arc<dyn Publisher>`.
+#[async_trait]
+impl<P: Publisher + ?Sized> Publisher for Arc<P> {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        P::publish(self, messages).await
+    }
 }
