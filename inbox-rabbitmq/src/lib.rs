@@ -1,3 +1,52 @@
-//! Connects the consumer of the inbox pattern to RabbitMQ.
+//! Consumes messages from **RabbitMQ** with the [consumer of the inbox pattern](inbox_consumer::Consumer), and publishes
+//! those of an outbox.
+//!
+//! ```no_run
+//! use inbox_consumer::Consumer;
+//! use inbox_core::{BoxError, Inbox, MemoryInbox};
+//! use inbox_rabbitmq::{Endpoint, Queue, RabbitMq};
+//!
+//! # #[tokio::main] async fn main() -> Result<(), BoxError> {
+//! let endpoint = Endpoint::new("amqp://localhost")?;
+//! let queue = Queue::quorum("billing").bind("amq.topic", "orders.*");
+//! let broker = RabbitMq::connect(endpoint, queue).await?;
+//!
+//! // Use a database in production. This store is for tests.
+//! let inbox = Inbox::new(MemoryInbox::with_state(0), "billing")?;
+//! Consumer::new(broker, inbox)
+//!     .run(async |tx, message| {
+//!         let cents: u64 = std::str::from_utf8(&message.payload)?.parse()?;
+//!         tx.apply(move |total| *total += cents);
+//!         Ok::<_, BoxError>(())
+//!     })
+//!     .await?;
+//! # Ok(()) }
+//! ```
+//!
+//! # Messages
+//!
+//! The subject of a message is its routing key, and its id is the property `message_id`. Properties appear as the
+//! headers `Amqp-Message-Id`, `Amqp-Correlation-Id`, `Amqp-Content-Type`, `Amqp-Content-Encoding`, `Amqp-Reply-To`,
+//! `Amqp-Type`, `Amqp-App-Id`, `Amqp-User-Id` and `Amqp-Timestamp`. In headers, numbers become text, an array becomes
+//! one header per element, and a table becomes JSON.
 
+mod broker;
+mod deliveries;
+mod endpoint;
+mod error;
+mod message;
+mod order;
+mod properties;
+mod publisher;
+mod queue;
+mod subscription;
+
+pub use broker::RabbitMq;
+pub use deliveries::Receipt;
+pub use endpoint::Endpoint;
+/// The RabbitMQ client.
+#[doc(no_inline)]
 pub use lapin;
+pub use properties::MESSAGE_ID_HEADER;
+pub use publisher::RabbitMqPublisher;
+pub use queue::Queue;

@@ -1,0 +1,250 @@
+//! What the benchmarks of Kafka and RabbitMQ share. Each program writes one row per message to PostgreSQL.
+//!
+//! The cases are `pipeline`, `order` and `memory`. The programs of a comparison take turns on the same servers, and each
+//! figure is the median over all rounds.
+
+use std::collections::HashSet;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use inbox::postgres::PostgresInbox;
+use inbox::postgres::sqlx::postgres::PgPoolOptions;
+use inbox::postgres::sqlx::{self, PgConnection, PgPool};
+use inbox::uuid::Uuid;
+use inbox::{Broker, Consumer, Inbox, Message, MessageId};
+use inbox_test_servers::Postgres;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+/// The shape of the pipelines, with and without the library.
+pub(crate) const BATCH: usize = 250;
+pub(crate) const CONCURRENCY: usize = 3;
+pub(crate) const PREFETCH: usize = 1_000;
+
+/// How long the slow handler takes.
+const SLOW: Duration = Duration::from_millis(10);
+
+/// The first argument of the process whose memory is measured.
+const MEMORY_CHILD: &str = "memory-child";
+
+/// The part of a benchmark that depends on the broker. A backlog is the name of a queue or topic.
+pub(crate) trait Bench {
+    type Broker: Broker;
+
+    /// The number of messages in a round of `pipeline`.
+    const MESSAGES: u32;
+    /// The sizes of the backlogs in `memory`.
+    const BACKLOGS: [u32; 2];
+
+    async fn connect(address: &str) -> Self;
+
+    /// Returns a backlog in which the next subscriber finds the first `messages` [orders](order).
+    async fn backlog(&self, messages: u32) -> String;
+
+    async fn broker(&self, backlog: &str) -> Self::Broker;
+
+    /// By hand: passes batches to [`Database::write`], several at once, and acknowledges them. Returns the time from
+    /// before it connects until the last commit.
+    async fn pipeline(&self, backlog: &str, messages: u32, database: &Database) -> Duration;
+
+    /// By hand: passes one message after the other to [`Database::write_slowly`], and acknowledges it.
+    async fn sequential(&self, backlog: &str, messages: u32, database: &Database) -> Duration;
+}
+
+/// Returns a message whose payload is its number. It has one of 1,000 keys.
+pub(crate) fn order(subject: &str, number: u32) -> Message {
+    let id = format!("order-{number}");
+    let mut message = Message::new(MessageId::new(&id).unwrap(), number.to_string());
+    message.original_id = id;
+    message.subject = subject.into();
+    message.headers.push(Message::KEY_HEADER, (number % 1_000).to_string());
+    message
+}
+
+/// Runs the cases on the command line, or all. `start` returns a server and its address.
+pub(crate) async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
+    let names: Vec<String> = std::env::args().skip(1).filter(|name| name != "--bench").collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    if let [MEMORY_CHILD, address, postgres, backlog, messages] = names[..] {
+        let (bench, database) = (B::connect(address).await, Database::connect(postgres).await);
+        whole_batches(bench.broker(backlog).await, messages.parse().unwrap(), &database).await;
+        return println!("{}", peak_memory());
+    }
+    let is_wanted = |name| names.is_empty() || names.contains(&name);
+    let ((_server, address), postgres) = (start(), Postgres::start());
+    let (bench, database) = (B::connect(&address).await, Database::connect(&postgres.url()).await);
+    if is_wanted("pipeline") {
+        let programs = [Program::Pipeline, Program::BatchConsumer].map(|program| (program, B::MESSAGES));
+        compare(&bench, &database, 7, programs).await;
+    }
+    if is_wanted("order") {
+        compare(
+            &bench,
+            &database,
+            3,
+            [(Program::Loop, 200), (Program::OrderedConsumer, 3_000)],
+        )
+        .await;
+    }
+    if is_wanted("memory") {
+        let mut first = None;
+        for messages in B::BACKLOGS {
+            let backlog = bench.backlog(messages).await;
+            let arguments = [MEMORY_CHILD, &address, &postgres.url(), &backlog, &messages.to_string()];
+            let output = Command::new(std::env::current_exe().unwrap())
+                .args(arguments)
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+            database.check_and_clear(messages).await;
+            let peak: f64 = String::from_utf8_lossy(&output.stdout).trim().parse().unwrap();
+            let ratio = peak / *first.get_or_insert(peak);
+            println!("peak memory, backlog of {messages:<9} {peak:>8} KiB {ratio:>6.2}");
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Program {
+    Pipeline,
+    BatchConsumer,
+    Loop,
+    OrderedConsumer,
+}
+
+/// Runs each program with its number of messages. Prints its rate, and the ratio to that of the first one.
+async fn compare(bench: &impl Bench, database: &Database, rounds: usize, programs: [(Program, u32); 2]) {
+    let mut rounds = vec![[0.0; 2]; rounds];
+    for (round, rates) in rounds.iter_mut().enumerate() {
+        for which in [round % 2, 1 - round % 2] {
+            let (program, messages) = programs[which];
+            let backlog = bench.backlog(messages).await;
+            let time = match program {
+                Program::Pipeline => bench.pipeline(&backlog, messages, database).await,
+                Program::BatchConsumer => whole_batches(bench.broker(&backlog).await, messages, database).await,
+                Program::Loop => bench.sequential(&backlog, messages, database).await,
+                Program::OrderedConsumer => in_order(bench.broker(&backlog).await, messages, database).await,
+            };
+            database.check_and_clear(messages).await;
+            rates[which] = f64::from(messages) / time.as_secs_f64();
+        }
+    }
+    for (which, (program, _)) in programs.iter().enumerate() {
+        let [_, rate, _] = spread(rounds.iter().map(|rates| rates[which]));
+        let [least, ratio, most] = spread(rounds.iter().map(|rates| rates[which] / rates[0]));
+        println!(
+            "{:<20} {rate:>8.0}/s {ratio:>6.2} ({least:.2} to {most:.2})",
+            format!("{program:?}")
+        );
+    }
+}
+
+/// Returns the minimum, the median and the maximum.
+fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    [0, values.len() / 2, values.len() - 1].map(|position| values[position])
+}
+
+/// Returns the peak memory of this process in KiB. Requires Linux.
+fn peak_memory() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    peak.trim_end_matches("kB").trim().parse().unwrap()
+}
+
+/// Returns a consumer that stops when it has committed all messages, and the time until then.
+fn consumer<B: Broker>(
+    broker: B,
+    messages: u32,
+    database: &Database,
+) -> (Consumer<B, PostgresInbox>, oneshot::Receiver<Duration>) {
+    let start = Instant::now();
+    let consumer = Consumer::new(broker, database.inbox.clone());
+    let (counts, messages) = (consumer.counts(), u64::from(messages));
+    let (send_time, time) = oneshot::channel();
+    let done = async move {
+        while counts.get().processed < messages {
+            // Look seldom at first, because the handwritten programs do not pay for this.
+            let is_near = counts.get().processed > messages * 9 / 10;
+            sleep(Duration::from_millis(if is_near { 1 } else { 20 })).await;
+        }
+        let _ = send_time.send(start.elapsed());
+    };
+    (consumer.until(done), time)
+}
+
+async fn whole_batches(broker: impl Broker, messages: u32, database: &Database) -> Duration {
+    let (consumer, time) = consumer(broker, messages, database);
+    let consumer = consumer.batch(BATCH).concurrency(CONCURRENCY).prefetch(PREFETCH);
+    let run = consumer.run_batches(async |tx, messages| {
+        write_effects(tx, messages.iter().map(|message| number(&message.payload)).collect()).await
+    });
+    run.await.unwrap();
+    time.await.unwrap()
+}
+
+async fn in_order(broker: impl Broker, messages: u32, database: &Database) -> Duration {
+    let (consumer, time) = consumer(broker, messages, database);
+    let run = consumer.in_order_of_keys().concurrency(16).run(async |tx, message| {
+        sleep(SLOW).await;
+        write_effects(tx, vec![number(&message.payload)]).await
+    });
+    run.await.unwrap();
+    time.await.unwrap()
+}
+
+pub(crate) struct Database {
+    pool: PgPool,
+    inbox: Inbox<PostgresInbox>,
+}
+
+impl Database {
+    async fn connect(url: &str) -> Self {
+        let pool = PgPoolOptions::new().max_connections(24).connect(url).await.unwrap();
+        let create = sqlx::query("CREATE TABLE IF NOT EXISTS effects (n bigint)");
+        create.execute(&pool).await.unwrap();
+        let inbox = Inbox::new(PostgresInbox::new(pool.clone()), "billing").unwrap();
+        inbox.setup().await.unwrap();
+        Self { pool, inbox }
+    }
+
+    /// By hand: commits the records and the effects of a batch of ids and payloads.
+    pub(crate) async fn write(&self, batch: &[(&[u8], &[u8])]) {
+        const CLAIM: &str = "INSERT INTO inbox_events (event_id, consumer_group) SELECT unnest($1), 'billing'
+                             ON CONFLICT DO NOTHING RETURNING event_id";
+        let ids = batch.iter().map(|(id, _)| MessageId::from_bytes(id).unwrap().as_uuid());
+        let ids: Vec<Uuid> = ids.collect();
+        let mut sorted = ids.clone();
+        sorted.sort_unstable();
+        let mut tx = self.pool.begin().await.unwrap();
+        let new = sqlx::query_scalar(CLAIM).bind(sorted).fetch_all(&mut *tx).await;
+        let mut new: HashSet<Uuid> = new.unwrap().into_iter().collect();
+        let new = batch.iter().zip(ids).filter(|(_, id)| new.remove(id));
+        let numbers = new.map(|((_, payload), _)| number(payload)).collect();
+        write_effects(&mut tx, numbers).await.unwrap();
+        tx.commit().await.unwrap();
+    }
+
+    /// Like [`write`](Self::write), for one message with the slow handler.
+    pub(crate) async fn write_slowly(&self, id: &[u8], payload: &[u8]) {
+        sleep(SLOW).await;
+        self.write(&[(id, payload)]).await;
+    }
+
+    async fn check_and_clear(&self, messages: u32) {
+        let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM effects");
+        assert_eq!(count.fetch_one(&self.pool).await.unwrap(), i64::from(messages));
+        let clear = sqlx::query("TRUNCATE effects, inbox_events, inbox_pending");
+        clear.execute(&self.pool).await.unwrap();
+    }
+}
+
+fn number(payload: &[u8]) -> i64 {
+    std::str::from_utf8(payload).unwrap().parse().unwrap()
+}
+
+async fn write_effects(tx: &mut PgConnection, numbers: Vec<i64>) -> sqlx::Result<()> {
+    let insert = sqlx::query("INSERT INTO effects SELECT unnest($1)").bind(numbers);
+    insert.execute(tx).await.map(drop)
+}

@@ -1,0 +1,190 @@
+//! [`RabbitMq`], the [`Broker`] for classic and quorum queues.
+
+use std::mem;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
+use inbox_core::{Error, ErrorKind, Result};
+use tokio::sync::Mutex;
+use tokio::time::sleep;
+
+use crate::deliveries::Receipt;
+use crate::endpoint::Endpoint;
+use crate::error::{unavailable, within_time};
+use crate::order::take_turn;
+use crate::queue::{Kind, Queue};
+use crate::subscription::{Standby, Subscription};
+
+/// How often an ordered consumer that stands by looks whether it can take over.
+const STANDBY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Connects a RabbitMQ queue to a [`Consumer`](inbox_consumer::Consumer), and reconnects when necessary.
+///
+/// It subscribes only when the consumer asks for messages. So restarts during an outage of the database do not count as
+/// deliveries.
+///
+/// With [ordering keys](inbox_consumer::Consumer::in_order_of), it subscribes only if the queue has no other consumer,
+/// and otherwise stands by. For that, the user needs permission to configure the queue `NAME.inbox-lock`.
+#[derive(Debug)]
+pub struct RabbitMq {
+    endpoint: Endpoint,
+    queue: Queue,
+    ids: Option<IdSource>,
+    prefetch: Option<u16>,
+    is_ordered: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Disconnected,
+    StandingBy(Box<Standby>),
+    Subscribed(Box<Subscription>),
+}
+
+impl RabbitMq {
+    /// Declares the queue, and creates a broker for it. It reads message ids from the property `message_id`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Queue::declare`].
+    pub async fn connect(endpoint: Endpoint, queue: Queue) -> Result<Self> {
+        queue.declare(&endpoint).await?;
+        if queue.kind == Kind::Unknown {
+            tracing::warn!(
+                queue = queue.name,
+                "cannot check the settings of an existing queue; to lose no messages, it must be a durable classic \
+                 queue, or a quorum queue with a `delivery-limit` of 1000000"
+            );
+        }
+        Ok(Self {
+            endpoint,
+            queue,
+            ids: None,
+            prefetch: None,
+            is_ordered: AtomicBool::new(false),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Sets where message ids come from. A message without a usable id becomes a dead letter.
+    ///
+    /// [Properties](crate#messages) count as headers. A queue has no positions, so [`IdSource::position`] stops the
+    /// consumer with [`ErrorKind::InvalidInput`] before its first message.
+    #[must_use]
+    pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
+        self.ids = Some(source.into());
+        self
+    }
+
+    /// Sets how many unacknowledged messages the server sends to this process, at least 1. They are all in memory,
+    /// whatever their size.
+    ///
+    /// The default is four times the consumer's batch size or prefetch, whichever is greater, and at least 100. Raise it
+    /// if it is not above the batch size times the concurrency. Lower it for large messages or slow handlers.
+    #[must_use]
+    pub fn prefetch(mut self, messages: u16) -> Self {
+        self.prefetch = Some(messages.max(1));
+        self
+    }
+
+    /// Connects if necessary, and subscribes unless it is another consumer's turn.
+    async fn subscribe(&self, state: State, limit: FetchLimit) -> Result<State> {
+        if self.ids.as_ref().is_some_and(IdSource::is_position) {
+            let text = "messages in RabbitMQ have no position; take their ids from a property, a header or the payload";
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        }
+        let was_standing_by = matches!(state, State::StandingBy(_));
+        let standby = match state {
+            State::StandingBy(standby) if standby.channel.status().connected() => standby,
+            _ => Box::new(Standby::connect(&self.endpoint, &self.queue).await?),
+        };
+        if self.is_ordered.load(Ordering::Relaxed) && !take_turn(&standby.channel, &self.queue).await? {
+            if !was_standing_by {
+                tracing::info!(queue = self.queue.name, "another consumer is active; standing by");
+            }
+            return Ok(State::StandingBy(standby));
+        }
+        let default = u16::try_from(limit.messages.saturating_mul(4).max(100)).unwrap_or(u16::MAX);
+        let prefetch = self.prefetch.unwrap_or(default);
+        let subscription = standby.subscribe(&self.queue, prefetch).await?;
+        tracing::info!(queue = self.queue.name, prefetch, "subscribed to the queue");
+        Ok(State::Subscribed(Box::new(subscription)))
+    }
+}
+
+#[async_trait]
+impl Broker for RabbitMq {
+    type Receipt = Receipt;
+
+    async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<Receipt>>> {
+        self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
+    }
+
+    async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        let mut state = self.state.lock().await;
+        if !matches!(*state, State::Subscribed(_)) {
+            let subscribed = within_time(Box::pin(self.subscribe(mem::take(&mut state), limit))).await;
+            *state = subscribed.map_err(|error| match error.kind() {
+                // The queue existed at the start, and a classic one is also "not found" while its node restarts.
+                ErrorKind::Broker => unavailable("the queue is unavailable").with_source(error),
+                _ => error,
+            })?;
+        }
+        let State::Subscribed(subscription) = &mut *state else {
+            sleep(STANDBY_PAUSE).await;
+            return Ok(Vec::new());
+        };
+        let fetched = subscription.fetch(limit, self.ids.as_ref()).await;
+        fetched.inspect_err(|_| *state = State::Disconnected)
+    }
+
+    /// Returns when the acknowledgement is sent. RabbitMQ does not confirm it.
+    async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
+        self.ack_batch(vec![delivery]).await.into_iter().collect()
+    }
+
+    async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
+        let mut results = Vec::with_capacity(deliveries.len());
+        for run in deliveries.chunk_by(|one, next| one.receipt().has_same_owner(next.receipt())) {
+            let tags = run.iter().map(|delivery| delivery.receipt().tag()).collect();
+            let result = within_time(async { run[0].receipt().owner()?.ack(tags).await }).await;
+            results.extend(std::iter::repeat_n(result, run.len()));
+        }
+        results
+    }
+
+    /// Keeps the message unacknowledged, and delivers it again from memory.
+    async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
+        delivery.owner()?.repeat(delivery.clone(), delay);
+        Ok(())
+    }
+
+    /// Does nothing, because the server's `consumer_timeout` cannot be extended.
+    async fn extend(&self, _delivery: &Receipt) -> Result<()> {
+        Ok(())
+    }
+
+    fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    fn keep_order(&self) -> DeliveryOrder {
+        self.is_ordered.store(true, Ordering::Relaxed);
+        DeliveryOrder::Kept
+    }
+
+    fn is_current(&self, delivery: &Receipt) -> bool {
+        delivery.owner().is_ok()
+    }
+
+    async fn close(&self) -> Result<()> {
+        match mem::take(&mut *self.state.lock().await) {
+            State::Subscribed(subscription) => within_time(subscription.close()).await,
+            State::Disconnected | State::StandingBy(_) => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! [`Endpoint`], which says how to connect, and [`Link`], an open connection.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use inbox_core::{Error, ErrorKind, Result};
+use lapin::protocol::constants::REPLY_SUCCESS;
+use lapin::tcp::OwnedTLSConfig;
+use lapin::uri::{AMQPScheme, AMQPUri};
+use lapin::{Channel, Connection, ConnectionProperties};
+use tokio::time::timeout;
+
+use crate::error::{cannot, unavailable};
+
+/// With the server's default of 60, the messages of a lost machine would wait for minutes.
+const HEARTBEAT_SECONDS: u16 = 10;
+
+/// The time limit for the connection to one node.
+const CONNECT: Duration = Duration::from_secs(10);
+
+/// The address and credentials of a RabbitMQ server or cluster.
+#[derive(Clone)]
+pub struct Endpoint {
+    nodes: Vec<AMQPUri>,
+    tls: Option<OwnedTLSConfig>,
+    /// The position of the node to try first. It moves on when that node fails.
+    preferred: Arc<AtomicUsize>,
+}
+
+impl Endpoint {
+    /// Creates an endpoint from a URL such as `amqp://user:password@host:5672/vhost`. It does not connect yet.
+    ///
+    /// `amqps://` requires the feature `tls`. The heartbeat is 10 seconds, unless the URL has `?heartbeat=SECONDS`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid.
+    pub fn new(url: &str) -> Result<Self> {
+        Ok(Self {
+            nodes: vec![parse(url)?],
+            tls: None,
+            preferred: Arc::default(),
+        })
+    }
+
+    /// Adds another node of the same cluster, which is used if the others do not answer.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid.
+    pub fn or(mut self, url: &str) -> Result<Self> {
+        self.nodes.push(parse(url)?);
+        Ok(self)
+    }
+
+    /// Sets a client certificate, or certificates to trust in addition to those of the system. Connections then fail
+    /// unless their URL begins with `amqps://`.
+    #[must_use]
+    pub fn tls(mut self, config: OwnedTLSConfig) -> Self {
+        self.tls = Some(config);
+        self
+    }
+
+    /// Tries each node once. Operators see `name` in the server's list of connections.
+    pub(crate) async fn connect(&self, name: &str) -> Result<Link> {
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut position = first;
+        loop {
+            let error = match self.connect_to(&self.nodes[position], name).await {
+                Ok(link) => return Ok(link),
+                Err(error) => error,
+            };
+            position = (position + 1) % self.nodes.len();
+            self.preferred.store(position, Ordering::Relaxed);
+            if position == first {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn connect_to(&self, node: &AMQPUri, name: &str) -> Result<Link> {
+        let action = format!("connect to {}:{}", node.authority.host, node.authority.port);
+        if self.tls.is_some() && node.scheme != AMQPScheme::AMQPS {
+            let text = format!("cannot {action} with TLS; begin the URL with amqps://");
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        }
+        let connect = async {
+            // The client's own recovery stays off, so a delivery tag means one message for the life of its channel.
+            let properties = ConnectionProperties::default().with_connection_name(name.into());
+            let (tls, runtime) = (self.tls.clone().unwrap_or_default(), lapin::runtime::default_runtime()?);
+            Connection::connect_uri_with_config(node.clone(), properties, tls, runtime).await
+        };
+        match timeout(CONNECT, connect).await {
+            Ok(connected) => connected.map(Link).map_err(|error| cannot(&action, error)),
+            Err(_elapsed) => Err(unavailable(format!("cannot {action}; RabbitMQ does not answer"))),
+        }
+    }
+}
+
+/// Omits passwords and keys.
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint")
+            .field("nodes", &self.nodes)
+            .finish_non_exhaustive()
+    }
+}
+
+fn parse(url: &str) -> Result<AMQPUri> {
+    let mut node: AMQPUri = url.parse().map_err(|cause: String| {
+        let text = "the URL of RabbitMQ is invalid; write it as amqp://user:password@host:5672/vhost";
+        Error::new(ErrorKind::InvalidInput, text).with_source(cause)
+    })?;
+    node.query.heartbeat.get_or_insert(HEARTBEAT_SECONDS);
+    // Like most clients, take a trailing slash for the default virtual host.
+    if node.vhost.is_empty() {
+        node.vhost = "/".into();
+    }
+    Ok(node)
+}
+
+/// A connection that closes when it is dropped. The client would keep it open for its channels and consumers.
+#[derive(Debug)]
+pub(crate) struct Link(Connection);
+
+impl Link {
+    pub(crate) const fn connection(&self) -> &Connection {
+        &self.0
+    }
+
+    pub(crate) async fn channel(&self) -> Result<Channel> {
+        let channel = self.0.create_channel().await;
+        channel.map_err(|error| cannot("open a channel", error))
+    }
+
+    /// Waits until the connection has ended, in whatever way.
+    pub(crate) async fn close(&self) {
+        let _ = self.0.close(REPLY_SUCCESS, "OK".into()).await;
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        // The first poll passes the request to the client's own task.
+        self.close().now_or_never();
+    }
+}

@@ -1,0 +1,81 @@
+//! Converts the errors of the client.
+
+use std::io;
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use lapin::types::{ShortString, is_sendable_short_string};
+use tokio::time::timeout;
+
+// Reply codes of AMQP.
+const ACCESS_REFUSED: u16 = 403;
+const NOT_FOUND: u16 = 404;
+pub(crate) const RESOURCE_LOCKED: u16 = 405;
+pub(crate) const PRECONDITION_FAILED: u16 = 406;
+const FRAME_ERROR: u16 = 501;
+const NOT_ALLOWED: u16 = 530;
+
+/// The time limit for a few requests to the server.
+const REPLY: Duration = Duration::from_secs(20);
+
+pub(crate) fn reply_code(error: &lapin::Error) -> Option<u16> {
+    match error.kind() {
+        lapin::ErrorKind::ProtocolError(error) => Some(error.get_id()),
+        _ => None,
+    }
+}
+
+/// Returns an error that begins with "cannot" and the action.
+pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
+    let (kind, advice) = match (reply_code(&error), error.kind()) {
+        (Some(ACCESS_REFUSED), _) => (ErrorKind::Denied, "check the user's password and permissions"),
+        (Some(NOT_FOUND), _) => (ErrorKind::Broker, "create what is missing, or start its node"),
+        (Some(PRECONDITION_FAILED), _) => (ErrorKind::InvalidInput, "RabbitMQ refuses it"),
+        (Some(NOT_ALLOWED), _) => (ErrorKind::Broker, "check the virtual host and its connection limit"),
+        (_, lapin::ErrorKind::IOError(cause)) if cause.kind() == io::ErrorKind::Unsupported => (
+            ErrorKind::InvalidInput,
+            "enable the feature `rabbitmq-tls` (in inbox-rabbitmq: `tls`)",
+        ),
+        (_, lapin::ErrorKind::IOError(cause)) if cause.kind() == io::ErrorKind::InvalidData => {
+            (ErrorKind::Unavailable, "check the certificates")
+        }
+        _ => (ErrorKind::Unavailable, "RabbitMQ is unavailable"),
+    };
+    Error::new(kind, format!("cannot {action}; {advice}")).with_source(error)
+}
+
+/// Converts the error that ended a subscription.
+pub(crate) fn interrupted(queue: &str, error: lapin::Error) -> Error {
+    let is_unreadable =
+        matches!(error.kind(), lapin::ErrorKind::ParsingError(_)) || reply_code(&error) == Some(FRAME_ERROR);
+    if is_unreadable {
+        // Not retryable, because each try would bring all prefetched messages closer to the delivery limit.
+        let text = format!(
+            "the queue {queue} has a message that is not valid AMQP: its routing key, a property or a header name is \
+             not UTF-8, or its headers exceed one frame; move it to another queue with a different client"
+        );
+        return Error::new(ErrorKind::InvalidInput, text).with_source(error);
+    }
+    unavailable(format!("the subscription to the queue {queue} has ended")).with_source(error)
+}
+
+pub(crate) fn unavailable(text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Unavailable, text.into())
+}
+
+pub(crate) fn silent() -> Error {
+    unavailable("RabbitMQ did not answer in time")
+}
+
+pub(crate) async fn within_time<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(REPLY, requests).await.unwrap_or_else(|_| Err(silent()))
+}
+
+/// Converts a name. The client's own conversion panics if it is too long.
+pub(crate) fn short(what: &str, text: &str) -> Result<ShortString> {
+    if is_sendable_short_string(text) {
+        return Ok(text.into());
+    }
+    let text = format!("{what} is not valid in AMQP; use at most 255 bytes, without NUL");
+    Err(Error::new(ErrorKind::InvalidInput, text))
+}

@@ -1,0 +1,96 @@
+//! [`RabbitMqPublisher`], the [`Publisher`] for an exchange.
+
+mod sender;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_consumer::Publisher;
+use inbox_core::{ErrorKind, Message, Result};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use self::sender::Sender;
+use crate::endpoint::Endpoint;
+use crate::error::{silent, unavailable};
+
+/// The time limit for one call of `publish`.
+const TIME_LIMIT: Duration = Duration::from_secs(14);
+
+/// Publishes the messages of an outbox to RabbitMQ, and reconnects when necessary.
+///
+/// Messages are persistent. The subject is the routing key, and the id is the property `message_id`. An id of more than
+/// 255 bytes is sent as its UUID. The [headers for properties](crate#messages) set these, except for the id, the user
+/// and the timestamp.
+///
+/// A message that no queue is bound for, or that is too large, becomes a dead letter. If the exchange or a permission is
+/// missing, or a queue is full and rejects messages, they wait in the outbox.
+#[derive(Debug)]
+pub struct RabbitMqPublisher {
+    endpoint: Endpoint,
+    exchange: String,
+    sender: Mutex<Option<Arc<Sender>>>,
+}
+
+impl RabbitMqPublisher {
+    /// Creates a publisher for the default exchange, where the subject of a message is the name of its queue. It
+    /// connects when it has something to publish.
+    pub fn new(endpoint: Endpoint) -> Self {
+        Self {
+            endpoint,
+            exchange: String::new(),
+            sender: Mutex::default(),
+        }
+    }
+
+    /// Publishes to this exchange, which must exist.
+    #[must_use]
+    pub fn exchange(mut self, name: impl Into<String>) -> Self {
+        self.exchange = name.into();
+        self
+    }
+
+    async fn sender(&self) -> Result<Arc<Sender>> {
+        let mut current = self.sender.lock().await;
+        if let Some(sender) = current.as_ref().filter(|sender| sender.is_connected()) {
+            return Ok(Arc::clone(sender));
+        }
+        let connected = Sender::connect(&self.endpoint, &self.exchange).await;
+        let sender = connected.map_err(|error| match error.kind() {
+            // A wrong setting must not turn messages into dead letters.
+            ErrorKind::InvalidInput => unavailable("the publisher's settings are invalid").with_source(error),
+            _ => error,
+        })?;
+        Ok(Arc::clone(current.insert(Arc::new(sender))))
+    }
+
+    /// Appends results in the order of the messages. An error applies to all messages that have no result yet.
+    async fn publish_into(&self, results: &mut Vec<Result<()>>, messages: &[&Message]) -> Result<()> {
+        let mut size = messages.len();
+        while let rest @ [_, ..] = &messages[results.len()..] {
+            match self.sender().await?.send(&rest[..size]).await {
+                Ok(confirmed) => results.extend(confirmed),
+                Err(error) if !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Denied) => {
+                    return Err(error);
+                }
+                Err(error) if size == 1 => results.push(Err(error)),
+                // The server has closed the channel because of one message, and does not say which.
+                Err(_) => size = 1,
+            }
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Publisher for RabbitMqPublisher {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        let mut results = Vec::with_capacity(messages.len());
+        let ended = timeout(TIME_LIMIT, self.publish_into(&mut results, messages)).await;
+        if let Err(error) = ended.unwrap_or_else(|_| Err(silent())) {
+            results.resize(messages.len(), Err(error));
+        }
+        results
+    }
+}

@@ -1,0 +1,161 @@
+//! [`Sender`]: publishes batches on one connection, and reads the confirmations.
+
+use std::collections::HashSet;
+
+use futures_util::future::join_all;
+use inbox_core::{Error, ErrorKind, Message, Result};
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::types::ShortString;
+use lapin::{BasicProperties, Channel, Confirmation};
+use parking_lot::Mutex;
+
+use crate::endpoint::{Endpoint, Link};
+use crate::error::{cannot, reply_code, short, unavailable};
+use crate::properties;
+
+/// The most bytes that AMQP adds to the name and the value of a header.
+const HEADER_OVERHEAD: usize = 11;
+
+/// The bytes of a frame that are left for the id, and for headers that the server adds.
+const FRAME_RESERVE: usize = 1_024;
+
+#[derive(Debug)]
+pub(super) struct Sender {
+    link: Link,
+    exchange: ShortString,
+    /// Channels without unconfirmed messages. Each batch has one to itself, so it sees only its own returns and errors.
+    idle: Mutex<Vec<Channel>>,
+}
+
+/// The routing key and the id, by which a returned message is recognized.
+type Address = (ShortString, Option<ShortString>);
+
+enum Answer {
+    /// The message was not sent.
+    Invalid(Error),
+    Confirmed {
+        address: Address,
+        is_ack: bool,
+        returned: Option<Address>,
+    },
+}
+
+impl Sender {
+    pub(super) async fn connect(endpoint: &Endpoint, exchange: &str) -> Result<Self> {
+        Ok(Self {
+            exchange: short("the exchange", exchange)?,
+            link: endpoint.connect("inbox publisher").await?,
+            idle: Mutex::default(),
+        })
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.link.connection().status().connected()
+    }
+
+    /// Returns one result per message. Fails as a whole if a confirmation is missing, because that one might have
+    /// carried the return of another message.
+    pub(super) async fn send(&self, messages: &[&Message]) -> Result<Vec<Result<()>>> {
+        if self.link.connection().status().blocked() {
+            return Err(unavailable(
+                "RabbitMQ blocks publishers; check its memory and disk alarms",
+            ));
+        }
+        let channel = self.channel().await?;
+        let answers = join_all(messages.iter().map(|message| self.send_one(&channel, message))).await;
+        // Prefer the server's reason to the errors that follow from it.
+        let errors = answers.iter().filter_map(|answer| answer.as_ref().err());
+        if let Some(error) = errors.max_by_key(|error| (error.is_amqp_soft_error(), reply_code(error))) {
+            let action = format!("publish to the exchange {:?}", self.exchange.as_str());
+            return Err(cannot(&action, error.clone()));
+        }
+        self.idle.lock().push(channel);
+        Ok(results(&answers.into_iter().flatten().collect::<Vec<_>>()))
+    }
+
+    async fn channel(&self) -> Result<Channel> {
+        if let Some(channel) = self.idle.lock().pop() {
+            return Ok(channel);
+        }
+        let channel = self.link.channel().await?;
+        let selected = channel.confirm_select(ConfirmSelectOptions::default()).await;
+        selected.map_err(|error| cannot("turn on confirmations", error))?;
+        Ok(channel)
+    }
+
+    async fn send_one(&self, channel: &Channel, message: &Message) -> lapin::Result<Answer> {
+        let (key, properties) = match self.encode(message) {
+            Ok(encoded) => encoded,
+            Err(error) => return Ok(Answer::Invalid(error)),
+        };
+        let address = (key.clone(), properties.message_id().clone());
+        // Without `mandatory`, the server confirms and drops a message that no queue is bound for.
+        let options = BasicPublishOptions {
+            mandatory: true,
+            immediate: false,
+        };
+        let sent = channel.basic_publish(self.exchange.clone(), key, options, &message.payload, properties);
+        let confirmation: Confirmation = sent.await?.await?;
+        Ok(Answer::Confirmed {
+            address,
+            is_ack: confirmation.is_ack(),
+            returned: confirmation
+                .take_message()
+                .map(|returned| (returned.routing_key.clone(), returned.properties.message_id().clone())),
+        })
+    }
+
+    fn encode(&self, message: &Message) -> Result<(ShortString, BasicProperties)> {
+        // Headers that exceed one frame would end the connection.
+        let limit = (self.link.connection().configuration().frame_max() as usize).saturating_sub(FRAME_RESERVE);
+        let size = message.size() - message.payload.len() + message.headers.len() * HEADER_OVERHEAD;
+        if size > limit {
+            let text = format!("the headers have more than {limit} bytes; move large values to the payload");
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        }
+        Ok((
+            short("the subject", &message.subject)?,
+            properties::from_message(message)?,
+        ))
+    }
+}
+
+fn results(answers: &[Answer]) -> Vec<Result<()>> {
+    // The client attaches a return to whichever confirmation comes next, which can be that of another message.
+    let returns = answers.iter().filter_map(|answer| match answer {
+        Answer::Confirmed { returned, .. } => returned.as_ref(),
+        Answer::Invalid(_) => None,
+    });
+    let unroutable: HashSet<&Address> = returns.collect();
+    let result = |answer: &Answer| match answer {
+        Answer::Invalid(error) => Err(error.clone()),
+        Answer::Confirmed { address, .. } if unroutable.contains(address) => {
+            let text = format!(
+                "no queue is bound for the routing key {:?}; bind one, and retry the message",
+                address.0.as_str()
+            );
+            Err(Error::new(ErrorKind::InvalidInput, text))
+        }
+        Answer::Confirmed { is_ack: true, .. } => Ok(()),
+        Answer::Confirmed { is_ack: false, .. } => Err(unavailable(
+            "RabbitMQ did not store the message; check whether its queue is full or down",
+        )),
+    };
+    answers.iter().map(result).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn return_on_the_confirmation_of_a_neighbour_fails_the_returned_message() {
+        let address = |key: &str| (key.into(), Some("order-17".into()));
+        let answers = [("billing", Some("nowhere")), ("nowhere", None)].map(|(key, returned)| Answer::Confirmed {
+            address: address(key),
+            is_ack: true,
+            returned: returned.map(address),
+        });
+        assert!(matches!(results(&answers)[..], [Ok(()), Err(_)]));
+    }
+}

@@ -1,0 +1,139 @@
+//! The two states of a consumer's connection: [`Standby`] and [`Subscription`].
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::{FutureExt, StreamExt};
+use inbox_consumer::{FetchLimit, Fetched, IdSource};
+use inbox_core::Result;
+use lapin::Channel;
+use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
+use lapin::protocol::constants::REPLY_SUCCESS;
+use lapin::types::FieldTable;
+use tokio::time::timeout;
+
+use crate::deliveries::{Deliveries, Receipt};
+use crate::endpoint::{Endpoint, Link};
+use crate::error::{cannot, interrupted, unavailable};
+use crate::message::convert;
+use crate::queue::{Kind, Queue};
+
+/// How long a fetch waits for its first message.
+const WAIT: Duration = Duration::from_millis(100);
+
+/// A connection that has declared the queue, and gets no messages yet.
+#[derive(Debug)]
+pub(crate) struct Standby {
+    link: Link,
+    pub(crate) channel: Channel,
+}
+
+impl Standby {
+    pub(crate) async fn connect(endpoint: &Endpoint, queue: &Queue) -> Result<Self> {
+        let link = endpoint.connect(&format!("inbox consumer of {}", queue.name)).await?;
+        let channel = link.channel().await?;
+        queue.declare_on(&channel).await?;
+        Ok(Self { link, channel })
+    }
+
+    pub(crate) async fn subscribe(self, queue: &Queue, prefetch: u16) -> Result<Subscription> {
+        let failed = |error| cannot(&format!("subscribe to the queue {}", queue.name), error);
+        // Quorum queues refuse a global limit.
+        let limit = self.channel.basic_qos(prefetch, BasicQosOptions { global: false });
+        limit.await.map_err(failed)?;
+        let consume = self.channel.basic_consume(
+            queue.short_name()?,
+            "".into(),
+            BasicConsumeOptions::default(),
+            FieldTable::default(),
+        );
+        let stream = consume.await.map_err(failed)?;
+        let random = RandomState::new().hash_one(SystemTime::now());
+        Ok(Subscription {
+            deliveries: Deliveries::new(self.channel.clone()),
+            link: self.link,
+            channel: self.channel,
+            stream,
+            name: format!("{}/{random:016x}", queue.name),
+            kind: queue.kind,
+            left_over: None,
+        })
+    }
+}
+
+/// A connection that gets messages. When it is dropped, the server takes back all that are not acknowledged.
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    link: Link,
+    channel: Channel,
+    stream: lapin::Consumer,
+    deliveries: Arc<Deliveries>,
+    /// Unique among all subscriptions, because each counts its delivery tags from 1.
+    name: String,
+    kind: Kind,
+    /// A message that was too large for the previous fetch.
+    left_over: Option<Fetched<Receipt>>,
+}
+
+impl Subscription {
+    /// Drop the subscription after an error. Cancel safe, because it waits only while it has no messages.
+    pub(crate) async fn fetch(&mut self, limit: FetchLimit, ids: Option<&IdSource>) -> Result<Vec<Fetched<Receipt>>> {
+        let (mut all, mut bytes) = (Vec::new(), 0);
+        while all.len() < limit.messages {
+            let next = if all.is_empty() {
+                timeout(WAIT, self.next(ids)).await.ok()
+            } else {
+                self.next(ids).now_or_never()
+            };
+            let Some(fetched) = next.transpose()? else { break };
+            bytes += fetched.message.size();
+            if bytes > limit.bytes && !all.is_empty() {
+                self.left_over = Some(fetched);
+                break;
+            }
+            all.push(fetched);
+        }
+        Ok(all)
+    }
+
+    async fn next(&mut self, ids: Option<&IdSource>) -> Result<Fetched<Receipt>> {
+        loop {
+            let fetched = match self.left_over.take() {
+                Some(fetched) => fetched,
+                None => convert(self.next_receipt().await?, &self.name, self.kind, ids),
+            };
+            // The server has taken back the messages of a closed channel. The reason follows them in the stream.
+            if self.deliveries.is_connected() {
+                return Ok(fetched);
+            }
+        }
+    }
+
+    async fn next_receipt(&mut self) -> Result<Receipt> {
+        if let Some(receipt) = self.deliveries.take_due() {
+            return Ok(receipt);
+        }
+        match self.stream.next().await {
+            Some(Ok(delivery)) => Ok(self.deliveries.open(delivery)),
+            Some(Err(error)) => Err(interrupted(self.stream.queue().as_str(), error)),
+            None => Err(unavailable(format!(
+                "RabbitMQ has cancelled the subscription to the queue {}; check whether the queue was deleted",
+                self.stream.queue()
+            ))),
+        }
+    }
+
+    pub(crate) async fn close(self) -> Result<()> {
+        let failed = |error| cannot("end the subscription", error);
+        // A channel holds acks back while its quorum queue is busy, and forgets them when it closes. This request waits
+        // for the queue.
+        let cancel = self
+            .channel
+            .basic_cancel(self.stream.tag(), BasicCancelOptions::default());
+        cancel.await.map_err(failed)?;
+        self.channel.close(REPLY_SUCCESS, "OK".into()).await.map_err(failed)?;
+        self.link.close().await;
+        Ok(())
+    }
+}

@@ -1,0 +1,176 @@
+//! A RabbitMQ node.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::programs::{asked_for, find};
+use crate::shell::{Folder, Shell, free_port};
+
+/// Erlang listens only on the loopback interface, and its idle threads sleep instead of spinning.
+const ERLANG_FLAGS: &str = "-noinput -start_epmd false -kernel inet_dist_use_interface {127,0,0,1} \
+                            +S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none";
+
+/// Returns the URL of a server that all tests of this process share: the one in `INBOX_TEST_RABBITMQ_URL`, or a private
+/// one. Use [unique names](crate::unique_name) for queues.
+///
+/// # Panics
+///
+/// Panics if RabbitMQ is not installed or does not start.
+pub fn rabbitmq_url() -> String {
+    static SHARED: OnceLock<RabbitMq> = OnceLock::new();
+    crate::url_from("INBOX_TEST_RABBITMQ_URL").unwrap_or_else(|| SHARED.get_or_init(RabbitMq::start).url())
+}
+
+/// A private RabbitMQ node on a loopback port, without plugins.
+#[derive(Debug)]
+pub struct RabbitMq {
+    shell: Shell,
+    /// Erlang's name server. One that the node starts itself would outlive the test.
+    _epmd: Shell,
+    port: u16,
+}
+
+impl RabbitMq {
+    /// Starts a server with the user `guest`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if RabbitMQ is not installed or does not start within four minutes.
+    pub fn start() -> Self {
+        Self::start_with("")
+    }
+
+    /// Starts a server with additional settings, in the syntax of `rabbitmq.conf`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if RabbitMQ is not installed or does not start within four minutes.
+    pub fn start_with(settings: &str) -> Self {
+        let (epmd, epmd_port) = start_epmd();
+        let (folder, port) = (Folder::new(), free_port());
+        let settings = format!("listeners.tcp.1 = 127.0.0.1:{port}\n{settings}\n");
+        // The node looks for overdue acknowledgements at each tick, by default once a minute.
+        let advanced = "[{rabbit, [{channel_tick_interval, 1000}]}].";
+        for (name, text) in [
+            ("rabbitmq.conf", &*settings),
+            ("advanced.config", advanced),
+            ("plugins", "[]."),
+        ] {
+            fs::write(folder.path().join(name), text).unwrap_or_else(|error| panic!("{name}: {error}"));
+        }
+        let (environment, program) = (environment(folder.path(), epmd_port), program());
+        let mut command = vec![OsStr::new("env")];
+        command.extend(environment.iter().map(OsStr::new));
+        command.push(program.as_os_str());
+        let mut server = Self {
+            shell: folder.into_shell(&command, "KILL"),
+            _epmd: epmd,
+            port,
+        };
+        server.start_again();
+        server
+    }
+
+    /// Starts a [killed](Self::kill) server again, with the same data and port.
+    ///
+    /// # Panics
+    ///
+    /// Panics if it does not start within four minutes.
+    pub fn start_again(&mut self) {
+        self.shell.send("start");
+        // A start takes several seconds of processor time, so a busy machine needs longer than for other servers.
+        let deadline = Instant::now() + Duration::from_secs(240);
+        while greet(self.port).is_err() {
+            let log = self.log();
+            let is_starting = Instant::now() < deadline && !log.contains("BOOT FAILED");
+            assert!(is_starting, "RabbitMQ did not start; its log:\n{log}");
+            thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// Kills the server (SIGKILL), and waits until it has ended.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the shell that runs it has ended.
+    pub fn kill(&mut self) {
+        self.shell.send("KILL");
+    }
+
+    /// Returns the server's URL.
+    pub fn url(&self) -> String {
+        Self::url_at(self.port)
+    }
+
+    /// Returns the URL of a server behind this loopback port, such as that of a [proxy](crate::Proxy).
+    pub fn url_at(port: u16) -> String {
+        format!("amqp://guest:guest@127.0.0.1:{port}/%2f")
+    }
+
+    /// Returns the server's port.
+    pub const fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Returns the server's log.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.shell.folder().join("log")).unwrap_or_default()
+    }
+}
+
+fn start_epmd() -> (Shell, u16) {
+    let (program, port) = (find("epmd", "rabbitmq-server"), free_port());
+    let number = port.to_string();
+    let mut command = vec![program.as_os_str()];
+    command.extend(["-address", "127.0.0.1", "-port", &number].map(OsStr::new));
+    let mut shell = Folder::new().into_shell(&command, "KILL");
+    shell.send("start");
+    shell.wait_until("epmd", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    (shell, port)
+}
+
+fn program() -> PathBuf {
+    // Debian's program on PATH is a wrapper that only runs the system's own node.
+    let folders = asked_for().into_iter().chain(["/usr/lib/rabbitmq/bin".into()]);
+    folders
+        .map(|folder| folder.join("rabbitmq-server"))
+        .find(|program| program.is_file())
+        .unwrap_or_else(|| find("rabbitmq-server", "rabbitmq-server"))
+}
+
+fn environment(folder: &Path, epmd_port: u16) -> Vec<String> {
+    let folder = folder.display();
+    let erlang = find("erl", "rabbitmq-server").with_file_name("");
+    vec![
+        format!("PATH={}:/usr/bin:/bin", erlang.display()),
+        format!("HOME={folder}"),
+        format!("ERL_FLAGS={ERLANG_FLAGS}"),
+        format!("ERL_EPMD_PORT={epmd_port}"),
+        "ERL_EPMD_ADDRESS=127.0.0.1".into(),
+        // With this, the script replaces itself with Erlang, so that a signal reaches the node.
+        "RABBITMQ_ALLOW_INPUT=1".into(),
+        "RABBITMQ_NODENAME=test@localhost".into(),
+        "RABBITMQ_LOGS=-".into(),
+        format!("RABBITMQ_DIST_PORT={}", free_port()),
+        format!("RABBITMQ_MNESIA_BASE={folder}/data"),
+        format!("RABBITMQ_LOG_BASE={folder}"),
+        format!("RABBITMQ_CONF_ENV_FILE={folder}/rabbitmq-env.conf"),
+        format!("RABBITMQ_CONFIG_FILE={folder}/rabbitmq.conf"),
+        format!("RABBITMQ_ADVANCED_CONFIG_FILE={folder}/advanced.config"),
+        format!("RABBITMQ_ENABLED_PLUGINS_FILE={folder}/plugins"),
+    ]
+}
+
+/// Begins a handshake. The node answers only after it has loaded its queues.
+fn greet(port: u16) -> io::Result<()> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.write_all(b"AMQP\x00\x00\x09\x01")?;
+    stream.read_exact(&mut [0])
+}
