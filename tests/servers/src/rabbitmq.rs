@@ -52,9 +52,18 @@ impl RabbitMq {
     ///
     /// Panics if RabbitMQ is not installed or does not start within four minutes.
     pub fn start_with(settings: &str) -> Self {
+        Self::start_in(|_| settings.into())
+    }
+
+    /// Like [`start_with`](Self::start_with), but `prepare` can put files into the server's folder. It returns the settings.
+    ///
+    /// # Panics
+    ///
+    /// Panics if RabbitMQ is not installed or does not start within four minutes.
+    pub fn start_in(prepare: impl FnOnce(&Path) -> String) -> Self {
         let (epmd, epmd_port) = start_epmd();
         let (folder, port) = (Folder::new(), free_port());
-        let settings = format!("listeners.tcp.1 = 127.0.0.1:{port}\n{settings}\n");
+        let settings = format!("listeners.tcp.1 = 127.0.0.1:{port}\n{}\n", prepare(folder.path()));
         // The node looks for overdue acknowledgements at each tick, by default once a minute.
         let advanced = "[{rabbit, [{channel_tick_interval, 1000}]}].";
         for (name, text) in [
@@ -116,6 +125,11 @@ impl RabbitMq {
     /// Returns the server's port.
     pub const fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Returns the folder that contains the server's log and data.
+    pub fn folder(&self) -> &Path {
+        self.shell.folder()
     }
 
     /// Returns the server's log.

@@ -1,0 +1,15 @@
+//! Tests of the broker and the publisher with real servers.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod conformance;
+mod connections;
+mod deliveries;
+mod messages;
+mod order;
+mod publishing;
+mod queues;
+mod server;
+mod support;
+#[cfg(feature = "tls")]
+mod tls;

@@ -1,0 +1,84 @@
+//! Several ordered consumers on one queue.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use inbox_consumer::{Broker, Consumer};
+use inbox_core::{BoxError, Inbox, MemoryInbox};
+use tokio::time::{sleep, timeout};
+
+use crate::support::{KINDS, Orders, PATIENCE, eventually, fetch, number, numbers};
+
+#[tokio::test]
+async fn one_of_several_simultaneous_consumers_gets_everything_and_the_next_takes_over() {
+    for kind in KINDS {
+        let orders = Orders::new(kind).await;
+        let mut brokers = join_all((0..4).map(|_| orders.broker())).await;
+        for broker in &brokers {
+            broker.keep_order();
+        }
+        try_join_all(brokers.iter().map(|broker| broker.fetch(1)))
+            .await
+            .unwrap();
+        orders.send_numbers(0..5).await;
+        while !brokers.is_empty() {
+            let (active, first) = eventually(async || {
+                let all = try_join_all(brokers.iter().map(|broker| broker.fetch(1)))
+                    .await
+                    .unwrap();
+                all.into_iter().enumerate().find(|(_, fetched)| !fetched.is_empty())
+            })
+            .await;
+            let active = brokers.remove(active);
+            assert_eq!(numbers(&first), [0]);
+            assert_eq!(numbers(&fetch(&active, 4).await), [1, 2, 3, 4]);
+            if brokers.len() == 2 {
+                active.close().await.unwrap();
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn keys_stay_in_order_while_three_consumers_lose_their_connections() {
+    const MESSAGES: u32 = 150;
+    const KEYS: u32 = 5;
+    for kind in KINDS {
+        let orders = Orders::new(kind).await;
+        orders.send_numbers(0..MESSAGES).await;
+        let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap();
+        let calls = AtomicU32::new(0);
+        let consume = async |broker: inbox_rabbitmq::RabbitMq| {
+            let seen = inbox.clone();
+            let done = async move {
+                while seen.store().state(Vec::len) < MESSAGES as usize {
+                    sleep(Duration::from_millis(20)).await;
+                }
+            };
+            let consumer = Consumer::new(broker.prefetch(50), inbox.clone())
+                .until(done)
+                .concurrency(4);
+            let consumer = consumer.in_order_of(|message| (number(message) % KEYS).to_string());
+            let run = consumer.run(async |tx, message| {
+                if calls.fetch_add(1, Ordering::Relaxed) % 40 == 20 {
+                    orders.proxy.cut();
+                }
+                let number = number(message);
+                sleep(Duration::from_millis((number % 7).into())).await;
+                tx.apply(move |all| all.push(number));
+                Ok::<_, BoxError>(())
+            });
+            assert_eq!(run.await.unwrap().out_of_order, 0);
+        };
+        let brokers = join_all((0..3).map(|_| orders.broker())).await;
+        timeout(PATIENCE, join_all(brokers.into_iter().map(consume)))
+            .await
+            .unwrap();
+        let mut lists = [inbox.store().state(Vec::clone), (0..MESSAGES).collect()];
+        for list in &mut lists {
+            list.sort_by_key(|number| number % KEYS);
+        }
+        assert_eq!(lists[0], lists[1]);
+    }
+}

@@ -1,0 +1,136 @@
+//! The publisher says `Ok` only for stored messages, and `InvalidInput` only for those that are to blame.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_consumer::Publisher;
+use inbox_core::{Error, ErrorKind, Headers, Message, MessageId, Result};
+use inbox_rabbitmq::lapin::types::AMQPValue;
+use inbox_rabbitmq::{MESSAGE_ID_HEADER, Queue};
+use tokio::time::timeout;
+
+use crate::server::MAX_MESSAGE_SIZE;
+use crate::support::{KINDS, Orders, assert_says, fetch, publish};
+
+fn kinds(results: &[Result<()>]) -> Vec<Option<ErrorKind>> {
+    results
+        .iter()
+        .map(|result| result.as_ref().err().map(Error::kind))
+        .collect()
+}
+
+#[tokio::test]
+async fn exactly_the_unroutable_messages_of_concurrent_batches_are_rejected() {
+    for kind in KINDS {
+        let orders = Orders::new(kind).await;
+        let mut messages: Vec<_> = (0..400).map(|number| orders.message(number)).collect();
+        for message in messages.iter_mut().skip(1).step_by(2) {
+            message.subject = "nowhere".into();
+        }
+        let publisher = orders.publisher();
+        let results = join_all(messages.chunks(100).map(|batch| publish(&publisher, batch))).await;
+        assert_eq!(
+            kinds(&results.concat()),
+            [None, Some(ErrorKind::InvalidInput)].repeat(200)
+        );
+        assert_eq!(BTreeSet::from_iter(orders.rest().await), (0..400).step_by(2).collect());
+    }
+}
+
+#[tokio::test]
+async fn invalid_message_fails_alone() {
+    let faults: [fn(&mut Message); 6] = [
+        |message| message.payload = vec![0; MAX_MESSAGE_SIZE + 1],
+        |message| message.payload = vec![0; 20 * MAX_MESSAGE_SIZE],
+        |message| message.subject = "x".repeat(256),
+        |message| message.headers.push("x".repeat(256), ""),
+        |message| message.headers.push("large", vec![b'x'; 200_000]),
+        |message| message.headers.push("CC", "not an array"),
+    ];
+    for fault in faults {
+        let orders = Orders::new(Queue::classic).await;
+        let mut messages = [0, 1, 2].map(|number| orders.message(number));
+        fault(&mut messages[1]);
+        let results = publish(&orders.publisher(), &messages).await;
+        assert_eq!(kinds(&results), [None, Some(ErrorKind::InvalidInput), None]);
+        assert_eq!(BTreeSet::from_iter(orders.rest().await), [0, 2].into());
+    }
+}
+
+#[tokio::test]
+async fn wrong_exchange_is_not_the_fault_of_a_message() {
+    let orders = Orders::new(Queue::classic).await;
+    let messages = [orders.message(0), orders.message(1)];
+    for (exchange, kind) in [
+        ("missing", ErrorKind::Broker),
+        ("amq.rabbitmq.trace", ErrorKind::Denied),
+    ] {
+        let results = publish(&orders.publisher().exchange(exchange), &messages).await;
+        assert_eq!(kinds(&results), [Some(kind); 2]);
+    }
+    let invalid = orders.publisher().exchange("x".repeat(256));
+    assert_eq!(
+        kinds(&invalid.publish(&[&messages[0]]).await),
+        [Some(ErrorKind::Unavailable)]
+    );
+}
+
+#[tokio::test]
+async fn full_queue_is_an_outage() {
+    let orders = Orders::new(|name| {
+        Queue::classic(name)
+            .argument("x-max-length", 1)
+            .argument("x-overflow", AMQPValue::LongString("reject-publish".into()))
+    })
+    .await;
+    orders.send_numbers(0..1).await;
+    let error = orders
+        .publisher()
+        .publish(&[&orders.message(1)])
+        .await
+        .remove(0)
+        .unwrap_err();
+    assert!(error.is_retryable());
+    assert_says(&error, "full");
+}
+
+#[tokio::test]
+async fn return_of_a_cancelled_call_does_not_reach_the_next() {
+    let orders = Orders::new(Queue::classic).await;
+    let (publisher, mut unroutable) = (orders.publisher(), orders.message(1));
+    unroutable.subject = "nowhere".into();
+    publish(&publisher, &[orders.message(0)]).await.remove(0).unwrap();
+    orders.proxy.silence(true);
+    timeout(Duration::from_millis(100), publisher.publish(&[&unroutable]))
+        .await
+        .unwrap_err();
+    orders.proxy.silence(false);
+    let results = publish(&publisher, &[orders.message(2), unroutable]).await;
+    assert_eq!(kinds(&results), [None, Some(ErrorKind::InvalidInput)]);
+}
+
+#[tokio::test]
+async fn long_id_properties_and_headers_arrive_through_an_exchange() {
+    let orders = Orders::new(|name| Queue::quorum(&name).bind("amq.topic", format!("{name}.*"))).await;
+    let mut message = orders.message(0);
+    message.subject.push_str(".created");
+    message.original_id = "x".repeat(300);
+    message.id = MessageId::new(&message.original_id).unwrap();
+    let headers: [(&str, &[u8]); 4] = [
+        ("Amqp-Type", b"order"),
+        (Message::KEY_HEADER, b"\xff"),
+        ("twice", b"2"),
+        ("twice", b"1"),
+    ];
+    message.headers = Headers::from_iter(headers);
+    message.headers.push(MESSAGE_ID_HEADER, "from the incoming message");
+    let id = message.id;
+    publish(&orders.publisher().exchange("amq.topic"), &[message])
+        .await
+        .remove(0)
+        .unwrap();
+    let received = fetch(&orders.broker().await, 1).await.remove(0).message;
+    assert_eq!(received.id, id);
+    assert_eq!(received.headers.iter().skip(1).collect::<Vec<_>>(), headers);
+}
