@@ -2,15 +2,19 @@
 //! processes a message with SQLite, which needs no server. The functions for the other stores only have to compile.
 
 use inbox::http::{IdempotencyLayer, Tx, axum};
+use inbox::kafka::{Kafka, KafkaPublisher, rdkafka};
 use inbox::mysql::MySqlInbox;
 use inbox::nats::{JetStream, async_nats};
 use inbox::postgres::diesel_async::pooled_connection::deadpool::Pool as DieselPool;
 use inbox::postgres::diesel_async::{AsyncPgConnection, SimpleAsyncConnection};
 use inbox::postgres::sea_orm::{ConnectionTrait, DatabaseConnection};
 use inbox::postgres::{PostgresInbox, deadpool_postgres, sqlx};
+use inbox::rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher, lapin};
 use inbox::redis::{RedisInbox, redis};
 use inbox::sqlite::{SqliteInbox, SqliteTable, rusqlite};
-use inbox::{BoxError, Consumer, ConsumerGroup, Inbox, MemoryInbox, MessageId, Outcome, Transactions};
+use inbox::{
+    BoxError, Broker, Consumer, ConsumerGroup, Inbox, MemoryInbox, MessageId, Outcome, Publisher, Transactions,
+};
 
 /// Claims a message in a transaction of the application, and in one that the inbox begins.
 pub async fn postgres(pool: sqlx::PgPool, id: MessageId) -> Result<Outcome<()>, BoxError> {
@@ -99,6 +103,18 @@ pub async fn nats(
     });
     println!("{} messages processed", run.await?.processed);
     Ok(())
+}
+
+/// Connects to Kafka.
+pub fn kafka(config: &rdkafka::ClientConfig) -> inbox::Result<(impl Broker, impl Publisher)> {
+    Ok((Kafka::new(config, &["orders"])?, KafkaPublisher::new(config)?))
+}
+
+/// Connects to RabbitMQ with TLS.
+pub async fn rabbitmq(url: &str, tls: lapin::tcp::OwnedTLSConfig) -> inbox::Result<(impl Broker, impl Publisher)> {
+    let endpoint = Endpoint::new(url)?.tls(tls);
+    let broker = RabbitMq::connect(endpoint.clone(), Queue::quorum("billing")).await?;
+    Ok((broker, RabbitMqPublisher::new(endpoint)))
 }
 
 /// Mounts the page for operators in the application's own service.
