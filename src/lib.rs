@@ -45,7 +45,7 @@
 //! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream (Rust 1.89) |
 //! | `kafka` | `kafka`, which connects it to Kafka (needs a C compiler and `make`) |
 //! | `kafka-tls` | `kafka` with TLS |
-//! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ (Rust 1.89) |
+//! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ (Rust 1.91) |
 //! | `rabbitmq-tls` | `rabbitmq` with TLS |
 //! | `ui` | `ui`, a web page for operators |
 //! | `opentelemetry` | no module; the consumer continues the trace in a message's `traceparent` header |

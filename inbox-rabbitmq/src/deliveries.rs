@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::error::{cannot, unavailable};
 
 /// Used instead of longer delays, which cannot be added to the current time.
-const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// Identifies a delivery when it is acknowledged.
 #[derive(Clone)]

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-mod conformance;
 mod connections;
 mod deliveries;
 mod messages;

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::server::SERVER;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
 pub(crate) const KINDS: [fn(String) -> Queue; 2] = [Queue::classic, Queue::quorum];
 
 /// A new queue. Its brokers and publishers connect through a proxy.
