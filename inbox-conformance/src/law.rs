@@ -52,7 +52,7 @@ macro_rules! __each_law {
 #[macro_export]
 macro_rules! __law_enum {
     ($($law:ident $name:ident $promise:literal;)*) => {
-        /// A rule that every store must follow, together with the test that checks it.
+        /// A rule that every implementation must follow, together with the test that checks it.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum Law {

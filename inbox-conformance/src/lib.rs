@@ -54,7 +54,11 @@
 //! return the reason from [`Fixture::cannot`], and the report shows it.
 //!
 //! To run many more consumers and rounds, set the environment variable `INBOX_CONFORMANCE_HEAVY=1`.
+//!
+//! With the feature `brokers`, the module `broker` has a suite for brokers and publishers.
 
+#[cfg(feature = "brokers")]
+pub mod broker;
 mod consumer;
 mod context;
 mod deprecated;

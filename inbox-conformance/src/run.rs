@@ -111,17 +111,23 @@ pub fn test_law<F: Fixture>(law: Law, fixture: impl AsyncFn() -> F) {
 }
 
 fn test(law: Law, fixture: Pin<Box<dyn Future<Output = Box<dyn AnyFixture>> + '_>>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap_or_else(|error| panic!("could not start a tokio runtime for the law: {error}"));
-    let outcome = runtime.block_on(async { run_on(law, &Options::from_environment(), fixture.await).await });
-    // Do not wait for threads that the store still blocks.
-    runtime.shutdown_timeout(Duration::from_secs(1));
+    let outcome = block_on(async { run_on(law, &Options::from_environment(), fixture.await).await });
     match outcome {
         Outcome::Passed => {}
         Outcome::DoesNotApply(reason) => println!("law `{law}` does not apply: {reason}"),
         Outcome::Failed(failure) => panic!("{failure}"),
     }
+}
+
+/// Runs a law on its own runtime.
+pub(crate) fn block_on<T>(law: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap_or_else(|error| panic!("could not start a tokio runtime for the law: {error}"));
+    let outcome = runtime.block_on(law);
+    // Do not wait for threads that the law still blocks.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    outcome
 }

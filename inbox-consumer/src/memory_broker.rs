@@ -5,15 +5,21 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use inbox_core::{Headers, Message, MessageId, Result};
+use inbox_core::{Error, ErrorKind, Headers, Message, MessageId, Result};
 use tokio::time::{Instant, sleep};
 
 use crate::broker::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
+use crate::ids::IdSource;
+use crate::publisher::Publisher;
+
+const ID_HEADER: &str = "Message-Id";
 
 /// An in-memory broker for unit tests of handlers in a [`Consumer`](crate::Consumer).
 ///
 /// Like real brokers, it delivers each message at least once. Clones share their messages. See
 /// [`Consumer`](crate::Consumer) for an example.
+///
+/// It is also a [`Publisher`], which rejects messages without a subject.
 #[derive(Debug, Default)]
 pub struct MemoryBroker {
     stream: Arc<Mutex<Stream>>,
@@ -38,6 +44,8 @@ struct Stream {
     /// By their positions.
     unacknowledged: BTreeMap<usize, Unacknowledged>,
     events: Vec<(usize, BrokerEvent)>,
+    ids: Option<IdSource>,
+    is_down: bool,
 }
 
 #[derive(Debug)]
@@ -75,9 +83,22 @@ impl MemoryBroker {
         broker
     }
 
+    /// Sets where message ids come from, for all clones. The default is the header `Message-Id`.
+    #[must_use]
+    pub fn ids(self, source: impl Into<IdSource>) -> Self {
+        self.lock().ids = Some(source.into());
+        self
+    }
+
+    /// Begins or ends an outage, for all clones. During it, requests through [`Broker`] and [`Publisher`] fail with
+    /// [`ErrorKind::Unavailable`]. The test itself can still [`publish`](Self::publish).
+    pub fn set_available(&self, is_available: bool) {
+        self.lock().is_down = !is_available;
+    }
+
     /// Publishes a message with this id in the header `Message-Id`.
     pub fn publish(&self, subject: &str, id: &str, payload: impl Into<Vec<u8>>) {
-        self.publish_with_headers(subject, Headers::from_iter([("Message-Id", id)]), payload);
+        self.publish_with_headers(subject, Headers::from_iter([(ID_HEADER, id)]), payload);
     }
 
     /// Publishes a message with these headers.
@@ -86,7 +107,7 @@ impl MemoryBroker {
         let position = stream.published;
         stream.published += 1;
         let origin = format!("message {position}");
-        let original_id = headers.get("Message-Id").unwrap_or_default();
+        let original_id = headers.get(ID_HEADER).unwrap_or_default();
         let id = MessageId::new(original_id);
         // A message without an id gets one from its position.
         let unique = id.clone().or_else(|_| MessageId::from_parts([&origin]));
@@ -134,10 +155,45 @@ impl MemoryBroker {
         after(self.ack_deadline.unwrap_or(Duration::MAX))
     }
 
-    fn record(&self, position: usize, event: BrokerEvent) -> MutexGuard<'_, Stream> {
-        let mut stream = self.lock();
+    fn connect(&self) -> Result<MutexGuard<'_, Stream>> {
+        let stream = self.lock();
+        if stream.is_down {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                "the memory broker is unavailable; call `set_available(true)`",
+            ));
+        }
+        Ok(stream)
+    }
+
+    fn record(&self, position: usize, event: BrokerEvent) -> Result<MutexGuard<'_, Stream>> {
+        let mut stream = self.connect()?;
         stream.events.push((position, event));
-        stream
+        Ok(stream)
+    }
+
+    fn accept(&self, message: &Message) -> Result<()> {
+        drop(self.connect()?);
+        if message.subject.is_empty() {
+            return Err(Error::new(
+                ErrorKind::InvalidInput,
+                "the message has no subject; set one before you send it",
+            ));
+        }
+        let others = message
+            .headers
+            .iter()
+            .filter(|(name, _)| !name.eq_ignore_ascii_case(ID_HEADER));
+        let headers = others.chain([(ID_HEADER, message.original_id.as_bytes())]).collect();
+        self.publish_with_headers(&message.subject, headers, message.payload.clone());
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Publisher for MemoryBroker {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        messages.iter().map(|message| self.accept(message)).collect()
     }
 }
 
@@ -155,8 +211,11 @@ impl Broker for MemoryBroker {
         let now = Instant::now();
         let client = self.ordered_client.get().map(Arc::downgrade);
         let Stream {
-            unacknowledged, events, ..
-        } = &mut *self.lock();
+            unacknowledged,
+            events,
+            ids,
+            ..
+        } = &mut *self.connect()?;
         let mut fetched = Vec::new();
         let mut bytes = 0;
         for (&position, message) in unacknowledged {
@@ -175,21 +234,28 @@ impl Broker for MemoryBroker {
             message.due = self.deadline();
             message.holder.clone_from(&client);
             events.push((position, BrokerEvent::Delivered(message.last_delivery.deliveries)));
-            fetched.push(message.last_delivery.clone());
+            let mut delivery = message.last_delivery.clone();
+            if let Some(ids) = ids {
+                delivery = Fetched {
+                    deliveries: delivery.deliveries,
+                    ..ids.identify(delivery.message, position)
+                };
+            }
+            fetched.push(delivery);
         }
         Ok(fetched)
     }
 
     async fn ack(&self, delivery: Committed<usize>) -> Result<()> {
         let position = delivery.receipt();
-        self.record(*position, BrokerEvent::Acked)
+        self.record(*position, BrokerEvent::Acked)?
             .unacknowledged
             .remove(position);
         Ok(())
     }
 
     async fn nack(&self, delivery: &usize, delay: Duration) -> Result<()> {
-        let mut stream = self.record(*delivery, BrokerEvent::Nacked(delay));
+        let mut stream = self.record(*delivery, BrokerEvent::Nacked(delay))?;
         if let Some(message) = stream.unacknowledged.get_mut(delivery) {
             message.due = after(delay);
             message.holder = None;
@@ -198,7 +264,7 @@ impl Broker for MemoryBroker {
     }
 
     async fn extend(&self, delivery: &usize) -> Result<()> {
-        let mut stream = self.record(*delivery, BrokerEvent::Extended);
+        let mut stream = self.record(*delivery, BrokerEvent::Extended)?;
         if let Some(message) = stream.unacknowledged.get_mut(delivery) {
             message.due = self.deadline();
         }

@@ -26,6 +26,7 @@ struct Faults {
     is_silent: bool,
     /// The answer to the next request that contains these bytes is dropped.
     drop_answer_to: Option<&'static [u8]>,
+    replacements: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Proxy {
@@ -69,7 +70,10 @@ impl Proxy {
             true
         });
         let proxy = self.clone();
-        forward(server, client, move |_reply| {
+        forward(server, client, move |reply| {
+            for (from, to) in &proxy.faults().replacements {
+                replace(reply, from, to);
+            }
             proxy.wait_while_silent();
             let asked = is_asked.swap(false, Ordering::SeqCst);
             proxy.round_trips.fetch_add(usize::from(asked), Ordering::SeqCst);
@@ -110,6 +114,16 @@ impl Proxy {
         self.faults().drop_answer_to.take().is_none()
     }
 
+    /// Replaces bytes in the server's answers, unless they arrive in two parts.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the lengths differ.
+    pub fn replace_in_answers(&self, from: Vec<u8>, to: Vec<u8>) {
+        assert_eq!(from.len(), to.len());
+        self.faults().replacements.push((from, to));
+    }
+
     /// Returns the port to connect to, on `127.0.0.1`.
     pub const fn port(&self) -> u16 {
         self.port
@@ -126,15 +140,23 @@ impl Proxy {
     }
 }
 
+fn replace(data: &mut [u8], from: &[u8], to: &[u8]) {
+    for start in 0..data.len() {
+        if data[start..].starts_with(from) {
+            data[start..][..to.len()].copy_from_slice(to);
+        }
+    }
+}
+
 /// Forwards data in a thread. Cuts the connection if `look` returns `false`.
-fn forward(from: &Arc<TcpStream>, to: &Arc<TcpStream>, mut look: impl FnMut(&[u8]) -> bool + Send + 'static) {
+fn forward(from: &Arc<TcpStream>, to: &Arc<TcpStream>, mut look: impl FnMut(&mut [u8]) -> bool + Send + 'static) {
     let (from, to) = (Arc::clone(from), Arc::clone(to));
     let _ = to.set_nodelay(true);
     thread::spawn(move || {
         let (mut from, mut to) = (&*from, &*to);
         let mut data = vec![0; 1 << 16];
         while let Ok(read @ 1..) = from.read(&mut data) {
-            if !look(&data[..read]) || to.write_all(&data[..read]).is_err() {
+            if !look(&mut data[..read]) || to.write_all(&data[..read]).is_err() {
                 break;
             }
         }

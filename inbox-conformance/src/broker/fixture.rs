@@ -1,0 +1,74 @@
+//! [`Fixture`], through which the suite uses a broker.
+
+use async_trait::async_trait;
+use inbox_consumer::{Broker, Publisher};
+use inbox_core::{Headers, Result};
+
+use super::law::Law;
+
+/// Gives the suite **a new, empty subscription**, such as a queue, or a topic of one partition with a consumer group.
+///
+/// The suite waits for redeliveries, so set ack deadlines and session timeouts to a few seconds. If a method returns an
+/// error, the law that called it fails.
+#[async_trait]
+pub trait Fixture: Send + Sync + 'static {
+    /// The broker under test.
+    type Broker: Broker;
+
+    /// Connects to the subscription, as a new consumer process would do. The suite uses one client at a time, which
+    /// must be able to hold 20 unacknowledged messages.
+    async fn connect(&self) -> Result<Self::Broker>;
+
+    /// Publishes a message with the broker's own client, and waits until it is stored. The id goes where the broker
+    /// looks for it by default.
+    async fn publish(&self, id: Option<&str>, headers: &Headers, payload: &[u8]) -> Result<()>;
+
+    /// Breaks the connections of the client, for example at a proxy or by restarting the server. Returns when the
+    /// client can connect again.
+    async fn disconnect(&self) -> Result<()>;
+
+    /// Ends a client as the crash of its process would. The default implementation drops it without
+    /// [`close`](Broker::close).
+    async fn crash(&self, broker: Self::Broker) -> Result<()> {
+        drop(broker);
+        Ok(())
+    }
+
+    /// Returns a publisher for the subscription. By default, there is none, and the laws for publishers do not apply.
+    async fn publisher(&self) -> Result<Option<Publishing>> {
+        Ok(None)
+    }
+
+    /// Returns the reason why the broker does not support `law`. By default, all laws apply.
+    fn cannot(&self, law: Law) -> Option<String> {
+        let _ = law;
+        None
+    }
+}
+
+/// A publisher under test, and where it can publish.
+pub struct Publishing {
+    pub(super) publisher: Box<dyn Publisher>,
+    pub(super) subject: String,
+    pub(super) rejected_subject: String,
+}
+
+impl Publishing {
+    /// Describes a publisher. Messages with `subject` reach the fixture's subscription. The broker never accepts those
+    /// with `rejected_subject`, for example because it is invalid or has no route.
+    pub fn new(publisher: impl Publisher, subject: impl Into<String>, rejected_subject: impl Into<String>) -> Self {
+        Self {
+            publisher: Box::new(publisher),
+            subject: subject.into(),
+            rejected_subject: rejected_subject.into(),
+        }
+    }
+}
+
+impl std::fmt::Debug for Publishing {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Publishing")
+            .field("subject", &self.subject)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,87 @@
+//! Laws about lost connections and crashes.
+
+use std::time::Duration;
+
+use inbox_consumer::{Broker, DeliveryOrder, Fetched};
+
+use crate::broker::client::Client;
+use crate::broker::context::{Checked, Context, Stop, ensure};
+use crate::broker::fixture::Fixture;
+
+const MAX_CRASHES: u32 = 4;
+
+/// Returns whether the consumer would count the message's attempts in the store.
+pub(super) const fn is_suspect<R>(delivery: &Fetched<R>) -> bool {
+    delivery.is_suspect || delivery.deliveries > 2
+}
+
+pub(super) async fn reconnect<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("`fetch` does not subscribe again, or its error is not `ErrorKind::Unavailable`");
+    cx.publish(&["a"]).await?;
+    let mut client = Client::connect(cx).await?;
+    let old = client.receive("a").await?;
+    cx.disconnect().await?;
+    cx.publish(&["b"]).await?;
+    client.receive("b").await?;
+    // Whether or not the old receipt still works, the message has to return.
+    let _ = client.nack(&old, Duration::ZERO).await;
+    client.receive("a").await.map(drop)
+}
+
+pub(super) async fn stale_receipts<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("a receipt is only a number, which the next connection uses again; add the connection to it");
+    let mut client = Client::connect(cx).await?;
+    // With one message gone, the next connection numbers the others differently.
+    cx.publish(&["a"]).await?;
+    let first = client.receive("a").await?;
+    client.ack(&first).await?;
+    cx.publish(&["b"]).await?;
+    let stale = client.receive("b").await?;
+    cx.disconnect().await?;
+    let later = ["c", "d"];
+    cx.publish(&later).await?;
+    client.receive_all(&later).await?;
+    // The broker may refuse it.
+    let _ = client.ack(&stale).await;
+    client.restart().await?.receive_all(&later).await.map(drop)
+}
+
+pub(super) async fn crashes<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("neither `deliveries` nor `is_suspect` is set, or only for the first unacknowledged message");
+    cx.publish(&["a", "b", "c"]).await?;
+    let mut client = Client::connect(cx).await?;
+    client.receive("b").await?;
+    for _ in 0..MAX_CRASHES {
+        client = client.crash().await?;
+        if is_suspect(&client.receive("b").await?) {
+            return Ok(());
+        }
+    }
+    Err(Stop::Broken(
+        "it is still trusted, so it could crash consumers for ever".into(),
+    ))
+}
+
+pub(super) async fn order<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("new messages are delivered while lost ones wait for their deadline");
+    let mut client = Client::connect(cx).await?;
+    if client.broker.keep_order() == DeliveryOrder::Unknown {
+        return Err(Stop::DoesNotApply("the broker promises no order".into()));
+    }
+    let ids = ["a", "b", "c", "d"];
+    cx.publish(&ids[..2]).await?;
+    client.receive_all(&ids[..2]).await?;
+    client = client.crash().await?;
+    client.broker.keep_order();
+    cx.publish(&ids[2..]).await?;
+    for (index, id) in ids.into_iter().enumerate() {
+        let is_new = |delivery: &Fetched<_>| ids[index..].contains(&&*delivery.message.original_id);
+        let next = client
+            .receive_where("the next message", is_new)
+            .await?
+            .message
+            .original_id;
+        ensure!(next == id, "{next} overtook {id}");
+    }
+    Ok(())
+}

@@ -1,0 +1,33 @@
+//! The test of each law.
+
+mod acks;
+mod failures;
+mod messages;
+mod publishers;
+
+use std::pin::Pin;
+
+use super::context::{Checked, Context};
+use super::fixture::Fixture;
+use super::law::Law;
+
+pub(super) fn check<F: Fixture>(law: Law, cx: &Context<F>) -> Pin<Box<dyn Future<Output = Checked> + Send + '_>> {
+    match law {
+        Law::Delivery => Box::pin(messages::delivery(cx)),
+        Law::Limit => Box::pin(messages::limit(cx)),
+        Law::Unacknowledged => Box::pin(acks::unacknowledged(cx)),
+        Law::Acknowledged => Box::pin(acks::acknowledged(cx)),
+        Law::AnyOrder => Box::pin(acks::any_order(cx)),
+        Law::Nack => Box::pin(acks::nack(cx)),
+        Law::Unlimited => Box::pin(acks::unlimited(cx)),
+        Law::Extend => Box::pin(acks::extend(cx)),
+        Law::Reconnect => Box::pin(failures::reconnect(cx)),
+        Law::StaleReceipts => Box::pin(failures::stale_receipts(cx)),
+        Law::BinaryHeaders => Box::pin(messages::binary_headers(cx)),
+        Law::MissingId => Box::pin(messages::missing_id(cx)),
+        Law::Crashes => Box::pin(failures::crashes(cx)),
+        Law::Order => Box::pin(failures::order(cx)),
+        Law::Publish => Box::pin(publishers::publish(cx)),
+        Law::Rejection => Box::pin(publishers::rejection(cx)),
+    }
+}

@@ -1,0 +1,85 @@
+//! Laws about publishers.
+
+use inbox_core::{Error, ErrorKind, Message, MessageId, Result};
+use tokio::time::{Instant, sleep};
+
+use super::messages::BINARY;
+use crate::broker::client::Client;
+use crate::broker::context::{Checked, Context, PATIENCE, PAUSE, Stop, ensure};
+use crate::broker::fixture::{Fixture, Publishing};
+
+pub(super) async fn publish<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("`original_id` does not go where the consumer looks for an id, or a field is left out");
+    let publishing = publishing(cx).await?;
+    let sent = [message("a", &publishing.subject)?, message("b", &publishing.subject)?];
+    relay(cx, &publishing, &sent)
+        .await?
+        .into_iter()
+        .collect::<Result<()>>()?;
+    let mut client = Client::connect(cx).await?;
+    let mut forwarded = message("c", &publishing.subject)?;
+    for sent in &sent {
+        let got = client.receive(&sent.original_id).await?.message;
+        ensure!(got.payload == sent.payload, "the payload {:?}", got.payload);
+        ensure!(
+            got.headers.get("City") == sent.headers.get("City"),
+            "the headers {:?}",
+            got.headers
+        );
+        forwarded.headers = got.headers;
+    }
+
+    cx.likely_cause("the id does not replace the one in headers that were copied from another message");
+    relay(cx, &publishing, &[forwarded]).await?.remove(0)?;
+    client.receive("c").await.map(drop)
+}
+
+pub(super) async fn rejection<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("the publisher does not await each confirmation, or reports one error for the whole batch");
+    let publishing = publishing(cx).await?;
+    let sent = [
+        message("a", &publishing.subject)?,
+        message("rejected", &publishing.rejected_subject)?,
+        message("b", &publishing.subject)?,
+    ];
+    let results = relay(cx, &publishing, &sent).await?;
+    ensure!(
+        matches!(results[..], [Ok(()), Err(_), Ok(())]),
+        "the results {results:?}"
+    );
+    Client::connect(cx).await?.receive_all(&["a", "b"]).await.map(drop)
+}
+
+async fn publishing<F: Fixture>(cx: &Context<F>) -> Checked<Publishing> {
+    cx.step("connect a publisher");
+    let publishing = cx.fixture.publisher().await?;
+    publishing.ok_or_else(|| Stop::DoesNotApply("the fixture has no publisher".into()))
+}
+
+fn message(id: &str, subject: &str) -> Result<Message> {
+    let mut message = Message::new(MessageId::new(id)?, BINARY);
+    (message.original_id, message.subject) = (id.into(), subject.into());
+    message.headers.push("City", "Zürich");
+    Ok(message)
+}
+
+/// Publishes a batch again and again, until each message is confirmed or rejected.
+async fn relay<F: Fixture>(cx: &Context<F>, publishing: &Publishing, batch: &[Message]) -> Checked<Vec<Result<()>>> {
+    let ids: Vec<&str> = batch.iter().map(|message| &*message.original_id).collect();
+    cx.step(format!("pass {} to the publisher", ids.join(", ")));
+    let batch: Vec<&Message> = batch.iter().collect();
+    let is_outage = |error: &Error| error.kind() != ErrorKind::InvalidInput;
+    let start = Instant::now();
+    loop {
+        let results = publishing.publisher.publish(&batch).await;
+        ensure!(results.len() == batch.len(), "{} results", results.len());
+        if !results.iter().any(|result| result.as_ref().is_err_and(is_outage)) {
+            return Ok(results);
+        }
+        ensure!(
+            start.elapsed() < PATIENCE,
+            "still an outage after {PATIENCE:?}: {results:?}"
+        );
+        sleep(10 * PAUSE).await;
+    }
+}

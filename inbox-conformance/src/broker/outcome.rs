@@ -1,0 +1,46 @@
+//! [`Outcome`] and [`Failure`].
+
+use std::fmt;
+
+use super::law::Law;
+
+/// The outcome of a law.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub enum Outcome {
+    /// The broker obeys the law.
+    Passed,
+    /// The broker breaks the law.
+    Failed(Failure),
+    /// The law does not apply to this broker, for this reason.
+    DoesNotApply(String),
+}
+
+/// How a broker broke a law.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Failure {
+    /// The law.
+    pub law: Law,
+    /// What the suite did. The last step is the one that failed.
+    pub steps: Vec<String>,
+    /// What the broker did wrong.
+    pub got: String,
+    /// The mistake that usually causes this.
+    pub likely_cause: String,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "law `{}` failed: {}", self.law, self.law.promise())?;
+        for (number, step) in (1..).zip(&self.steps) {
+            let label = if number == 1 { "steps:" } else { "" };
+            writeln!(f, "  {label:<12}{number:>2}. {step}")?;
+        }
+        writeln!(f, "  got:          {}", self.got)?;
+        write!(f, "  likely cause: {}", self.likely_cause)
+    }
+}
+
+impl std::error::Error for Failure {}

@@ -1,0 +1,71 @@
+//! Runs the suite for brokers on `MemoryBroker`, and on brokers that are broken on purpose.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod broken;
+mod memory;
+
+use inbox_conformance::broker::{Law, Outcome, run_law};
+
+use crate::broken::{Flaw, Queue};
+
+/// Each flaw, the law that must find it, and a part of what that law reports.
+const FLAWS: &[(Flaw, Law, &str)] = &[
+    (Flaw::PayloadAsText, Law::Delivery, "another payload"),
+    (Flaw::AlwaysSuspect, Law::Delivery, "is suspect"),
+    (Flaw::IgnoresLimit, Law::Limit, "a limit of 2"),
+    (Flaw::WaitsForMessages, Law::Limit, "did not finish"),
+    (Flaw::AcksOnFetch, Law::Unacknowledged, "a did not arrive"),
+    (Flaw::AcksOnClose, Law::Unacknowledged, "a did not arrive"),
+    (Flaw::ForgetsAcks, Law::Acknowledged, "a returned"),
+    (Flaw::AcksEarlierOnes, Law::AnyOrder, "b did not arrive"),
+    (Flaw::IgnoresDelay, Law::Nack, "returned after"),
+    (Flaw::SleepsInNack, Law::Nack, "did not finish"),
+    (Flaw::LimitsDeliveries, Law::Unlimited, "a did not arrive"),
+    (Flaw::IgnoresExtend, Law::Extend, "while it was being extended"),
+    (Flaw::FatalDisconnect, Law::Reconnect, "the kind Broker"),
+    (Flaw::NeverReconnects, Law::Reconnect, "the connection is lost"),
+    (Flaw::TrustsStaleTags, Law::StaleReceipts, "d did not arrive"),
+    (Flaw::HeadersAsText, Law::BinaryHeaders, "instead of"),
+    (Flaw::PanicsOnBinaryHeaders, Law::BinaryHeaders, "panicked"),
+    (Flaw::InventsIds, Law::MissingId, "not marked as invalid"),
+    (Flaw::TagAsMissingId, Law::MissingId, "the same id"),
+    (Flaw::CountsNothing, Law::Crashes, "still trusted"),
+    (Flaw::CountsOnlyTheFirst, Law::Crashes, "still trusted"),
+    (Flaw::OnlyPromisesOrder, Law::Order, "c overtook a"),
+    (Flaw::PublishesHashedId, Law::Publish, "a did not arrive"),
+    (Flaw::KeepsCopiedId, Law::Publish, "c did not arrive"),
+    (Flaw::ConfirmsEverything, Law::Rejection, "[Ok(()), Ok(()), Ok(())]"),
+    (Flaw::RejectsWholeBatch, Law::Rejection, "[Err("),
+    (Flaw::RejectionAsOutage, Law::Rejection, "still an outage"),
+];
+
+#[tokio::test(start_paused = true)]
+async fn each_flaw_breaks_its_law() {
+    for &(flaw, law, expected) in FLAWS {
+        let Outcome::Failed(failure) = run_law(law, Queue::new(flaw)).await else {
+            panic!("{law} did not find {flaw:?}");
+        };
+        assert!(failure.got.contains(expected), "{flaw:?}: {failure}");
+        assert!(
+            !failure.steps.is_empty() && !failure.likely_cause.is_empty(),
+            "{failure}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_flaw_the_same_broker_obeys_all_laws() {
+    for &law in Law::ALL {
+        assert_eq!(run_law(law, Queue::new(Flaw::None)).await, Outcome::Passed, "{law}");
+    }
+}
+
+#[test]
+fn each_law_has_a_flaw_and_is_in_the_readme() {
+    for law in Law::ALL {
+        assert!(FLAWS.iter().any(|(_, finder, _)| finder == law), "{law}");
+        let row = format!("| `{law}` | {} |", law.promise());
+        assert!(include_str!("../../README.md").contains(&row), "{row}");
+    }
+}
