@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, Lease, Pending, PendingCounts,
-    PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, Take, Transactions,
-    Upkeep,
+    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, KeyQueue, Lease, Pending,
+    PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, Revision,
+    ScanPage, Scanned, SchemaVersion, Take, Transactions, Upkeep,
 };
 
 use crate::{Fixture, Law};
@@ -332,5 +332,26 @@ impl<F: Fixture> Pending for Erased<F> {
 
     async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
         self.inner()?.release_batch(group, leases).await
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        self.inner()?.scan_pending(group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        self.inner()?.change_batch(group, change, messages).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        self.inner()?.repair(repaired).await
+    }
+
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        self.inner()?.queues(group, ordering_key, limit).await
     }
 }

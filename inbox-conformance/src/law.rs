@@ -44,6 +44,9 @@ macro_rules! __each_law {
                                   without a gap.";
             PendingBatches pending_batches "Parking, settling, renewing and releasing a batch does the same as \
                                             one call per message.";
+            Scan scan "A scan returns each pending message once, and a queue names the message that blocks its key.";
+            Changes changes "An operator changes only messages that are still as they were shown.";
+            Repair repair "A repair replaces the content of a message that nobody holds, and keeps its record.";
         }
     };
 }

@@ -227,6 +227,6 @@ pub(crate) fn list(ids: &[MessageId]) -> String {
     format!("[{}]", ids.join(", "))
 }
 
-fn expect_same<T: PartialEq + fmt::Debug>(got: &[T], expected: &[T]) -> Check {
+pub(crate) fn expect_same<T: PartialEq + fmt::Debug>(got: &[T], expected: &[T]) -> Check {
     expect(got == expected, format!("{expected:?}"), format!("{got:?}"))
 }

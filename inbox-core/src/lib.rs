@@ -48,6 +48,7 @@
 //! | effects outside the database | [`Inbox::process_leased`], [`Lease`] |
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
 //! | work for later | [`Inbox::enqueue`], [`NewMessage`] |
+//! | tools for operators | [`PendingFilter`], [`Selection`], [`Inbox::apply`], [`Inbox::repair`], [`input`] |
 //! | unit tests | [`MemoryInbox`] |
 //! | authors of stores | [`InboxStore`], [`Transactions`], [`ClaimIn`], [`Upkeep`], [`Pending`] |
 //! | authors of consumers | [`for_consumers`] |
@@ -56,6 +57,7 @@
 mod deprecated;
 mod error;
 mod inbox;
+pub mod input;
 mod memory;
 mod message;
 mod outcome;
@@ -72,7 +74,9 @@ pub use error::{BoxError, EarlyEnd, Error, ErrorKind, Result};
 pub use inbox::Inbox;
 pub use inbox::answer::Answer;
 pub use inbox::for_consumers;
-pub use inbox::operators::{ErrorCount, GroupStats, RetryOutcome};
+pub use inbox::operators::{
+    BlockedKey, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Scan, Selection, Snapshot,
+};
 pub use inbox::process::batch::{BatchOptions, BatchResult, FailedAt};
 pub use inbox::process::handler_error::boxed;
 pub use memory::{MemoryInbox, MemoryTx};
@@ -88,7 +92,9 @@ pub use store::claim::{Claim, InFlight, Processed, WaitPolicy};
 pub use store::enqueue::{EnqueueIn, Enqueued, NewMessage};
 pub use store::health::{Finding, Health, Severity, try_tables};
 pub use store::ordering_key::stored_ordering_key;
-pub use store::pending::{Acquired, Pending, PendingCounts, PendingMessage, PendingState, Take};
+pub use store::pending::message::{PendingCounts, PendingMessage, PendingState};
+pub use store::pending::operators::{KeyQueue, PendingChange, Revision, ScanPage, Scanned};
+pub use store::pending::{Acquired, Pending, Take};
 pub use store::schema::{SchemaVersion, SetupProgress};
 pub use store::ticks::{duration_to_micros, duration_to_ticks, from_ticks, to_ticks};
 pub use store::upkeep::{Purge, Purged, Record, RecordCounts, Upkeep};

@@ -5,12 +5,12 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, Pending, PendingCounts,
-    PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, SetupProgress, Severity,
-    Transactions, Upkeep, async_trait,
+    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, Pending, PendingChange,
+    PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, Revision, ScanPage,
+    Scanned, SchemaVersion, SetupProgress, Severity, Transactions, Upkeep, async_trait,
 };
 
-use crate::record::MICROSECOND;
+use crate::pending::operators;
 use crate::shards::Shards;
 use crate::store::RedisInbox;
 use crate::tx::RedisTx;
@@ -224,18 +224,7 @@ impl Pending for Shards {
         after: Option<&PendingMessage>,
         limit: u32,
     ) -> Result<Vec<PendingMessage>> {
-        // A time is unique only within a shard. So ask for the time of `after` too, which adds one message at most.
-        let mut start = after.cloned();
-        if let Some(start) = &mut start {
-            start.created_at -= MICROSECOND;
-        }
-        let pages = self.each(|store| store.list_pending(group, state, start.as_ref(), limit.saturating_add(1)));
-        let mut page = pages.await?.concat();
-        let position = |pending: &PendingMessage| (pending.created_at, pending.message.id);
-        page.retain(|pending| Some(position(pending)) > after.map(position));
-        page.sort_by_key(position);
-        page.truncate(limit as usize);
-        Ok(page)
+        operators::list_pending(self.stores(), group, state, after, limit).await
     }
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
@@ -251,5 +240,22 @@ impl Pending for Shards {
             sum.oldest_dead = sum.oldest_dead.into_iter().chain(counts.oldest_dead).min();
         }
         Ok(sum)
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        operators::scan_pending(self.stores(), group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        operators::change_batch(self.stores(), group, change, messages).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        operators::repair(self.stores(), repaired).await
     }
 }

@@ -20,6 +20,7 @@ macro_rules! script {
 
 pub(crate) static ACQUIRE: Script = script!("lua/acquire.lua");
 pub(crate) static BLOCKED_KEYS: Script = script!("lua/blocked_keys.lua");
+pub(crate) static CHANGE: Script = script!("lua/change.lua");
 pub(crate) static COUNT: Script = script!("lua/count.lua");
 pub(crate) static DISCARD: Script = script!("lua/discard.lua");
 pub(crate) static EXTEND: Script = script!("lua/extend.lua");
@@ -28,12 +29,13 @@ pub(crate) static FIND: Script = script!("lua/find.lua");
 pub(crate) static FIND_LEASED: Script = script!("lua/find_leased.lua");
 pub(crate) static FORGET: Script = script!("lua/forget.lua");
 pub(crate) static IS_TAKEN: Script = script!("lua/is_taken.lua");
-pub(crate) static LIST: Script = script!("lua/list.lua");
 pub(crate) static MIGRATE: Script = script!("lua/migrate.lua");
 pub(crate) static PARK: Script = script!("lua/park.lua");
 pub(crate) static RELEASE: Script = script!("lua/release.lua");
 pub(crate) static RENEW: Script = script!("lua/renew.lua");
+pub(crate) static REPAIR: Script = script!("lua/repair.lua");
 pub(crate) static RETRY: Script = script!("lua/retry.lua");
+pub(crate) static SCAN: Script = script!("lua/scan.lua");
 pub(crate) static SETTLE: Script = script!("lua/settle.lua");
 pub(crate) static TAKE: Script = script!("lua/take.lua");
 pub(crate) static UNDO_CLAIM: Script = script!("lua/undo_claim.lua");

@@ -6,6 +6,7 @@ use crate::context::{Check, Context};
 mod answers;
 mod bad_input;
 mod batches;
+mod changes;
 mod clock;
 mod dead_letters;
 mod fingerprint;
@@ -19,9 +20,11 @@ mod ordering_keys;
 mod park;
 mod pending_batches;
 mod purge;
+mod repair;
 mod retention;
 mod rollback;
 mod same_transaction;
+mod scan;
 mod settle;
 mod setup;
 mod statistics;
@@ -60,6 +63,9 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::Retention => retention::law(cx).await,
         Law::TakeBatch => take_batch::law(cx).await,
         Law::PendingBatches => pending_batches::law(cx).await,
+        Law::Scan => scan::law(cx).await,
+        Law::Changes => changes::law(cx).await,
+        Law::Repair => repair::law(cx).await,
     }
 }
 
@@ -75,7 +81,10 @@ pub(crate) async fn not_applicable(law: Law, cx: &Context) -> Option<String> {
     if law == Law::Answers {
         return answers::not_applicable(cx).await;
     }
-    let is_about_batches = matches!(law, Law::TakeBatch | Law::PendingBatches);
+    let is_about_batches = matches!(
+        law,
+        Law::TakeBatch | Law::PendingBatches | Law::Scan | Law::Changes | Law::Repair
+    );
     if is_about_batches {
         // What a store cannot do for one message, it cannot do for several.
         let basics = [
@@ -87,6 +96,11 @@ pub(crate) async fn not_applicable(law: Law, cx: &Context) -> Option<String> {
             Law::Leases,
         ];
         if let Some(reason) = basics.into_iter().find_map(|basic| cx.fixture().cannot(basic)) {
+            return Some(reason);
+        }
+    }
+    if law == Law::Repair {
+        if let Some(reason) = repair::not_applicable(cx).await {
             return Some(reason);
         }
     }

@@ -74,6 +74,9 @@ broken_stores! {
     batch_with_stale_tokens: TokensAreNotCompared breaks PendingBatches, "each token";
     batch_parked_over_a_lease: ParkIgnoresLeases breaks PendingBatches, "ignores a lease";
     renewal_that_changes_nothing: RenewalDoesNotExtend breaks PendingBatches, "not every lease is changed";
+    scan_that_repeats: ListRepeatsItsFirstPage breaks Scan, "skips or repeats";
+    change_of_a_later_failure: LookUpOmitsToken breaks Changes, "the token is not compared";
+    repair_with_stale_token: TokensAreNotCompared breaks Repair, "the token is not compared";
     release_that_counts: ReleaseCountsAttempt breaks PendingBatches, "not every lease is changed";
 }
 

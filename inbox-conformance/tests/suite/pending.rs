@@ -119,7 +119,17 @@ impl Pending for Store {
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        self.memory.find_pending(key).await
+        let mut found = self.memory.find_pending(key).await?;
+        if let (Some(found), Mistake::LookUpOmitsToken) = (&mut found, self.mistake) {
+            found.message.token = 0;
+        }
+        Ok(found)
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        let mut repaired = repaired.clone();
+        repaired.message.token = self.token(&repaired.key(), repaired.message.token).await?;
+        self.memory.repair(&repaired).await
     }
 
     async fn list_pending(
@@ -129,6 +139,7 @@ impl Pending for Store {
         after: Option<&PendingMessage>,
         limit: u32,
     ) -> Result<Vec<PendingMessage>> {
+        let after = after.filter(|_| self.mistake != Mistake::ListRepeatsItsFirstPage);
         self.memory.list_pending(group, state, after, limit).await
     }
 

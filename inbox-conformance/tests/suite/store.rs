@@ -53,6 +53,8 @@ pub(crate) enum Mistake {
     IgnoresLimitPerKey,
     ParksWithFirstDelay,
     SettlesBackwards,
+    ListRepeatsItsFirstPage,
+    LookUpOmitsToken,
     RenewalDoesNotExtend,
     ReleaseCountsAttempt,
     KeepsNoPending,

@@ -1,6 +1,7 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
 mod lease;
+mod operators;
 mod ordering;
 mod park;
 mod take;
@@ -10,8 +11,9 @@ use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    Acquired, ConsumerGroup, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
-    Transactions, async_trait, duration_to_micros, from_ticks, stored_ordering_key,
+    Acquired, ConsumerGroup, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
+    Result, Revision, ScanPage, Scanned, Take, Transactions, async_trait, duration_to_micros, from_ticks,
+    stored_ordering_key,
 };
 
 use crate::row::{self, MICROSECOND, ticks};
@@ -144,6 +146,27 @@ impl Pending for MySqlInbox {
             );
         }
         Ok(counts)
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        operators::scan_pending(self, group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        repeat_after_conflict(|| operators::change_batch(self, group, change, messages)).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        repeat_after_conflict(|| operators::repair(self, repaired)).await
+    }
+
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        operators::queues(self, group, ordering_key, limit).await
     }
 }
 

@@ -7,6 +7,7 @@
 //! table, and wait for rows that other transactions have locked.
 
 mod fragments;
+mod operators;
 mod pending;
 mod queue;
 mod records;
@@ -25,6 +26,7 @@ pub(crate) struct Statements {
     pub(crate) schema: schema::Schema,
     pub(crate) records: records::Records,
     pub(crate) pending: pending::Pending,
+    pub(crate) operators: operators::Operators,
     pub(crate) queue: queue::Queue,
 }
 
@@ -35,6 +37,7 @@ impl Statements {
         Self {
             records: records::Records::new(&schema.table, &schema.pending),
             pending: pending::Pending::new(&schema.pending),
+            operators: operators::Operators::new(&schema.pending),
             queue: queue::Queue::new(&schema.pending),
             schema,
         }

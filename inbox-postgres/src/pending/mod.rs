@@ -1,5 +1,6 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
+mod operators;
 mod park;
 mod renew;
 mod row;
@@ -10,8 +11,9 @@ use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    Acquired, ConsumerGroup, InFlight, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result,
-    SchemaVersion, Take, Transactions, async_trait, duration_to_micros,
+    Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
+    PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, Transactions, async_trait,
+    duration_to_micros,
 };
 
 use self::row::{attempt, read, state, stored_key, text, ticks, time};
@@ -187,6 +189,27 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         }
         Ok(counts)
     }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        operators::scan_pending(self, group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        operators::change_batch(self, group, change, messages).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        operators::repair(self, repaired).await
+    }
+
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        operators::queues(self, group, ordering_key, limit).await
+    }
 }
 
 impl<P: Pool> PostgresInbox<P> {
@@ -218,7 +241,18 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Runs a query for operators. Fails if messages may be in tables of another version, where it would miss them.
     async fn inspect(&self, query: Query<'_>) -> Result<Vec<Row>> {
-        let mut tx = self.begin_read_committed().await?;
+        self.inspect_with(&self.shared.read_committed, query).await
+    }
+
+    /// Reads a page from the index that has its order. With statistics from before a backlog, the server would rather
+    /// sort the whole group for each page.
+    async fn inspect_page(&self, query: Query<'_>) -> Result<Vec<Row>> {
+        let setup = format!("{}; SET LOCAL enable_sort = off", self.shared.with_indexes);
+        self.inspect_with(&setup, query).await
+    }
+
+    async fn inspect_with(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
+        let mut tx = self.begin_with(setup).await?;
         if let Some(version) = self
             .version(&mut tx)
             .await?

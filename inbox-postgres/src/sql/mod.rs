@@ -3,6 +3,7 @@
 mod claim;
 mod fragments;
 mod names;
+mod operators;
 mod pending;
 mod schema;
 mod take;
@@ -23,6 +24,7 @@ pub(crate) struct Statements {
     pub(crate) names: Names,
     pub(crate) claim: claim::ClaimSql,
     pub(crate) pending: pending::PendingSql,
+    pub(crate) operators: operators::OperatorsSql,
     pub(crate) take: take::TakeSql,
     pub(crate) schema: schema::SchemaSql,
     pub(crate) upkeep: upkeep::UpkeepSql,
@@ -33,6 +35,7 @@ impl Statements {
         Self {
             claim: claim::ClaimSql::new(&names),
             pending: pending::PendingSql::new(&names),
+            operators: operators::OperatorsSql::new(&names),
             take: take::TakeSql::new(&names),
             schema: schema::SchemaSql::new(&names, partitions),
             upkeep: upkeep::UpkeepSql::new(&names),

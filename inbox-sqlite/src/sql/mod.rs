@@ -2,6 +2,7 @@
 
 mod claim;
 pub(crate) mod names;
+mod operators;
 mod pending;
 pub(crate) mod schema;
 mod upkeep;
@@ -19,6 +20,7 @@ pub(crate) struct Statements {
     pub(crate) names: Names,
     pub(crate) claims: claim::Claims,
     pub(crate) pending: pending::Pending,
+    pub(crate) operators: operators::Operators,
     pub(crate) take: pending::Take,
     pub(crate) upkeep: upkeep::Upkeep,
     /// Separate from `purge_all`, because SQLite uses the index only if the condition always compares the group.
@@ -32,6 +34,7 @@ impl Statements {
         Self {
             claims: claim::Claims::new(&names),
             pending: pending::Pending::new(&names),
+            operators: operators::Operators::new(&names),
             take: pending::Take::new(&names),
             upkeep: upkeep::Upkeep::new(&names),
             purge_group: upkeep::Purge::new(&names, "consumer_group = ?1"),

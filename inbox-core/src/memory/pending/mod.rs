@@ -1,13 +1,15 @@
 //! The implementation of [`Pending`] for [`MemoryInbox`].
 
+mod operators;
+
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
 use super::{MemoryInbox, NO_TX, State, TxNumber};
 use crate::{
-    Acquired, ConsumerGroup, Headers, InFlight, Key, Message, Pending, PendingCounts, PendingMessage, PendingState,
-    Processed, Result, Take,
+    Acquired, ConsumerGroup, InFlight, Key, Message, Pending, PendingChange, PendingCounts, PendingMessage,
+    PendingState, Processed, Result, Revision, ScanPage, Scanned, Take,
 };
 
 /// A pending message.
@@ -263,34 +265,14 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
 
     async fn retry(&self, key: &Key) -> Result<bool> {
         self.wait_for(NO_TX, |state| {
-            let now = state.now();
-            let Some(row) = state.pending.get_mut(key).filter(|row| !row.is_held()) else {
-                return Ok(false);
-            };
-            if let Some(holder) = row.locked_by {
-                return Err(holder);
-            }
-            row.message.state = PendingState::Waiting;
-            row.message.message.attempt = 0;
-            row.message.available_at = Some(now);
-            Ok(true)
+            Ok(state.change(key, PendingChange::Retry, |_| true)?.is_some())
         })
         .await
     }
 
     async fn discard(&self, key: &Key) -> Result<bool> {
         self.wait_for(NO_TX, |state| {
-            let now = state.now();
-            let row = state.pending.get_mut(key);
-            let Some(row) = row.filter(|row| !row.is_held() && !row.is_discarded()) else {
-                return Ok(false);
-            };
-            if let Some(holder) = row.locked_by {
-                return Err(holder);
-            }
-            row.message.state = PendingState::Discarded;
-            row.message.available_at = Some(now);
-            Ok(true)
+            Ok(state.change(key, PendingChange::Discard, |_| true)?.is_some())
         })
         .await
     }
@@ -319,12 +301,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             .collect();
         page.sort_by_key(|message| position(message));
         page.truncate(limit as usize);
-        let without_content = |message: &PendingMessage| {
-            let mut message = message.clone();
-            (message.message.headers, message.message.payload) = (Headers::new(), Vec::new());
-            message
-        };
-        Ok(page.into_iter().map(without_content).collect())
+        Ok(page.into_iter().map(operators::without_content).collect())
     }
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
@@ -337,6 +314,23 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             counts.set(state, created.len() as u64, created.iter().min().copied());
         }
         Ok(counts)
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        Ok(self.shared.lock().scan(group, page))
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        operators::change_batch(self, group, change, messages).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        operators::repair(self, repaired).await
     }
 }
 

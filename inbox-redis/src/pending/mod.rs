@@ -23,11 +23,14 @@
 //! Transactions watch the hash. Renewing a lease does not change it, because only a sorted set contains the
 //! lease's end.
 
+pub(crate) mod operators;
+
+use std::slice;
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::{
-    Acquired, ConsumerGroup, Error, ErrorKind, InFlight, Key, Lease, MessageId, Pending, PendingCounts, PendingMessage,
-    PendingState, Result, Take, async_trait, from_ticks, to_ticks,
+    Acquired, ConsumerGroup, Error, ErrorKind, InFlight, Key, Lease, MessageId, Pending, PendingChange, PendingCounts,
+    PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait, from_ticks,
 };
 use redis::{FromRedisValue, cmd};
 
@@ -216,22 +219,7 @@ impl Pending for RedisInbox {
         after: Option<&PendingMessage>,
         limit: u32,
     ) -> Result<Vec<PendingMessage>> {
-        const STEP: usize = 200;
-        self.schema.require_no_old_letters(&self.shared, group).await?;
-        let limit = limit as usize;
-        let set = state.map_or("created".into(), |state| format!("created-{}", state.as_str()));
-        let mut after = after.map_or(0, |after| to_ticks(after.created_at, MICROSECOND));
-        let mut page = Vec::new();
-        while page.len() < limit {
-            let step = STEP.min(limit - page.len());
-            let look = self.shared.script(&script::LIST, group).arg((&set, after, step));
-            let step: Vec<Fields> = self.shared.call(&look, "list pending messages").await?;
-            let step = message::read_all(group, &step)?;
-            let Some(last) = step.last() else { break };
-            after = to_ticks(last.created_at, MICROSECOND);
-            page.extend(step);
-        }
-        Ok(page)
+        operators::list_pending(slice::from_ref(self), group, state, after, limit).await
     }
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
@@ -246,6 +234,23 @@ impl Pending for RedisInbox {
             counts.set(state, number, oldest.and_then(|oldest| from_ticks(oldest, MICROSECOND)));
         }
         Ok(counts)
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        operators::scan_pending(slice::from_ref(self), group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        operators::change_batch(slice::from_ref(self), group, change, messages).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        operators::repair(slice::from_ref(self), repaired).await
     }
 }
 
@@ -278,8 +283,17 @@ impl RedisInbox {
     ///
     /// Taking, renewing, failing and releasing do not wait. If a failover loses them, the message is only taken again.
     pub(crate) async fn change_durably<T: FromRedisValue>(&self, key: &Key, change: &Call) -> Result<T> {
-        self.schema.require_no_old_letters(&self.shared, key.group()).await?;
-        self.shared.finish_undos(key.group(), &[key.id()]).await?;
+        self.change_all_durably(key.group(), &[key.id()], change).await
+    }
+
+    async fn change_all_durably<T: FromRedisValue>(
+        &self,
+        group: &ConsumerGroup,
+        ids: &[MessageId],
+        change: &Call,
+    ) -> Result<T> {
+        self.schema.require_no_old_letters(&self.shared, group).await?;
+        self.shared.finish_undos(group, ids).await?;
         let mut connection = self.shared.connection().await?;
         let reply = connection.call(None, change, "change a message").await?;
         self.shared.confirm(&mut connection).await?;
@@ -292,7 +306,7 @@ impl RedisInbox {
         const MEGABYTE: usize = 1 << 20;
         let largest = messages
             .iter()
-            .map(|(pending, _)| pending.message.payload.len())
+            .map(|(pending, _)| largest_field(pending))
             .max()
             .unwrap_or(0);
         if largest < MEGABYTE {
@@ -317,4 +331,12 @@ impl RedisInbox {
 /// Returns a lease for the batch methods, which ignore the attempt.
 const fn lease_of(id: MessageId, token: i64) -> Lease {
     Lease { id, token, attempt: 0 }
+}
+
+/// Returns the size of the payload, or that of the headers if they contain a larger original payload.
+fn largest_field(pending: &PendingMessage) -> usize {
+    let headers = pending
+        .original_payload()
+        .map_or(0, |_| pending.message.headers.to_json().len());
+    headers.max(pending.message.payload.len())
 }

@@ -1,11 +1,13 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
+mod operators;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, ConsumerGroup, InFlight, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result,
-    SchemaVersion, Take, async_trait, from_ticks, to_ticks,
+    Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
+    PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, async_trait, from_ticks, to_ticks,
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
 
@@ -214,6 +216,27 @@ impl Pending for SqliteInbox {
             counts.set(state, count.unsigned_abs(), from_ticks(oldest, MILLISECOND));
         }
         Ok(counts)
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        operators::scan_pending(self, group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        operators::change_batch(self, group, change, messages).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        operators::repair(self, repaired).await
+    }
+
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        operators::queues(self, group, ordering_key, limit).await
     }
 }
 

@@ -1,10 +1,17 @@
 //! [`Pending`], the optional part of a store for retries, dead letters and leases.
 
-use std::time::{Duration, SystemTime};
+mod defaults;
+pub(crate) mod message;
+pub(crate) mod operators;
+
+use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{ConsumerGroup, InFlight, InboxStore, Key, Lease, Message, Processed, Result};
+use crate::{
+    ConsumerGroup, InFlight, InboxStore, Key, KeyQueue, Lease, PendingChange, PendingCounts, PendingMessage,
+    PendingState, Processed, Result, Revision, ScanPage, Scanned,
+};
 
 /// The optional part of a store that keeps messages which still need work: retries, dead letters and leases.
 ///
@@ -256,6 +263,65 @@ pub trait Pending: InboxStore {
         }
         Ok(released)
     }
+
+    /// Returns the next messages of a group, in the order in which they were parked. Returns fewer than
+    /// [`ScanPage::limit`] only if there are no more.
+    ///
+    /// Reading all pages should take time in proportion to the number of messages. The default implementation calls
+    /// [`list_pending`](Self::list_pending), so it has that order, and returns no message whole.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        defaults::scan_pending(self, group, page).await
+    }
+
+    /// Changes those of some distinct messages that still [match](Revision::matches) their revision. Returns for each
+    /// whether it was changed. Keeps their tokens, and does not wait for messages that consumers are processing.
+    ///
+    /// The caller passes only states that the change [starts from](PendingChange::starts_from). The default
+    /// implementation compares and changes each message in two steps. Stores should do both in one.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported)
+    /// for [`PendingChange::Restore`].
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        defaults::change_batch(self, group, change, messages).await
+    }
+
+    /// Replaces the headers and the payload of a message, increases its token and [retries](Self::retry) it, in one step.
+    /// Its record, and its position among the messages with its ordering key, stay.
+    ///
+    /// Returns `false` and changes nothing unless the stored message has the state and the token of `repaired`. The
+    /// caller passes only waiting, dead and discarded messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`park`](Self::park). The default implementation returns
+    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        let _ = repaired;
+        Err(defaults::unsupported("replace a payload"))
+    }
+
+    /// Returns the `limit` longest queues that have at least two messages, the longest first. If `ordering_key` is
+    /// given, looks only at its queue.
+    ///
+    /// The default implementation [scans](Self::scan_pending) the waiting and running messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        defaults::queues(self, group, ordering_key, limit).await
+    }
 }
 
 /// Says how many messages [`Pending::take_batch`] leases, and for how long.
@@ -288,84 +354,6 @@ impl Take {
     }
 }
 
-/// A message that still needs work, such as a retry or a dead letter.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PendingMessage {
-    /// The consumer group.
-    pub group: ConsumerGroup,
-    /// The message. In the state [`Leased`](PendingState::Leased), only its id, attempt and token are set.
-    pub message: Message,
-    /// The state of the message.
-    pub state: PendingState,
-    /// Messages with the same ordering key are processed in order.
-    pub ordering_key: Option<String>,
-    /// The error of the last failed attempt, with its causes. Empty if no attempt has failed.
-    pub error: String,
-    /// When the store created this pending message, by the store's clock. [`Pending::park`] sets it.
-    pub created_at: SystemTime,
-    /// When the next attempt is due, when the current lease expires, or when the message was discarded, by the store's
-    /// clock. `None` for a dead letter. [`Pending::park`] sets it.
-    pub available_at: Option<SystemTime>,
-}
-
-impl PendingMessage {
-    /// Creates a pending message to [park](Pending::park) in this state.
-    pub const fn new(group: ConsumerGroup, message: Message, state: PendingState) -> Self {
-        Self {
-            group,
-            message,
-            state,
-            ordering_key: None,
-            error: String::new(),
-            created_at: SystemTime::UNIX_EPOCH,
-            available_at: None,
-        }
-    }
-
-    /// Returns the consumer group and the message id.
-    pub fn key(&self) -> Key {
-        Key::new(self.group.clone(), self.message.id)
-    }
-}
-
-/// The state of a [`PendingMessage`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum PendingState {
-    /// The next attempt starts when the message is due.
-    Waiting,
-    /// A consumer is processing the message. If the lease has expired, that consumer was interrupted.
-    Running,
-    /// A dead letter: nobody retries it automatically.
-    Dead,
-    /// An operator discarded the message. Consumers do not process it, and redeliveries are duplicates. It can be retried
-    /// until a purge deletes it together with its record.
-    Discarded,
-    /// A consumer has a lease on a message that the broker still has.
-    Leased,
-}
-
-impl PendingState {
-    /// All states.
-    pub const ALL: [Self; 5] = [Self::Waiting, Self::Running, Self::Dead, Self::Discarded, Self::Leased];
-
-    /// Returns the name of the state in stores: `waiting`, `running`, `dead`, `discarded` or `leased`.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Waiting => "waiting",
-            Self::Running => "running",
-            Self::Dead => "dead",
-            Self::Discarded => "discarded",
-            Self::Leased => "leased",
-        }
-    }
-
-    /// Returns the state with this name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|state| state.as_str() == name)
-    }
-}
-
 /// The result of [`Pending::acquire`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "process the message only under the lease"]
@@ -376,40 +364,4 @@ pub enum Acquired {
     Duplicate(Processed),
     /// Someone else holds a lease on the message, or the next attempt is not due yet. Do not acknowledge the message.
     InFlight(InFlight),
-}
-
-/// The numbers of pending messages of a group, by state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub struct PendingCounts {
-    /// Messages in the state [`Waiting`](PendingState::Waiting).
-    pub waiting: u64,
-    /// Messages in the state [`Running`](PendingState::Running).
-    pub running: u64,
-    /// Dead letters.
-    pub dead: u64,
-    /// Messages in the state [`Discarded`](PendingState::Discarded).
-    pub discarded: u64,
-    /// Messages in the state [`Leased`](PendingState::Leased).
-    pub leased: u64,
-    /// When the store created the oldest waiting message.
-    pub oldest_waiting: Option<SystemTime>,
-    /// When the store created the oldest running message.
-    pub oldest_running: Option<SystemTime>,
-    /// When the store created the oldest dead letter.
-    pub oldest_dead: Option<SystemTime>,
-}
-
-impl PendingCounts {
-    /// Sets the number of messages in `state`, and when the oldest of them was created. Ignores that time if there is
-    /// no field for it.
-    pub const fn set(&mut self, state: PendingState, count: u64, oldest: Option<SystemTime>) {
-        match state {
-            PendingState::Waiting => (self.waiting, self.oldest_waiting) = (count, oldest),
-            PendingState::Running => (self.running, self.oldest_running) = (count, oldest),
-            PendingState::Dead => (self.dead, self.oldest_dead) = (count, oldest),
-            PendingState::Discarded => self.discarded = count,
-            PendingState::Leased => self.leased = count,
-        }
-    }
 }

@@ -1,0 +1,98 @@
+//! Changes many messages: first select them, then apply the change.
+
+use std::collections::HashSet;
+
+use super::selection::{Selected, Selection};
+use crate::{Inbox, MessageId, Pending, PendingChange, PendingFilter, Result, Revision};
+
+/// The most messages that one transaction changes. Consumers may have to wait for it.
+const LARGEST_BATCH: usize = 1_000;
+
+/// Methods for operators, to change many messages.
+impl<S: Pending> Inbox<S> {
+    /// Selects the messages that match now. Changes nothing, so this is also the dry run of a change.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scan::next`](crate::Scan::next).
+    pub async fn select(&self, filter: &PendingFilter) -> Result<Selection> {
+        let (mut scan, mut selected) = (self.scan(filter), Vec::new());
+        while let Some(pending) = scan.next().await? {
+            selected.push(Selected::new(&pending));
+        }
+        Ok(Selection(selected))
+    }
+
+    /// Selects those of these messages that are pending, each once, the oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::find_pending`].
+    pub async fn select_ids(&self, ids: &[MessageId]) -> Result<Selection> {
+        let (mut seen, mut selected) = (HashSet::new(), Vec::new());
+        for &id in ids {
+            if seen.insert(id) {
+                selected.extend(self.find_pending(id).await?.as_ref().map(Selected::new));
+            }
+        }
+        selected.sort_by_key(|selected| selected.created_at);
+        Ok(Selection(selected))
+    }
+
+    /// Changes the selected messages, and no others. Returns those that were changed, so applying
+    /// [`Restore`](PendingChange::Restore) to the result undoes a discard.
+    ///
+    /// Skips messages whose state has changed since they were selected, and dead letters that have run again. A retry
+    /// also skips those that [may have effects](Selection::may_have_effects).
+    ///
+    /// Commits batches of at most 1,000 messages in the order of the selection. After each, logs a line with the changed
+    /// ids, and passes them to `progress`. If the call fails or is cancelled, earlier batches stay changed, and the current
+    /// one may be. It is safe to apply the selection again.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::change_batch`].
+    pub async fn apply(
+        &self,
+        change: PendingChange,
+        selection: &Selection,
+        mut progress: impl FnMut(&[MessageId]),
+    ) -> Result<Selection> {
+        let mut changed = Vec::new();
+        // Batches start small, so that progress and errors show at once.
+        let (mut rest, mut size) = (&selection.0[..], 1);
+        while !rest.is_empty() {
+            let (batch, later) = rest.split_at(size.min(rest.len()));
+            let batch = self.apply_batch(change, batch).await?;
+            let ids = batch.ids();
+            if !ids.is_empty() {
+                tracing::info!(
+                    group = %self.group(),
+                    change = change.as_str(),
+                    count = ids.len(),
+                    message_ids = ?ids.iter().map(MessageId::as_uuid).collect::<Vec<_>>(),
+                    "an operator changed messages"
+                );
+            }
+            progress(&ids);
+            changed.extend(batch.0);
+            (rest, size) = (later, LARGEST_BATCH.min(10 * size));
+        }
+        Ok(Selection(changed))
+    }
+
+    async fn apply_batch(&self, change: PendingChange, batch: &[Selected]) -> Result<Selection> {
+        let mut batch = batch.to_vec();
+        batch.retain(|selected| {
+            let could_repeat = change == PendingChange::Retry && selected.may_have_effects;
+            change.starts_from(selected.revision.state) && !could_repeat
+        });
+        let revisions: Vec<Revision> = batch.iter().map(|selected| selected.revision).collect();
+        let answers = self.store.change_batch(self.group(), change, &revisions).await?;
+        let changed = batch.into_iter().zip(answers).filter_map(|(mut selected, is_changed)| {
+            selected.revision.state = change.result();
+            is_changed.then_some(selected)
+        });
+        Ok(Selection(changed.collect()))
+    }
+}

@@ -1,0 +1,52 @@
+//! A pending message as a line of JSON.
+
+use std::fmt::Write;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+
+use crate::PendingMessage;
+use crate::input::printable;
+
+impl PendingMessage {
+    /// Returns the whole message as a JSON object on one line, without control characters.
+    ///
+    /// The fields are `id`, `message_id` (the producer's text), `group`, `state`, `attempts`, `error`, `subject`, `origin`,
+    /// `ordering_key`, `published_at`, `created_at`, `available_at`, `headers` (pairs of name and value), `payload` and
+    /// `original_payload`. Payloads and header values are strings if they are UTF-8, and otherwise objects such as
+    /// `{"base64":"/w=="}`. Times follow RFC 3339. Missing values are `null`.
+    pub fn to_json(&self) -> String {
+        let (message, original) = (&self.message, self.original_payload());
+        let headers = message.headers.iter();
+        let headers = headers.filter(|(name, _)| original.is_none() || *name != Self::ORIGINAL_PAYLOAD_HEADER);
+        let json = json!({
+            "id": message.id.to_string(),
+            "message_id": message.original_id,
+            "group": self.group.as_str(),
+            "state": self.state.as_str(),
+            "attempts": message.attempt,
+            "error": self.error,
+            "subject": message.subject,
+            "origin": message.origin,
+            "ordering_key": self.ordering_key,
+            "published_at": message.published_at.and_then(time),
+            "created_at": time(self.created_at),
+            "available_at": self.available_at.and_then(time),
+            "headers": headers.map(|(name, value)| (name, bytes(value))).collect::<Vec<_>>(),
+            "payload": bytes(&message.payload),
+            "original_payload": original.map(bytes),
+        });
+        printable(&json.to_string())
+    }
+}
+
+fn bytes(bytes: &[u8]) -> Value {
+    std::str::from_utf8(bytes).map_or_else(|_| json!({"base64": BASE64_STANDARD.encode(bytes)}), Value::from)
+}
+
+/// Returns `None` before 1970 and after 9999, which humantime cannot print.
+fn time(time: SystemTime) -> Option<String> {
+    let mut text = String::new();
+    (time >= UNIX_EPOCH && write!(text, "{}", humantime::format_rfc3339_micros(time)).is_ok()).then_some(text)
+}

@@ -1,0 +1,162 @@
+//! [`PendingFilter`]. It is evaluated here and not in the stores, so it means the same for all of them.
+
+use std::ops::Range;
+use std::time::SystemTime;
+
+use super::error_text::without_ids;
+use crate::input::printable;
+use crate::{PendingMessage, PendingState, stored_ordering_key};
+
+/// Says which pending messages to list, count, change or export. A message must meet all conditions that are set.
+///
+/// ```
+/// # use inbox_core::{Inbox, MemoryInbox, PendingChange, PendingFilter, PendingState};
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+/// # let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
+/// let filter = PendingFilter::new().state(PendingState::Dead).text("A-1042");
+/// let selection = inbox.select(&filter).await?;
+/// println!("retrying {} messages", selection.len());
+/// inbox.apply(PendingChange::Retry, &selection, |_| {}).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct PendingFilter {
+    /// The message has one of these states. Empty for any state.
+    pub states: Vec<PendingState>,
+    /// Its error has exactly this [pattern](PendingMessage::error_pattern).
+    pub error_group: Option<String>,
+    /// Its error contains this text, or has it as its pattern.
+    pub error: Option<String>,
+    /// It has exactly this subject.
+    pub subject: Option<String>,
+    /// It has exactly this ordering key.
+    pub ordering_key: Option<String>,
+    /// It was [created](PendingMessage::created_at) at this time or later.
+    pub since: Option<SystemTime>,
+    /// It was created before this time.
+    pub until: Option<SystemTime>,
+    /// It was discarded in this period, by the store's clock.
+    pub discarded_at: Option<Range<SystemTime>>,
+    /// Its id, error or payload contains this text, in upper or lower case. No character has a special meaning.
+    pub text: Option<String>,
+}
+
+impl PendingFilter {
+    /// Creates a filter that all pending messages match.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds one of the [`states`](Self::states).
+    #[must_use]
+    pub fn state(mut self, state: PendingState) -> Self {
+        self.states.push(state);
+        self
+    }
+
+    /// Sets [`error_group`](field@Self::error_group).
+    #[must_use]
+    pub fn error_group(mut self, error_group: impl Into<String>) -> Self {
+        self.error_group = Some(error_group.into());
+        self
+    }
+
+    /// Sets [`error`](field@Self::error).
+    #[must_use]
+    pub fn error(mut self, error: impl Into<String>) -> Self {
+        self.error = Some(error.into());
+        self
+    }
+
+    /// Sets [`subject`](field@Self::subject).
+    #[must_use]
+    pub fn subject(mut self, subject: impl Into<String>) -> Self {
+        self.subject = Some(subject.into());
+        self
+    }
+
+    /// Sets [`ordering_key`](field@Self::ordering_key).
+    #[must_use]
+    pub fn ordering_key(mut self, ordering_key: impl Into<String>) -> Self {
+        self.ordering_key = Some(ordering_key.into());
+        self
+    }
+
+    /// Sets [`since`](field@Self::since).
+    #[must_use]
+    pub fn since(mut self, since: SystemTime) -> Self {
+        self.since = Some(since);
+        self
+    }
+
+    /// Sets [`until`](field@Self::until).
+    #[must_use]
+    pub fn until(mut self, until: SystemTime) -> Self {
+        self.until = Some(until);
+        self
+    }
+
+    /// Sets [`text`](field@Self::text).
+    #[must_use]
+    pub fn text(mut self, text: impl Into<String>) -> Self {
+        self.text = Some(text.into());
+        self
+    }
+
+    /// Returns whether a message, with its payload, meets all conditions.
+    pub fn matches(&self, pending: &PendingMessage) -> bool {
+        self.matches_summary(pending) && self.matches_text(pending)
+    }
+
+    /// Checks the conditions that need no payload.
+    pub(super) fn matches_summary(&self, pending: &PendingMessage) -> bool {
+        let has_key = |key| pending.ordering_key.as_deref().map(stored_ordering_key) == Some(stored_ordering_key(key));
+        let is_in_group = |pattern| printable(&pending.error_pattern()) == printable(pattern);
+        let was_discarded = |period: &Range<SystemTime>| {
+            pending.state == PendingState::Discarded && pending.available_at.is_some_and(|at| period.contains(&at))
+        };
+        (self.states.is_empty() || self.states.contains(&pending.state))
+            && self.since.is_none_or(|since| pending.created_at >= since)
+            && self.until.is_none_or(|until| pending.created_at < until)
+            && self.discarded_at.as_ref().is_none_or(was_discarded)
+            && self
+                .subject
+                .as_ref()
+                .is_none_or(|subject| *subject == pending.message.subject)
+            && self.ordering_key.as_deref().is_none_or(has_key)
+            && self.error_group.as_deref().is_none_or(is_in_group)
+            && self.error.as_deref().is_none_or(|text| has_error(pending, text))
+    }
+
+    pub(super) fn matches_text(&self, PendingMessage { message, error, .. }: &PendingMessage) -> bool {
+        let Some(text) = self.text.as_deref().map(str::to_uppercase) else {
+            return true;
+        };
+        // Unlike its lower case, the upper case of a letter does not depend on its neighbours.
+        let is_in = |field: &str| field.to_uppercase().contains(&text);
+        is_in(&message.original_id)
+            || is_in(error)
+            || is_in(&String::from_utf8_lossy(&message.payload))
+            // Only the whole of a derived UUID counts, because an order number could occur in it by chance.
+            || text.parse() == Ok(message.id.as_uuid())
+    }
+
+    /// Returns the state by which the store can filter.
+    pub(super) fn only_state(&self) -> Option<PendingState> {
+        match self.states[..] {
+            [state] => Some(state),
+            _ => None,
+        }
+    }
+}
+
+/// Compares printable text, because that is what people copy.
+fn has_error(pending: &PendingMessage, text: &str) -> bool {
+    let text = printable(text);
+    let is_same = |pattern: String| printable(&pattern).trim() == text;
+    printable(&pending.error).contains(&text)
+        || is_same(pending.error_pattern())
+        // Scripts may contain the patterns of earlier versions, which kept addresses.
+        || is_same(without_ids(pending.error_line()))
+}

@@ -1,0 +1,87 @@
+//! Methods of [`Inbox`] for operators. Those for one message are here, and those for many in the submodules.
+
+mod blocked;
+mod change;
+mod error_groups;
+mod error_text;
+mod export;
+mod filter;
+mod outcome;
+mod repair;
+mod search;
+mod selection;
+mod stats;
+
+pub use blocked::BlockedKey;
+pub use error_groups::{ErrorCount, ErrorGroups};
+pub use filter::PendingFilter;
+pub use outcome::RetryOutcome;
+pub use search::Scan;
+pub use selection::{Selection, Snapshot};
+pub use stats::GroupStats;
+
+use crate::{Inbox, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result};
+
+/// Methods for operators, to inspect and retry pending messages of the inbox's group.
+impl<S: Pending> Inbox<S> {
+    /// Returns a page of pending messages, oldest first, without headers and payloads.
+    ///
+    /// If `state` is given, such as [`PendingState::Dead`], returns only messages in that state. `after` is the last
+    /// message of the previous page.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::list_pending`].
+    pub async fn list_pending(
+        &self,
+        state: impl Into<Option<PendingState>> + Send,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        self.store.list_pending(self.group(), state.into(), after, limit).await
+    }
+
+    /// Returns a pending message with its headers and payload.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::find_pending`].
+    pub async fn find_pending(&self, id: MessageId) -> Result<Option<PendingMessage>> {
+        self.store.find_pending(&self.key(id)).await
+    }
+
+    /// Counts the pending messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::count_pending`].
+    pub async fn count_pending(&self) -> Result<PendingCounts> {
+        self.store.count_pending(self.group()).await
+    }
+
+    /// Retries a dead letter, a waiting message or a [discarded](Self::discard) one now. A consumer of the group
+    /// processes it, and its attempts start again at 1. Returns `false` if there is no such message.
+    ///
+    /// Unlike [`apply`](Self::apply), this also retries a message that
+    /// [may have effects](PendingMessage::may_have_effects).
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::retry`].
+    pub async fn retry(&self, id: MessageId) -> Result<bool> {
+        self.store.retry(&self.key(id)).await
+    }
+
+    /// Gives up a dead letter or a waiting message. Consumers no longer process it, and redeliveries are duplicates.
+    /// Returns `false` if there is no such message.
+    ///
+    /// To undo this, [retry](Self::retry) the message. This is possible until a [purge](Self::purge) deletes the
+    /// message, which is when it was discarded longer ago than the purge keeps records.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::discard`].
+    pub async fn discard(&self, id: MessageId) -> Result<bool> {
+        self.store.discard(&self.key(id)).await
+    }
+}

@@ -1,0 +1,70 @@
+//! Retries a message with a corrected payload.
+
+use crate::{Error, ErrorKind, Inbox, Message, Pending, PendingChange, PendingMessage, Result, Revision};
+
+impl PendingMessage {
+    /// The reserved header in which a [repaired](Inbox::repair) message keeps its original payload. The value starts with
+    /// the message's UUID, so a header that was copied from another message does not count.
+    pub const ORIGINAL_PAYLOAD_HEADER: &'static str = "Inbox-Original-Payload";
+
+    /// Returns the payload that the broker delivered, if an operator has [replaced](Inbox::repair) it.
+    pub fn original_payload(&self) -> Option<&[u8]> {
+        let value = self.message.headers.get_bytes(Self::ORIGINAL_PAYLOAD_HEADER)?;
+        value.strip_prefix(self.message.id.to_string().as_bytes())
+    }
+
+    fn replace_payload(&mut self, payload: Vec<u8>) {
+        let original = self.original_payload().unwrap_or(&self.message.payload);
+        let original = [self.message.id.to_string().as_bytes(), original].concat();
+        let outdated = [Self::ORIGINAL_PAYLOAD_HEADER, Message::TOMBSTONE_HEADER];
+        let message = &mut self.message;
+        message.headers = message
+            .headers
+            .iter()
+            .filter(|(name, _)| !outdated.contains(name))
+            .collect();
+        message.headers.push(Self::ORIGINAL_PAYLOAD_HEADER, original);
+        message.payload = payload;
+    }
+}
+
+impl<S: Pending> Inbox<S> {
+    /// Replaces the payload of a waiting, dead or discarded message, retries it, and logs a line. Returns `false` and
+    /// changes nothing if the message is no longer as it was `shown`.
+    ///
+    /// It stays the same message, so it has its effect once, and redeliveries are duplicates. Its
+    /// [original payload](PendingMessage::original_payload) is kept until it is processed, however often it is repaired. If
+    /// the call is cancelled, the message is repaired completely or not at all.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the message [may have effects](PendingMessage::may_have_effects), and the
+    /// errors of [`Pending::repair`].
+    pub async fn repair(&self, shown: &PendingMessage, payload: Vec<u8>) -> Result<bool> {
+        // `shown` may come from a list, which has no payloads.
+        let (id, shown) = (shown.message.id, Revision::from(shown));
+        let is_as_shown = |current: &PendingMessage| {
+            shown.matches(current.state, current.message.token) && PendingChange::Retry.applies_to(current)
+        };
+        let Some(mut pending) = self.find_pending(id).await?.filter(is_as_shown) else {
+            return Ok(false);
+        };
+        if pending.may_have_effects() {
+            let problem = "the message was not repaired, because some of its effects may be stored, and would be \
+                           repeated; complete them by hand, and discard the message";
+            return Err(Error::new(ErrorKind::InvalidInput, problem));
+        }
+        pending.replace_payload(payload);
+        let is_repaired = self.store.repair(&pending).await?;
+        if is_repaired {
+            tracing::info!(
+                group = %self.group(),
+                change = "repair",
+                count = 1,
+                message_ids = ?[id.as_uuid()],
+                "an operator changed messages"
+            );
+        }
+        Ok(is_repaired)
+    }
+}

@@ -1,0 +1,191 @@
+//! Finds the messages that match a filter.
+
+use std::collections::BTreeMap;
+use std::{fmt, vec};
+
+use crate::{
+    Headers, Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result, ScanPage, Scanned,
+};
+
+/// The number of messages to read at once.
+const PAGE: u32 = 1_000;
+
+/// Messages with this many bytes are read one at a time, which limits the payloads of a page to 16 MiB.
+const LARGE: u32 = 16 * 1024;
+
+/// Reads the pending messages that match a filter, in the order in which they were parked, with one page in memory.
+///
+/// It locks nothing, so messages that change in the meantime may or may not be returned.
+#[must_use = "a scan reads nothing until `next` is called"]
+pub struct Scan<S> {
+    inbox: Inbox<S>,
+    filter: PendingFilter,
+    content: Content,
+    page: vec::IntoIter<Scanned>,
+    /// The last message that the store has returned.
+    last: Option<Scanned>,
+    is_last_page: bool,
+}
+
+/// What a scan does with headers and payloads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Ignored,
+    Searched,
+    Returned,
+}
+
+impl<S: Pending> Scan<S> {
+    fn new(inbox: &Inbox<S>, filter: &PendingFilter, content: Content) -> Self {
+        Self {
+            inbox: inbox.clone(),
+            filter: filter.clone(),
+            content,
+            page: vec::IntoIter::default(),
+            last: None,
+            is_last_page: false,
+        }
+    }
+
+    /// Returns the next message, or `None` at the end. If a call fails or is cancelled, the next one continues without a
+    /// gap.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::scan_pending`] and [`Pending::find_pending`].
+    pub async fn next(&mut self) -> Result<Option<PendingMessage>> {
+        while let Some(mut pending) = self.next_candidate().await? {
+            if self.filter.matches_text(&pending) {
+                if self.content == Content::Searched {
+                    (pending.message.headers, pending.message.payload) = (Headers::new(), Vec::new());
+                }
+                return Ok(Some(pending));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the next message that matches apart from the text, with its content if that is needed.
+    async fn next_candidate(&mut self) -> Result<Option<PendingMessage>> {
+        loop {
+            match self.page.as_slice().first() {
+                None if self.is_last_page => return Ok(None),
+                None => self.read_page().await?,
+                Some(next) if next.is_whole || self.content == Content::Ignored => {
+                    return Ok(self.page.next().map(|next| next.pending));
+                }
+                Some(large) => {
+                    let whole = self.inbox.find_pending(large.pending.message.id).await?;
+                    self.page.next();
+                    if whole.as_ref().is_some_and(|whole| self.filter.matches_summary(whole)) {
+                        return Ok(whole);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn read_page(&mut self) -> Result<()> {
+        let mut request = ScanPage::new(self.filter.only_state(), self.last.as_ref(), PAGE);
+        if self.content != Content::Ignored {
+            request = request.whole_below(LARGE);
+        }
+        let mut page = self.inbox.store.scan_pending(self.inbox.group(), request).await?;
+        self.is_last_page = page.len() < PAGE as usize;
+        self.last = page.last().cloned();
+        page.retain(|scanned| self.filter.matches_summary(&scanned.pending));
+        self.page = page.into_iter();
+        Ok(())
+    }
+}
+
+impl<S> fmt::Debug for Scan<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scan")
+            .field("filter", &self.filter)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Methods for operators, to find messages. They may read all pending messages of the group, but not all at once.
+impl<S: Pending> Inbox<S> {
+    /// Reads the messages that match, without headers and payloads.
+    pub fn scan(&self, filter: &PendingFilter) -> Scan<S> {
+        match filter.text {
+            Some(_) => Scan::new(self, filter, Content::Searched),
+            None => Scan::new(self, filter, Content::Ignored),
+        }
+    }
+
+    /// Reads the messages that match, with their headers and payloads. See also [`PendingMessage::to_json`].
+    pub fn export(&self, filter: &PendingFilter) -> Scan<S> {
+        Scan::new(self, filter, Content::Returned)
+    }
+
+    /// Like [`list_pending`](Self::list_pending), but returns only messages that match.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::list_pending`] and [`Scan::next`].
+    pub async fn search(
+        &self,
+        filter: &PendingFilter,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        // If many messages match, the next ones in the list already fill the page.
+        if filter.text.is_none() && limit <= PAGE {
+            let listed = self
+                .list_pending(filter.only_state(), after, PAGE.min(10 * limit))
+                .await?;
+            let matching = listed.into_iter().filter(|pending| filter.matches_summary(pending));
+            let page: Vec<PendingMessage> = matching.take(limit as usize).collect();
+            if page.len() == limit as usize {
+                return Ok(page);
+            }
+        }
+        // A scan has another order than the list, so any message can belong to the page.
+        let position = |pending: &PendingMessage| (pending.created_at, pending.message.id);
+        let (mut scan, mut page) = (self.scan(filter), BTreeMap::new());
+        while let Some(pending) = scan.next().await? {
+            if Some(position(&pending)) > after.map(position) {
+                page.insert(position(&pending), pending);
+            }
+            if page.len() > limit as usize {
+                page.pop_last();
+            }
+        }
+        Ok(page.into_values().collect())
+    }
+
+    /// Counts the messages that match.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scan::next`].
+    pub async fn count_matching(&self, filter: &PendingFilter) -> Result<u64> {
+        let (mut scan, mut count) = (self.scan(filter), 0);
+        while scan.next().await?.is_some() {
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    /// Returns the ids of all messages in this state for which `select` returns `true`, oldest first. `select` gets the
+    /// messages without headers and payloads. To change messages, prefer [`select`](Self::select).
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scan::next`].
+    pub async fn select_pending(
+        &self,
+        state: PendingState,
+        select: impl Fn(&PendingMessage) -> bool,
+    ) -> Result<Vec<MessageId>> {
+        let (mut scan, mut selected) = (self.scan(&PendingFilter::new().state(state)), Vec::new());
+        while let Some(pending) = scan.next().await? {
+            selected.extend(select(&pending).then_some(pending.message.id));
+        }
+        Ok(selected)
+    }
+}

@@ -1,0 +1,149 @@
+//! [`Selection`] and [`Snapshot`], which limit a change to the messages that an operator saw.
+
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::str::FromStr;
+use std::time::Duration;
+
+use crate::{Error, ErrorKind, MessageId, PendingMessage, Result, Revision, to_ticks};
+
+/// A fixed list of distinct pending messages of one group, as they were when they were selected. It needs about 60 bytes
+/// per message.
+///
+/// Get one from [`Inbox::select`](crate::Inbox::select), or collect it from messages. Show it, and then pass it to
+/// [`Inbox::apply`](crate::Inbox::apply).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Selection(pub(super) Vec<Selected>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Selected {
+    pub(super) revision: Revision,
+    /// In microseconds since 1970.
+    pub(super) created_at: i64,
+    pub(super) may_have_effects: bool,
+}
+
+impl Selected {
+    pub(super) fn new(pending: &PendingMessage) -> Self {
+        Self {
+            revision: pending.into(),
+            created_at: to_ticks(pending.created_at, Duration::from_micros(1)),
+            may_have_effects: pending.may_have_effects(),
+        }
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot {
+        let mut hasher = DefaultHasher::new();
+        self.revision.id.hash(&mut hasher);
+        Snapshot {
+            newest: self.created_at,
+            checksum: hasher.finish(),
+        }
+    }
+}
+
+impl Selection {
+    /// Returns the number of messages.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns whether there are no messages.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the ids of the messages.
+    pub fn ids(&self) -> Vec<MessageId> {
+        self.0.iter().map(|selected| selected.revision.id).collect()
+    }
+
+    /// Counts the messages that a retry leaves out, because they [may have effects](PendingMessage::may_have_effects).
+    pub fn may_have_effects(&self) -> usize {
+        self.0.iter().filter(|selected| selected.may_have_effects).count()
+    }
+
+    /// Says that an operator has made sure that no effect of these messages is stored. A retry then includes all of them.
+    #[must_use]
+    pub fn effects_checked(mut self) -> Self {
+        for selected in &mut self.0 {
+            selected.may_have_effects = false;
+        }
+        self
+    }
+
+    /// Returns a short name for exactly these messages.
+    pub fn snapshot(&self) -> Snapshot {
+        self.0
+            .iter()
+            .map(Selected::snapshot)
+            .fold(Snapshot::default(), Snapshot::merge)
+    }
+
+    /// Leaves out the messages that are newer than all that were shown.
+    #[must_use]
+    pub fn up_to(mut self, shown: Snapshot) -> Self {
+        self.0.retain(|selected| selected.created_at <= shown.newest);
+        self
+    }
+
+    /// Returns exactly the messages that were shown. Returns `None` if one of them is missing, or if an older one has
+    /// joined them, such as a waiting message that has died since.
+    #[allow(clippy::wrong_self_convention, reason = "this is not a conversion")]
+    pub fn as_shown(self, shown: Snapshot) -> Option<Self> {
+        Some(self.up_to(shown)).filter(|selection| selection.snapshot() == shown)
+    }
+}
+
+impl<'a> FromIterator<&'a PendingMessage> for Selection {
+    fn from_iter<I: IntoIterator<Item = &'a PendingMessage>>(messages: I) -> Self {
+        Self(messages.into_iter().map(Selected::new).collect())
+    }
+}
+
+/// Names a set of messages in about 30 characters, for a form or a command line. See [`Selection::as_shown`].
+///
+/// Another version of the program may not recognize it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Snapshot {
+    /// When the newest message was created, in microseconds since 1970.
+    newest: i64,
+    /// The sum of the hashes of the ids, so that their order does not matter.
+    checksum: u64,
+}
+
+impl Snapshot {
+    /// Returns the snapshot of the messages of both.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self {
+            newest: self.newest.max(other.newest),
+            checksum: self.checksum.wrapping_add(other.checksum),
+        }
+    }
+}
+
+impl fmt::Display for Snapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}-{:x}", self.newest, self.checksum)
+    }
+}
+
+impl FromStr for Snapshot {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let snapshot = text.split_once('-').and_then(|(newest, checksum)| {
+            Some(Self {
+                newest: i64::from_str_radix(newest, 16).ok()?,
+                checksum: u64::from_str_radix(checksum, 16).ok()?,
+            })
+        });
+        snapshot.ok_or_else(|| {
+            Error::new(
+                ErrorKind::InvalidInput,
+                "this is not a snapshot of messages; copy it again",
+            )
+        })
+    }
+}

@@ -1,0 +1,79 @@
+//! Message ids, and the keys of HTTP requests.
+
+use uuid::Uuid;
+
+use super::text::{check_size, invalid, trim};
+use crate::{MessageId, Result};
+
+/// The most bytes in a typed id. For a message with a longer one, type its UUID.
+pub const MAX_ID: usize = 128 * 1024;
+
+/// Tells someone who has not found an id how [`ids`] reads the key of an HTTP request.
+pub const HTTP_KEY_HINT: &str =
+    "for an HTTP request, write its method, path and key, and its caller if it has one, as in 'POST /webhooks event-1'";
+
+/// Returns the ids that a typed text can mean. Look them up in this order, and use the first that is known:
+///
+/// 1. the exact text, as [`MessageId::new`] reads it,
+/// 2. the text without the spaces around it, and then without quotes,
+/// 3. the UUID that it is apart from braces, spaces, hyphens and `urn:uuid:`,
+/// 4. for `METHOD /PATH KEY` and `METHOD /PATH KEY CALLER`, the [id of that request](http_id).
+///
+/// # Errors
+///
+/// Fails if the text is too long, blank or the nil UUID.
+pub fn ids(text: &str) -> Result<Vec<MessageId>> {
+    check_size("the id", text.len(), MAX_ID)?;
+    let exact = MessageId::new(text).map_err(|_| invalid("it is blank, or contains only zeros"))?;
+    let trimmed = trim(text);
+    let bare = unquoted(trimmed);
+    let mut ids = vec![exact];
+    ids.extend([trimmed, bare].into_iter().flat_map(MessageId::new));
+    ids.extend(uuid(bare));
+    ids.extend(requests(bare).into_iter().flatten());
+    ids.dedup();
+    Ok(ids)
+}
+
+/// Returns the id under which the HTTP layer records a request. This is part of the stored format.
+///
+/// # Errors
+///
+/// Fails if the method, the path or the key is blank.
+pub fn http_id(method: &str, path: &str, caller: Option<&str>, key: &str) -> Result<MessageId> {
+    let caller = caller.map(|caller| format!("caller {caller}"));
+    MessageId::from_parts([method, path, caller.as_deref().unwrap_or("anybody"), key])
+}
+
+fn unquoted(text: &str) -> &str {
+    let inside = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
+    ['"', '\'', '`'].into_iter().find_map(inside).unwrap_or(text)
+}
+
+fn uuid(text: &str) -> Option<MessageId> {
+    let digits = text
+        .to_ascii_lowercase()
+        .replace(|c: char| c.is_whitespace() || "{}-".contains(c), "");
+    let digits = digits.trim_start_matches("urn:uuid:").trim_start_matches("0x");
+    MessageId::from_uuid(Uuid::try_parse(digits).ok()?).ok()
+}
+
+fn requests(text: &str) -> Option<Vec<MessageId>> {
+    let (method, rest) = text.split_once(' ')?;
+    let (path, rest) = rest
+        .trim_start()
+        .split_once(' ')
+        .filter(|(path, _)| path.starts_with('/'))?;
+    let (method, rest) = (method.to_ascii_uppercase(), rest.trim_start());
+    let path = path.split('?').next()?;
+    // A space can also belong to the key or to the caller.
+    let splits = [rest.split_once(' '), rest.rsplit_once(' ')].into_iter().flatten();
+    let readings = [(rest, None)]
+        .into_iter()
+        .chain(splits.map(|(key, caller)| (key, Some(caller))));
+    Some(
+        readings
+            .flat_map(|(key, caller)| http_id(&method, path, caller, unquoted(key)))
+            .collect(),
+    )
+}

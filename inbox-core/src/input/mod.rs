@@ -1,0 +1,14 @@
+//! Reads what operators type or paste, in the same way for the command and the page.
+//!
+//! Input past [`MAX_TEXT`], [`MAX_ID`], [`MAX_PAYLOAD`] or [`MAX_DEPTH`] is refused before it is parsed. All errors have
+//! the kind [`InvalidInput`](crate::ErrorKind::InvalidInput), and are worded for the person who typed.
+
+mod id;
+mod payload;
+mod text;
+mod times;
+
+pub use id::{HTTP_KEY_HINT, MAX_ID, http_id, ids};
+pub use payload::{MAX_DEPTH, MAX_PAYLOAD, check_payload};
+pub use text::{MAX_TEXT, printable, search_text};
+pub use times::{duration, time};

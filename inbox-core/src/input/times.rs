@@ -1,0 +1,69 @@
+//! Durations and times.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use super::text::{MAX_TEXT, check_size, invalid, trim};
+use crate::Result;
+
+/// Reads a duration such as `30d`, `1h 30m` or `6 months`. Upper and lower case are the same, except that `m` means
+/// minutes and `M` months.
+///
+/// # Errors
+///
+/// Fails if the text is too long, or not a duration.
+pub fn duration(text: &str) -> Result<Duration> {
+    check_size("the duration", text.len(), MAX_TEXT)?;
+    let text = trim(text);
+    humantime::parse_duration(text).or_else(|error| {
+        let lowered = humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|_| invalid(error.to_string()))?;
+        // In `1H 30M`, either reading could be meant.
+        if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+            return Err(invalid(
+                "`M` could mean minutes or months here; write `min` or `months`",
+            ));
+        }
+        Ok(lowered)
+    })
+}
+
+/// Reads a time such as `2026-12-01`, `2026-12-01 14:30` or `2026-12-01T14:30:05.250+01:00`. Without an offset, it is in
+/// UTC. A [`duration`] such as `2h` means that long before `now`.
+///
+/// # Errors
+///
+/// Fails if the text is too long, or neither a time since 1970 nor a duration.
+pub fn time(text: &str, now: SystemTime) -> Result<SystemTime> {
+    check_size("the time", text.len(), MAX_TEXT)?;
+    let text = trim(text);
+    if let Ok(age) = duration(text.trim_end_matches(" ago")) {
+        return Ok(now.checked_sub(age).unwrap_or(UNIX_EPOCH).max(UNIX_EPOCH));
+    }
+    timestamp(&text.to_ascii_uppercase())
+        .ok_or_else(|| invalid("this is not a time; write one in UTC such as 2026-12-01T14:30, or an age such as 2h"))
+}
+
+fn timestamp(text: &str) -> Option<SystemTime> {
+    let text = text.trim_end_matches(" UTC").trim_end_matches('Z');
+    let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "00:00"));
+    let (clock, offset) = clock.split_at(clock.find(['+', '-']).unwrap_or(clock.len()));
+    let local = in_utc(date, clock.trim_end())?;
+    let Some((sign, offset)) = offset.split_at_checked(1) else {
+        return Some(local);
+    };
+    let offset = in_utc("1970-01-01", offset)?.duration_since(UNIX_EPOCH).ok()?;
+    let time = if sign == "+" {
+        local.checked_sub(offset)
+    } else {
+        local.checked_add(offset)
+    };
+    time.filter(|time| *time >= UNIX_EPOCH)
+}
+
+/// The minutes and seconds of `clock` are optional.
+fn in_utc(date: &str, clock: &str) -> Option<SystemTime> {
+    let missing = "00:00:00".get(clock.len()..).unwrap_or_default();
+    if missing.starts_with('0') {
+        return None;
+    }
+    humantime::parse_rfc3339(&format!("{date}T{clock}{missing}Z")).ok()
+}

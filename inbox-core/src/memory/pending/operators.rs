@@ -1,0 +1,96 @@
+//! Reads and changes pending messages for operators.
+
+use super::Row;
+use crate::memory::{MemoryInbox, NO_TX, State, TxNumber};
+use crate::{ConsumerGroup, Headers, Key, PendingChange, PendingMessage, Result, Revision, ScanPage, Scanned};
+
+impl<W> State<W> {
+    pub(super) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Vec<Scanned> {
+        // All leases have the position 0, so their ids decide.
+        let order = |row: &Row| (i64::try_from(row.position).unwrap_or(i64::MAX), row.message.message.id);
+        let after = page.after.map(|last| (last.position, last.pending.message.id));
+        let mut rows: Vec<&Row> = self
+            .pending
+            .values()
+            .filter(|row| row.message.group == *group && page.state.is_none_or(|state| state == row.message.state))
+            .filter(|row| Some(order(row)) > after)
+            .collect();
+        rows.sort_by_cached_key(|row| order(row));
+        let scanned = rows.into_iter().take(page.limit as usize).map(|row| {
+            let is_whole = row.message.message.size() < page.whole_below as usize;
+            let pending = if is_whole {
+                row.message.clone()
+            } else {
+                without_content(&row.message)
+            };
+            Scanned {
+                pending,
+                is_whole,
+                position: order(row).0,
+            }
+        });
+        scanned.collect()
+    }
+
+    /// Returns the message if it was changed, or as an error the transaction that has locked it.
+    pub(super) fn change(
+        &mut self,
+        key: &Key,
+        change: PendingChange,
+        is_meant: impl Fn(&PendingMessage) -> bool,
+    ) -> Result<Option<&mut PendingMessage>, TxNumber> {
+        let now = self.now();
+        let row = self.pending.get_mut(key);
+        let Some(row) = row.filter(|row| change.applies_to(&row.message) && is_meant(&row.message)) else {
+            return Ok(None);
+        };
+        if let Some(holder) = row.locked_by {
+            return Err(holder);
+        }
+        let pending = &mut row.message;
+        pending.state = change.result();
+        pending.available_at = (change != PendingChange::Restore).then_some(now);
+        if change == PendingChange::Retry {
+            pending.message.attempt = 0;
+        }
+        Ok(Some(pending))
+    }
+}
+
+pub(super) async fn change_batch<W: Send + 'static>(
+    store: &MemoryInbox<W>,
+    group: &ConsumerGroup,
+    change: PendingChange,
+    messages: &[Revision],
+) -> Result<Vec<bool>> {
+    let mut changed = Vec::with_capacity(messages.len());
+    for seen in messages {
+        let key = Key::new(group.clone(), seen.id);
+        let is_same = |current: &PendingMessage| seen.matches(current.state, current.message.token);
+        let is_changed = store.wait_for(NO_TX, |state| Ok(state.change(&key, change, is_same)?.is_some()));
+        changed.push(is_changed.await?);
+    }
+    Ok(changed)
+}
+
+pub(super) async fn repair<W: Send + 'static>(store: &MemoryInbox<W>, repaired: &PendingMessage) -> Result<bool> {
+    let is_same =
+        |current: &PendingMessage| (current.state, current.message.token) == (repaired.state, repaired.message.token);
+    let repair = |state: &mut State<W>| {
+        let token = state.next_token();
+        let Some(pending) = state.change(&repaired.key(), PendingChange::Retry, is_same)? else {
+            return Ok(false);
+        };
+        pending.message.token = token;
+        pending.message.headers.clone_from(&repaired.message.headers);
+        pending.message.payload.clone_from(&repaired.message.payload);
+        Ok(true)
+    };
+    store.wait_for(NO_TX, repair).await
+}
+
+pub(super) fn without_content(pending: &PendingMessage) -> PendingMessage {
+    let mut pending = pending.clone();
+    (pending.message.headers, pending.message.payload) = (Headers::new(), Vec::new());
+    pending
+}

@@ -1,0 +1,121 @@
+//! [`PendingMessage`] and its states.
+
+use std::time::SystemTime;
+
+#[cfg(doc)]
+use crate::Pending;
+use crate::{ConsumerGroup, Key, Message};
+
+/// A message that still needs work, such as a retry or a dead letter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PendingMessage {
+    /// The consumer group.
+    pub group: ConsumerGroup,
+    /// The message. In the state [`Leased`](PendingState::Leased), only its id, attempt and token are set.
+    pub message: Message,
+    /// The state of the message.
+    pub state: PendingState,
+    /// Messages with the same ordering key are processed in order.
+    pub ordering_key: Option<String>,
+    /// The error of the last failed attempt, with its causes. Empty if no attempt has failed.
+    pub error: String,
+    /// When the store created this pending message, by the store's clock. [`Pending::park`] sets it.
+    pub created_at: SystemTime,
+    /// When the next attempt is due, when the current lease expires, or when the message was discarded, by the store's
+    /// clock. `None` for a dead letter. [`Pending::park`] sets it.
+    pub available_at: Option<SystemTime>,
+}
+
+impl PendingMessage {
+    /// Creates a pending message to [park](Pending::park) in this state.
+    pub const fn new(group: ConsumerGroup, message: Message, state: PendingState) -> Self {
+        Self {
+            group,
+            message,
+            state,
+            ordering_key: None,
+            error: String::new(),
+            created_at: SystemTime::UNIX_EPOCH,
+            available_at: None,
+        }
+    }
+
+    /// Returns the consumer group and the message id.
+    pub fn key(&self) -> Key {
+        Key::new(self.group.clone(), self.message.id)
+    }
+}
+
+/// The state of a [`PendingMessage`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum PendingState {
+    /// The next attempt starts when the message is due.
+    Waiting,
+    /// A consumer is processing the message. If the lease has expired, that consumer was interrupted.
+    Running,
+    /// A dead letter: nobody retries it automatically.
+    Dead,
+    /// An operator discarded the message. Consumers do not process it, and redeliveries are duplicates. It can be retried
+    /// until a purge deletes it together with its record.
+    Discarded,
+    /// A consumer has a lease on a message that the broker still has.
+    Leased,
+}
+
+impl PendingState {
+    /// All states.
+    pub const ALL: [Self; 5] = [Self::Waiting, Self::Running, Self::Dead, Self::Discarded, Self::Leased];
+
+    /// Returns the name of the state in stores: `waiting`, `running`, `dead`, `discarded` or `leased`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Running => "running",
+            Self::Dead => "dead",
+            Self::Discarded => "discarded",
+            Self::Leased => "leased",
+        }
+    }
+
+    /// Returns the state with this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|state| state.as_str() == name)
+    }
+}
+
+/// The numbers of pending messages of a group, by state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct PendingCounts {
+    /// Messages in the state [`Waiting`](PendingState::Waiting).
+    pub waiting: u64,
+    /// Messages in the state [`Running`](PendingState::Running).
+    pub running: u64,
+    /// Dead letters.
+    pub dead: u64,
+    /// Messages in the state [`Discarded`](PendingState::Discarded).
+    pub discarded: u64,
+    /// Messages in the state [`Leased`](PendingState::Leased).
+    pub leased: u64,
+    /// When the store created the oldest waiting message.
+    pub oldest_waiting: Option<SystemTime>,
+    /// When the store created the oldest running message.
+    pub oldest_running: Option<SystemTime>,
+    /// When the store created the oldest dead letter.
+    pub oldest_dead: Option<SystemTime>,
+}
+
+impl PendingCounts {
+    /// Sets the number of messages in `state`, and when the oldest of them was created. Ignores that time if there is
+    /// no field for it.
+    pub const fn set(&mut self, state: PendingState, count: u64, oldest: Option<SystemTime>) {
+        match state {
+            PendingState::Waiting => (self.waiting, self.oldest_waiting) = (count, oldest),
+            PendingState::Running => (self.running, self.oldest_running) = (count, oldest),
+            PendingState::Dead => (self.dead, self.oldest_dead) = (count, oldest),
+            PendingState::Discarded => self.discarded = count,
+            PendingState::Leased => self.leased = count,
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The statements with which operators read and change many pending messages.
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, PendingChange, ScanPage};
+use sqlx::SqlStr;
+
+use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, is_group, literal, literals, shared};
+
+pub(crate) struct Operators {
+    table: String,
+    /// Takes the headers, the payload and the key.
+    pub(crate) replace_content: SqlStr,
+}
+
+impl Operators {
+    pub(super) fn new(table: &str) -> Self {
+        Self {
+            table: table.to_owned(),
+            replace_content: shared(format!(
+                "UPDATE {table} FORCE INDEX (PRIMARY) SET token = token + 1, headers = ?, payload = {BYTES} WHERE {IS_KEY}"
+            )),
+        }
+    }
+
+    /// Selects a row if a scan has more than one page.
+    pub(crate) fn has_many(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> String {
+        let (table, is_asked, limit) = (&self.table, is_asked(group, page), page.limit);
+        format!("SELECT 1 FROM {table} FORCE INDEX (by_due_time) WHERE {is_asked} LIMIT 1 OFFSET {limit}")
+    }
+
+    /// Selects messages, whether they are whole, and their positions.
+    ///
+    /// No index has a group's messages in order. So a few are sorted, and many are picked from those of all groups.
+    pub(crate) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>, has_many: bool) -> String {
+        let (table, is_asked, limit) = (&self.table, is_asked(group, page), page.limit);
+        let index = if has_many { "by_position" } else { "by_due_time" };
+        let after = page.after.map_or(0, |last| last.position);
+        let content = match page.whole_below {
+            // To measure a payload, the server would read it.
+            0 => "'[]', x'', FALSE".to_owned(),
+            bytes => {
+                let is_small = format!("OCTET_LENGTH(headers) + OCTET_LENGTH(payload) < {bytes}");
+                format!("IF({is_small}, headers, '[]'), IF({is_small}, payload, x''), {is_small}")
+            }
+        };
+        format!(
+            "SELECT event_id, state, attempts, token, message_id, error, subject, origin, ordering_key, \
+                 TIMESTAMPDIFF(MICROSECOND, {EPOCH}, published_at), TIMESTAMPDIFF(MICROSECOND, {EPOCH}, created_at), \
+                 TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at), {content}, position \
+             FROM {table} FORCE INDEX ({index}) WHERE {is_asked} AND position > {after} ORDER BY position LIMIT {limit}"
+        )
+    }
+
+    /// Locks the messages that no other transaction has locked. Selects their ids, states, tokens and ordering keys.
+    pub(crate) fn lock(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+        let (table, ids, is_group) = (&self.table, literals(ids), is_group(group));
+        format!(
+            "SELECT event_id, state, token, ordering_key FROM {table} FORCE INDEX (PRIMARY) \
+             WHERE event_id IN ({ids}) AND {is_group} FOR UPDATE SKIP LOCKED"
+        )
+    }
+
+    pub(crate) fn change(&self, group: &ConsumerGroup, change: PendingChange, ids: &[Uuid]) -> String {
+        let (table, ids, is_group) = (&self.table, literals(ids), is_group(group));
+        let values = match change {
+            PendingChange::Retry => format!("state = 'waiting', attempts = 0, available_at = {NOW}, is_behind = FALSE"),
+            PendingChange::Discard => format!("state = 'discarded', available_at = {NOW}"),
+            PendingChange::Restore => "state = 'dead', available_at = NULL".to_owned(),
+        };
+        format!("UPDATE {table} FORCE INDEX (PRIMARY) SET {values} WHERE event_id IN ({ids}) AND {is_group}")
+    }
+
+    /// Selects the first id and the length of the longest queues.
+    pub(crate) fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> String {
+        let (table, is_group) = (&self.table, is_group(group));
+        let is_asked = ordering_key.map_or("IS NOT NULL".to_owned(), |key| format!("= {}", literal(key)));
+        format!(
+            "SELECT event_id, messages FROM (\
+                 SELECT MIN(position) AS head, COUNT(*) AS messages FROM {table} FORCE INDEX (by_ordering_key) \
+                 WHERE {is_group} AND blocked_key {is_asked} \
+                 GROUP BY blocked_key HAVING COUNT(*) > 1 ORDER BY messages DESC, head LIMIT {limit}) q \
+             JOIN {table} ON position = head ORDER BY messages DESC, head"
+        )
+    }
+}
+
+fn is_asked(group: &ConsumerGroup, page: ScanPage<'_>) -> String {
+    match page.state {
+        Some(state) => format!("{} AND state = '{}'", is_group(group), state.as_str()),
+        None => is_group(group),
+    }
+}

@@ -1,0 +1,63 @@
+//! The statements with which operators read and change many pending messages. `$1` is the group.
+
+use super::fragments::{COLUMNS, IN_GROUP, queue, set_behind};
+use super::names::Names;
+
+pub(crate) struct OperatorsSql {
+    /// Takes the state or NULL, the last time and id, the limit, and the size below which messages are whole.
+    pub(crate) scan: String,
+    /// Takes the ids, the states and tokens to compare, and the new state. Returns the bytes of the changed ids.
+    pub(crate) change: String,
+    /// Takes the ids of discarded messages, and clears the hint `is_behind` of the next ones in their queues.
+    pub(crate) unblock: String,
+    /// Takes the id, the state and token to compare, the headers and the payload.
+    pub(crate) repair: String,
+    /// Takes the ordering key or NULL, and the limit.
+    pub(crate) queues: String,
+}
+
+impl OperatorsSql {
+    pub(super) fn new(Names { pending, .. }: &Names) -> Self {
+        let is_small = "octet_length(p.headers) + octet_length(p.payload) < $6";
+        let next_in_line = format!(
+            "SELECT (SELECT q.event_id FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT 1)
+             FROM (SELECT p.ordering_key, min(p.position) AS position FROM {pending} p
+                   WHERE p.event_id = ANY ($2) AND {IN_GROUP} GROUP BY p.ordering_key) p",
+            same_key = queue(pending, "= p.ordering_key"),
+        );
+        Self {
+            scan: format!(
+                "SELECT {COLUMNS}, CASE WHEN {is_small} THEN p.headers ELSE '[]' END,
+                     CASE WHEN {is_small} THEN p.payload ELSE '' END, ({is_small})::int::bigint
+                 FROM {pending} p WHERE p.consumer_group = $1 AND p.state = coalesce($2, p.state)
+                     AND (p.created_at, p.event_id) > (timestamptz 'epoch' + $3 * interval '1 microsecond', $4)
+                 ORDER BY p.created_at, p.event_id LIMIT $5"
+            ),
+            // With the unknown limit, the planner expects one message, and looks each up by its primary key.
+            change: format!(
+                "WITH changed AS (
+                     UPDATE {pending} p SET state = $5, is_behind = false,
+                         attempts = CASE $5 WHEN 'waiting' THEN 0 ELSE p.attempts END,
+                         available_at = CASE WHEN $5 <> 'dead' THEN clock_timestamp() END
+                     FROM (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::text[]), (SELECT $4::text[]))
+                           LIMIT (SELECT cardinality($2))) AS seen (event_id, state, token)
+                     WHERE p.event_id = seen.event_id AND {IN_GROUP}
+                         AND (p.state = seen.state AND seen.token IN ('', p.token::text)) IS TRUE
+                     RETURNING p.event_id
+                 )
+                 SELECT string_agg(uuid_send(event_id), '') FROM changed"
+            ),
+            unblock: set_behind(pending, false, &next_in_line),
+            repair: format!(
+                "UPDATE {pending} p SET state = 'waiting', attempts = 0, available_at = clock_timestamp(),
+                     is_behind = false, token = p.token + 1, headers = $5, payload = $6
+                 WHERE p.event_id = $2 AND {IN_GROUP} AND (p.state = $3 AND p.token = $4) IS TRUE RETURNING p.event_id"
+            ),
+            queues: format!(
+                "SELECT (array_agg(q.event_id ORDER BY q.position))[1], count(*) FROM {queued}
+                 GROUP BY q.ordering_key HAVING count(*) > 1 ORDER BY count(*) DESC, min(q.position) LIMIT $3",
+                queued = queue(pending, "= coalesce($2, q.ordering_key)"),
+            ),
+        }
+    }
+}
