@@ -11,7 +11,7 @@ use inbox_rabbitmq::{MESSAGE_ID_HEADER, Queue};
 use tokio::time::timeout;
 
 use crate::server::MAX_MESSAGE_SIZE;
-use crate::support::{KINDS, Orders, assert_says, fetch, publish};
+use crate::support::{KINDS, Orders, assert_says, eventually, fetch, publish};
 
 fn kinds(results: &[Result<()>]) -> Vec<Option<ErrorKind>> {
     results
@@ -133,4 +133,18 @@ async fn long_id_properties_and_headers_arrive_through_an_exchange() {
     let received = fetch(&orders.broker().await, 1).await.remove(0).message;
     assert_eq!(received.id, id);
     assert_eq!(received.headers.iter().skip(1).collect::<Vec<_>>(), headers);
+}
+
+#[tokio::test]
+async fn memory_alarm_is_an_outage_that_names_its_cause() {
+    let server = inbox_test_servers::RabbitMq::start_with("vm_memory_high_watermark.absolute = 1MB");
+    let orders = Orders::on(&server, Queue::classic).await;
+    let (publisher, message) = (orders.publisher(), orders.message(0));
+    let error = eventually(async || {
+        let results = timeout(Duration::from_secs(3), publisher.publish(&[&message])).await;
+        results.ok()?.remove(0).err()
+    })
+    .await;
+    assert!(error.is_retryable());
+    assert_says(&error, "alarm");
 }
