@@ -15,6 +15,8 @@
 
 mod browser;
 mod galera;
+mod kafka;
+mod kafka_request;
 mod logs;
 mod mysql;
 mod nats;
@@ -31,6 +33,8 @@ mod shell;
 
 pub use browser::Browser;
 pub use galera::Galera;
+pub use kafka::{Kafka, shared_kafka};
+pub use kafka_request::KafkaRequest;
 pub use logs::collect_logs;
 pub use mysql::{MySql, mysql_url};
 pub use nats::{Nats, nats_url};

@@ -1,0 +1,222 @@
+//! [`Kafka`], the [`Broker`] for a consumer group.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use async_trait::async_trait;
+use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
+use inbox_core::{Error, ErrorKind, Result};
+use rdkafka::ClientConfig;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::assignment::{Assignment, Receipt};
+use crate::context::Member;
+use crate::message::{ID_HEADER, check_topic};
+use crate::partition::Partition;
+use crate::poller::Poller;
+use crate::shared::{Phase, Shared};
+use crate::{error, settings};
+
+/// How long a fetch waits for the first message.
+const WAIT: Duration = Duration::from_millis(250);
+
+/// Used instead of longer delays, because `Duration::MAX` cannot be added to the current time.
+const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+/// Connects a Kafka consumer group to a [`Consumer`](inbox_consumer::Consumer).
+///
+/// It commits each partition up to its first unacknowledged message: every `auto.commit.interval.ms` (500 by default),
+/// before a rebalance, and when it is closed. A thread of its own keeps it in the group, however long a handler or an
+/// outage of the store takes.
+///
+/// Fetching is cancel safe, and dropping the broker does not block.
+pub struct Kafka {
+    shared: Arc<Shared>,
+    ids: IdSource,
+    /// The result of the thread, once it has ended.
+    outcome: watch::Receiver<Option<Result<()>>>,
+}
+
+impl Kafka {
+    /// Creates a broker for `topics`. A name that begins with `^` is a regular expression. It reads message ids from
+    /// the header [`id`](ID_HEADER).
+    ///
+    /// `config` needs `bootstrap.servers` and `group.id`. Other settings, such as those for TLS and SASL, are passed to
+    /// the client. This function does not wait for Kafka: the broker joins its group at the first fetch.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if a topic or a setting is missing or invalid, or if a setting is unsafe:
+    /// `enable.auto.commit=true`, `enable.auto.offset.store=true`, `auto.offset.reset=latest` or
+    /// `isolation.level=read_uncommitted`.
+    pub fn new(config: &ClientConfig, topics: &[&str]) -> Result<Self> {
+        let topics = subscription(topics)?;
+        let (config, commit_interval) = settings::for_consumer(config)?;
+        let member = Member::default();
+        let shared = Arc::clone(&member.shared);
+        let client = config.create_with_context(member).map_err(error::of_settings)?;
+        let (ended, outcome) = watch::channel(None);
+        thread::Builder::new()
+            .name("inbox-kafka".into())
+            .spawn(move || ended.send_replace(Some(Poller::new(client, commit_interval).run(&topics))))
+            .map_err(|error| Error::new(ErrorKind::Broker, "cannot start a thread for Kafka").with_source(error))?;
+        Ok(Self {
+            shared,
+            ids: IdSource::header(ID_HEADER),
+            outcome,
+        })
+    }
+
+    /// Sets where message ids come from. A message without a usable id becomes a dead letter.
+    #[must_use]
+    pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
+        self.ids = source.into();
+        self
+    }
+
+    fn take_buffered(&self, limit: FetchLimit) -> Vec<Fetched<Receipt>> {
+        let deliveries = self.shared.assignment.lock().deliver(Instant::now(), limit);
+        let fetched = deliveries.into_iter().map(|(tenure, delivery)| {
+            let position = delivery.position;
+            let mut fetched = delivery.received.identify(&self.ids, Receipt { tenure, position });
+            fetched.deliveries = delivery.count;
+            fetched.is_suspect = delivery.is_suspect;
+            fetched
+        });
+        fetched.collect()
+    }
+
+    /// Waits until the thread has ended, and returns its result.
+    async fn ended(&self) -> Result<()> {
+        let mut outcome = self.outcome.clone();
+        let result = outcome
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|result| result.clone());
+        result.unwrap_or_else(|| Err(stopped()))
+    }
+}
+
+#[async_trait]
+impl Broker for Kafka {
+    type Receipt = Receipt;
+
+    async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<Receipt>>> {
+        self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
+    }
+
+    async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        self.shared.advance_to(Phase::Running);
+        let deadline = Instant::now() + WAIT;
+        loop {
+            let fetched = self.take_buffered(limit);
+            if !fetched.is_empty() || Instant::now() >= deadline {
+                let trouble = self.shared.trouble.lock().take().filter(|_| fetched.is_empty());
+                return trouble.map_or(Ok(fetched), Err);
+            }
+            let due = self
+                .shared
+                .assignment
+                .lock()
+                .partitions()
+                .filter_map(Partition::next_due)
+                .min();
+            let wake = due.map_or(deadline, |due| due.min(deadline));
+            tokio::select! {
+                () = self.shared.has_messages.notified() => {}
+                () = sleep(wake.saturating_duration_since(Instant::now())) => {}
+                result = self.ended() => return result.and(Err(stopped())),
+            }
+        }
+    }
+
+    async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
+        ack(&mut self.shared.assignment.lock(), &delivery)
+    }
+
+    async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
+        let mut assignment = self.shared.assignment.lock();
+        deliveries
+            .iter()
+            .map(|delivery| ack(&mut assignment, delivery))
+            .collect()
+    }
+
+    /// Keeps the message in memory until it is due. If its partition moves, the new owner delivers it at once.
+    async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
+        if let Some(partition) = self.shared.assignment.lock().during(delivery.tenure) {
+            partition.nack(delivery.position, Instant::now() + delay.min(YEAR));
+        }
+        self.shared.has_messages.notify_one();
+        Ok(())
+    }
+
+    async fn extend(&self, _: &Receipt) -> Result<()> {
+        Ok(())
+    }
+
+    fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    fn keep_order(&self) -> DeliveryOrder {
+        DeliveryOrder::Kept
+    }
+
+    fn is_current(&self, delivery: &Receipt) -> bool {
+        self.shared.assignment.lock().during(delivery.tenure).is_some()
+    }
+
+    /// Commits and leaves the group. If the future is dropped, that continues in the background.
+    async fn close(&self) -> Result<()> {
+        self.shared.advance_to(Phase::Closed);
+        self.ended().await
+    }
+}
+
+impl Drop for Kafka {
+    fn drop(&mut self) {
+        self.shared.advance_to(Phase::Abandoned);
+    }
+}
+
+impl fmt::Debug for Kafka {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Kafka")
+            .field("phase", &self.shared.phase())
+            .finish_non_exhaustive()
+    }
+}
+
+fn ack(assignment: &mut Assignment, delivery: &Committed<Receipt>) -> Result<()> {
+    let receipt = delivery.receipt();
+    let Some(partition) = assignment.during(receipt.tenure) else {
+        let text = "Kafka has revoked the partition; its next owner will skip the message as a duplicate";
+        return Err(Error::new(ErrorKind::Unavailable, text));
+    };
+    partition.ack(receipt.position);
+    Ok(())
+}
+
+fn subscription(topics: &[&str]) -> Result<Vec<String>> {
+    if topics.is_empty() {
+        return Err(Error::new(
+            ErrorKind::InvalidInput,
+            "there is no topic to consume; pass at least one",
+        ));
+    }
+    for topic in topics {
+        let is_pattern = topic.starts_with('^') && !topic.contains('\0');
+        if !is_pattern {
+            check_topic(topic)?;
+        }
+    }
+    Ok(topics.iter().map(|&topic| topic.into()).collect())
+}
+
+fn stopped() -> Error {
+    Error::new(ErrorKind::Broker, "the Kafka client has stopped; create a new broker")
+}

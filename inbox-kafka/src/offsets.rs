@@ -1,0 +1,74 @@
+//! Reads and writes the offsets of the group.
+//!
+//! Only the polling thread calls these functions, and they wait for Kafka's answer. So an older commit cannot replace
+//! a newer one.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
+use rdkafka::error::KafkaResult;
+use rdkafka::{Offset, TopicPartitionList};
+
+use crate::assignment::{Assignment, PartitionName};
+use crate::crashes::Note;
+use crate::partition::Checkpoint;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Gives new partitions the notes of their previous owners.
+pub(crate) fn read_notes(
+    client: &BaseConsumer<impl ConsumerContext>,
+    assignment: &Mutex<Assignment>,
+) -> KafkaResult<()> {
+    let new = assignment
+        .lock()
+        .select(|partition| partition.needs_note().then_some(()));
+    if new.is_empty() {
+        return Ok(());
+    }
+    let mut list = TopicPartitionList::new();
+    for (name, ()) in new {
+        list.add_partition(&name.topic, name.number);
+    }
+    for element in client.committed_offsets(list, READ_TIMEOUT)?.elements() {
+        // rdkafka panics if another program has written metadata that is not UTF-8.
+        let note = catch_unwind(AssertUnwindSafe(|| Note::parse(element.metadata())));
+        if let Some(partition) = assignment.lock().named(element.topic(), element.partition()) {
+            partition.inherit(note.unwrap_or_default());
+        }
+    }
+    Ok(())
+}
+
+/// Passes the transaction markers and aborted messages that the client has read, which would remain as lag.
+///
+/// Every message that the client has returned must be in `assignment`, or be acknowledged.
+pub(crate) fn skip_markers(client: &BaseConsumer<impl ConsumerContext>, assignment: &Mutex<Assignment>) {
+    for element in client.position().unwrap_or_default().elements() {
+        let mut assignment = assignment.lock();
+        let partition = assignment.named(element.topic(), element.partition());
+        if let (Some(partition), Offset::Offset(offset)) = (partition, element.offset()) {
+            partition.skip_to(offset);
+        }
+    }
+}
+
+pub(crate) fn commit(
+    client: &BaseConsumer<impl ConsumerContext>,
+    checkpoints: &[(PartitionName, Checkpoint)],
+) -> KafkaResult<()> {
+    if checkpoints.is_empty() {
+        return Ok(());
+    }
+    let mut list = TopicPartitionList::new();
+    for (name, checkpoint) in checkpoints {
+        let mut element = list.add_partition(&name.topic, name.number);
+        element.set_offset(Offset::Offset(checkpoint.offset))?;
+        if let Some(note) = checkpoint.note {
+            element.set_metadata(note.to_string());
+        }
+    }
+    client.commit(&list, CommitMode::Sync)
+}

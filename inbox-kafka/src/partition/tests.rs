@@ -1,0 +1,262 @@
+//! Plays random histories against a model of Kafka. The seed is fixed, so a failure repeats.
+
+use std::time::Duration;
+
+use inbox_consumer::IdSource;
+use proptest::collection::{btree_set, vec};
+use proptest::prelude::*;
+use proptest::sample::Index;
+use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+
+use super::*;
+
+fn check<S: Strategy>(cases: u32, strategy: &S, test: impl Fn(S::Value)) {
+    let mut config = Config::with_cases(cases);
+    config.failure_persistence = None;
+    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let result = runner.run(strategy, |value| {
+        test(value);
+        Ok(())
+    });
+    result.unwrap();
+}
+
+fn received() -> Received {
+    Received {
+        message: IdSource::unidentified("payload"),
+        has_unreadable_header: false,
+    }
+}
+
+#[derive(Debug, Clone)]
+enum Event {
+    Read,
+    /// The client reads messages again.
+    Rewind(i64),
+    Deliver,
+    Ack(Index),
+    Nack(Index, u64),
+    Second,
+    Commit,
+    CommitWithoutAnswer,
+    Stop,
+    Crash,
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        12 => Just(Event::Read),
+        1 => (1..5_i64).prop_map(Event::Rewind),
+        12 => Just(Event::Deliver),
+        12 => any::<Index>().prop_map(Event::Ack),
+        4 => (any::<Index>(), 0..3_u64).prop_map(|(index, delay)| Event::Nack(index, delay)),
+        2 => Just(Event::Second),
+        6 => Just(Event::Commit),
+        1 => Just(Event::CommitWithoutAnswer),
+        1 => Just(Event::Stop),
+        1 => Just(Event::Crash),
+    ]
+}
+
+/// A partition at Kafka, and its current owner.
+struct World {
+    log: BTreeSet<i64>,
+    /// The offset after the transaction marker that ends the log.
+    end: i64,
+    committed: Checkpoint,
+    acked: BTreeSet<i64>,
+    now: Instant,
+    owner: Partition,
+    cursor: i64,
+    /// All receipts of this owner, so that some are used twice.
+    receipts: Vec<Position>,
+}
+
+impl World {
+    fn new(log: BTreeSet<i64>) -> Self {
+        let mut world = Self {
+            end: log.last().unwrap() + 2,
+            log,
+            committed: Checkpoint { offset: 0, note: None },
+            acked: BTreeSet::new(),
+            now: Instant::now(),
+            owner: Partition::default(),
+            cursor: 0,
+            receipts: Vec::new(),
+        };
+        world.change_owner();
+        world
+    }
+
+    fn change_owner(&mut self) {
+        self.owner = Partition::default();
+        let metadata = self.committed.note.map(|note| note.to_string());
+        self.owner.inherit(Note::parse(&metadata.unwrap_or_default()));
+        self.cursor = self.committed.offset;
+        self.receipts.clear();
+    }
+
+    fn play(&mut self, event: &Event) {
+        match event {
+            Event::Read => self.read(),
+            Event::Rewind(distance) => self.cursor -= distance,
+            Event::Deliver => drop(self.deliver()),
+            Event::Ack(_) | Event::Nack(..) if self.receipts.is_empty() => {}
+            Event::Ack(index) => self.ack(*index.get(&self.receipts)),
+            Event::Nack(index, delay) => {
+                let due = self.now + Duration::from_secs(*delay);
+                self.owner.nack(*index.get(&self.receipts), due);
+            }
+            Event::Second => self.now += Duration::from_secs(1),
+            Event::Commit => {
+                if let Some(checkpoint) = self.owner.checkpoint() {
+                    self.store(Some(checkpoint));
+                    self.owner.confirm(checkpoint);
+                }
+            }
+            Event::CommitWithoutAnswer => self.store(self.owner.checkpoint()),
+            Event::Stop => {
+                self.store(self.owner.parting_checkpoint());
+                self.change_owner();
+            }
+            Event::Crash => self.change_owner(),
+        }
+    }
+
+    fn read(&mut self) {
+        if let Some(&offset) = self.log.range(self.cursor..).next() {
+            self.owner.receive(offset, received());
+            self.cursor = offset + 1;
+        } else {
+            self.owner.skip_to(self.end);
+            self.cursor = self.end;
+        }
+    }
+
+    fn deliver(&mut self) -> Option<Delivery> {
+        let delivery = self.owner.deliver(self.now, usize::MAX)?;
+        if let Some(previous) = self.log.range(..delivery.position.offset).next_back() {
+            let was_delivered = self.receipts.iter().rev().any(|receipt| receipt.offset == *previous);
+            assert!(
+                was_delivered || self.acked.contains(previous),
+                "{previous} was overtaken"
+            );
+        }
+        self.receipts.push(delivery.position);
+        Some(delivery)
+    }
+
+    fn ack(&mut self, position: Position) {
+        self.acked.insert(position.offset);
+        self.owner.ack(position);
+    }
+
+    fn store(&mut self, checkpoint: Option<Checkpoint>) {
+        let before = self.committed.offset;
+        self.committed = checkpoint.unwrap_or(self.committed);
+        let mut passed = self.log.range(before..self.committed.offset.max(before));
+        assert_eq!(
+            passed.find(|offset| !self.acked.contains(offset)),
+            None,
+            "a message is lost"
+        );
+    }
+
+    /// Reads the whole log, and returns the next delivery. Commits only if that is necessary.
+    fn next(&mut self) -> Option<Delivery> {
+        while self.cursor < self.end {
+            self.read();
+        }
+        if self.owner.awaits_commit() {
+            self.play(&Event::Commit);
+        }
+        self.deliver()
+    }
+
+    /// Processes everything. `killer` crashes its owner unless it is a suspect. Returns the crashes and suspects.
+    fn survive(&mut self, killer: i64) -> (usize, usize) {
+        let (mut crashes, mut suspects) = (0, 0);
+        while let Some(delivery) = self.next() {
+            suspects += usize::from(delivery.is_suspect);
+            if delivery.position.offset == killer && !delivery.is_suspect {
+                crashes += 1;
+                assert!(crashes < 10, "the message crashes its process for ever");
+                self.change_owner();
+            } else {
+                self.ack(delivery.position);
+            }
+        }
+        assert_eq!(self.acked, self.log);
+        (crashes, suspects)
+    }
+}
+
+#[test]
+fn no_history_loses_or_reorders_a_message_or_leaves_lag() {
+    check(
+        500,
+        &(btree_set(0..100_i64, 1..40), vec(event(), 0..300)),
+        |(log, events)| {
+            let mut world = World::new(log);
+            for event in &events {
+                world.play(event);
+            }
+            for receipt in world.receipts.clone() {
+                world.owner.nack(receipt, world.now);
+            }
+            world.now += Duration::from_secs(3);
+            while let Some(delivery) = world.next() {
+                world.ack(delivery.position);
+            }
+            assert_eq!(world.owner.buffered_bytes(), 0);
+            world.play(&Event::Stop);
+            assert_eq!(world.committed.offset, world.end);
+            assert_eq!(world.acked, world.log);
+        },
+    );
+}
+
+#[test]
+fn nothing_is_a_suspect_before_the_second_crash() {
+    check(200, &vec(event(), 0..300), |events| {
+        let mut world = World::new((0..100).collect());
+        let mut crashes = 0;
+        for event in &events {
+            crashes += usize::from(matches!(event, Event::Crash));
+            world.play(event);
+            assert!(
+                world
+                    .deliver()
+                    .is_none_or(|delivery| !delivery.is_suspect || crashes >= 2)
+            );
+        }
+    });
+}
+
+#[test]
+fn killer_is_a_suspect_after_two_crashes_with_few_neighbours() {
+    check(
+        50,
+        &(btree_set(0..100_000_i64, 1..600), any::<Index>()),
+        |(log, index)| {
+            let killer = *log.iter().nth(index.index(log.len())).unwrap();
+            let (crashes, suspects) = World::new(log).survive(killer);
+            assert_eq!(crashes, 2);
+            assert!(suspects <= STEP);
+        },
+    );
+}
+
+#[test]
+fn killer_far_beyond_the_last_commit_is_found() {
+    assert_eq!(World::new((0..25_000).collect()).survive(24_000).0, 3);
+}
+
+#[test]
+fn ack_from_before_a_truncation_does_not_finish_the_new_message_at_its_offset() {
+    let mut world = World::new([7].into());
+    let old = world.next().unwrap();
+    world.owner.receive(7, received());
+    world.owner.ack(old.position);
+    assert_eq!(world.owner.safe_offset(), Some(7));
+}

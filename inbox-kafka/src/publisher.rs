@@ -1,0 +1,142 @@
+//! [`KafkaPublisher`], the [`Publisher`] for Kafka.
+
+use std::time::Duration;
+use std::{fmt, mem};
+
+use async_trait::async_trait;
+use inbox_consumer::Publisher;
+use inbox_core::{Error, ErrorKind, Message, Result};
+use parking_lot::Mutex;
+use rdkafka::ClientConfig;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::producer::{DeliveryFuture, FutureProducer, Producer as _};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout_at};
+
+use crate::context::Logs;
+use crate::message::outgoing;
+use crate::{error, settings};
+
+/// The time limit of one call.
+const TIME_LIMIT: Duration = Duration::from_secs(14);
+
+type Producer = FutureProducer<Logs>;
+
+/// Publishes the messages of an outbox to Kafka, and waits until all in-sync replicas have them.
+///
+/// A message's subject is the topic, its [key](Message::key) chooses the partition as in Java's producer, and its id
+/// goes in the header [`id`](crate::ID_HEADER). An empty [tombstone](Message::is_tombstone) is sent without a value.
+///
+/// A message is rejected for good if it is too large, if its topic does not exist, or if the topic refuses it.
+pub struct KafkaPublisher {
+    config: ClientConfig,
+    producer: Mutex<Producer>,
+}
+
+impl KafkaPublisher {
+    /// Creates a publisher, which connects in the background.
+    ///
+    /// `config` needs `bootstrap.servers`. Other settings, such as those for TLS and SASL, are passed to the client.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if a setting is missing, invalid or unsafe: `acks` other than `all`,
+    /// `delivery.report.only.error=true`, a `transactional.id`, or a `message.timeout.ms` outside 1 to 10,000.
+    pub fn new(config: &ClientConfig) -> Result<Self> {
+        let config = settings::for_producer(config)?;
+        let producer = Mutex::new(config.create_with_context(Logs).map_err(error::of_settings)?);
+        Ok(Self { config, producer })
+    }
+
+    /// Returns the producer. Replaces it after a fatal error, because it would refuse all further messages.
+    fn producer(&self) -> Result<Producer> {
+        let mut producer = self.producer.lock();
+        if producer.client().fatal_error().is_some() {
+            discard(mem::replace(&mut *producer, another_producer(&self.config)?));
+        }
+        Ok(producer.clone())
+    }
+
+    /// Sends rejected messages again, to find out which of them are to blame.
+    ///
+    /// Kafka rejects a whole batch because of one message, and a client remembers that a topic was missing. So this
+    /// takes a new client that forms no batches.
+    async fn send_singly(&self, messages: &[&Message], deadline: Instant) -> Vec<Result<()>> {
+        let mut config = self.config.clone();
+        // An idempotent producer would start over after each rejection.
+        config.set("batch.num.messages", "1").set("enable.idempotence", "false");
+        config.remove("enable.gapless.guarantee");
+        let producer = match another_producer(&config) {
+            Ok(producer) => producer,
+            Err(error) => return vec![Err(error); messages.len()],
+        };
+        let results = send(&producer, messages, deadline).await;
+        discard(producer);
+        results
+    }
+}
+
+#[async_trait]
+impl Publisher for KafkaPublisher {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        let deadline = Instant::now() + TIME_LIMIT;
+        let mut results = match self.producer() {
+            Ok(producer) => send(&producer, messages, deadline).await,
+            Err(error) => return vec![Err(error); messages.len()],
+        };
+        let (rejections, rejected): (Vec<_>, Vec<&Message>) = results
+            .iter_mut()
+            .zip(messages.iter().copied())
+            .filter(|(result, _)| matches!(result, Err(error) if error.kind() == ErrorKind::InvalidInput))
+            .unzip();
+        if !rejected.is_empty() {
+            let verdicts = self.send_singly(&rejected, deadline).await;
+            for (result, verdict) in rejections.into_iter().zip(verdicts) {
+                *result = verdict;
+            }
+        }
+        results
+    }
+}
+
+/// Omits the settings, because they may be secret.
+impl fmt::Debug for KafkaPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaPublisher").finish_non_exhaustive()
+    }
+}
+
+async fn send(producer: &Producer, messages: &[&Message], deadline: Instant) -> Vec<Result<()>> {
+    let enqueue = |message: &&Message| {
+        let report = producer.send_result(outgoing(message)?);
+        report.map_err(|(error, _)| error::of_producer(error, &message.subject))
+    };
+    let reports: Vec<_> = messages.iter().map(enqueue).collect();
+    let mut results = Vec::with_capacity(messages.len());
+    for (report, message) in reports.into_iter().zip(messages) {
+        results.push(confirmation(report, &message.subject, deadline).await);
+    }
+    results
+}
+
+async fn confirmation(report: Result<DeliveryFuture>, topic: &str, deadline: Instant) -> Result<()> {
+    let error = match timeout_at(deadline, report?).await {
+        Ok(Ok(Ok(_stored))) => return Ok(()),
+        Ok(Ok(Err((error, _)))) => error,
+        Ok(Err(_cancelled)) => KafkaError::Canceled,
+        Err(_elapsed) => KafkaError::MessageProduction(RDKafkaErrorCode::MessageTimedOut),
+    };
+    Err(error::of_producer(error, topic))
+}
+
+/// The settings have worked before, so a failure is an outage and must not make dead letters.
+fn another_producer(config: &ClientConfig) -> Result<Producer> {
+    config.create_with_context(Logs).map_err(|error| {
+        Error::new(ErrorKind::Unavailable, "cannot create a Kafka producer").with_source(error::of_settings(error))
+    })
+}
+
+/// Dropping a producer waits for its threads.
+fn discard(producer: Producer) {
+    spawn_blocking(|| drop(producer));
+}

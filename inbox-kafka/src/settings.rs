@@ -1,0 +1,134 @@
+//! Checks the user's client settings, and adds defaults.
+
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use rdkafka::ClientConfig;
+use rdkafka::config::RDKafkaLogLevel;
+
+/// The longest time for which the producer tries to publish a message.
+const MESSAGE_TIMEOUT_MS: u32 = 10_000;
+
+/// Returns the settings of a consumer, and the time between its commits.
+pub(crate) fn for_consumer(config: &ClientConfig) -> Result<(ClientConfig, Duration)> {
+    let mut settings = Settings::new(config)?;
+    settings.require("group.id", "the name of the consumer group")?;
+    for name in ["enable.auto.commit", "enable.auto.offset.store"] {
+        settings.restrict(name, &["false"], "commits messages before they are processed")?;
+    }
+    settings.restrict(
+        "isolation.level",
+        &["read_committed"],
+        "delivers messages of aborted transactions",
+    )?;
+    settings.restrict(
+        "auto.offset.reset",
+        &["earliest", "smallest", "beginning", "error"],
+        "skips messages whenever a partition has no valid offset (to start at the end once, run \
+         `kafka-consumer-groups.sh --reset-offsets --to-latest`)",
+    )?;
+    // By default, the client prefetches 100,000 messages, and then rests for a second even if they are used up.
+    settings.suggest("queued.min.messages", "10000");
+    settings.suggest("fetch.queue.backoff.ms", "10");
+
+    let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
+    let interval = interval.map_err(|_| invalid("set `auto.commit.interval.ms` to a number of milliseconds".into()))?;
+    Ok((settings.0, Duration::from_millis(interval)))
+}
+
+pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
+    let mut settings = Settings::new(config)?;
+    settings.restrict("acks", &["all", "-1"], "loses confirmed messages when a node fails")?;
+    settings.restrict("delivery.report.only.error", &["false"], "hides the confirmations")?;
+    settings.check(
+        "transactional.id",
+        |_| false,
+        "needs Kafka transactions, which the outbox does not use",
+    )?;
+    settings.check(
+        "message.timeout.ms",
+        |value| matches!(value.parse(), Ok(1..=MESSAGE_TIMEOUT_MS)),
+        "piles up copies during an outage, because the outbox itself tries again after 10 seconds",
+    )?;
+    settings.suggest("message.timeout.ms", &MESSAGE_TIMEOUT_MS.to_string());
+    settings.suggest("enable.idempotence", "true");
+    // Puts a key in the same partition as Java's producer does.
+    settings.suggest("partitioner", "murmur2_random");
+    // Below the timeout. Otherwise, a missing topic would look like an outage.
+    settings.suggest("topic.metadata.propagation.max.ms", "2000");
+    // So that the consumer's settings can be used without a warning.
+    settings.0.remove("group.id");
+    Ok(settings.0)
+}
+
+struct Settings(ClientConfig);
+
+impl Settings {
+    fn new(config: &ClientConfig) -> Result<Self> {
+        let mut settings = Self(config.clone());
+        settings.require(
+            "bootstrap.servers",
+            "the addresses of the cluster, such as `localhost:9092`",
+        )?;
+        // By default, new topics and partitions go unnoticed for five minutes.
+        settings.suggest("topic.metadata.refresh.interval.ms", "30000");
+        // The default without a logger for the crate `log`. It would hide that retention has deleted unread messages.
+        if matches!(config.log_level, RDKafkaLogLevel::Error) {
+            settings.0.set_log_level(RDKafkaLogLevel::Warning);
+        }
+        Ok(settings)
+    }
+
+    /// Returns the entries for a setting, under all names that the client accepts for it.
+    fn entries(&self, name: &str) -> impl Iterator<Item = (&str, &str)> {
+        let entries = self.0.config_map().into_iter();
+        entries.filter(move |(other, _)| canonical(other) == canonical(name))
+    }
+
+    fn suggest(&mut self, name: &str, default: &str) {
+        if self.entries(name).next().is_none() {
+            self.0.set(name, default);
+        }
+    }
+
+    fn require(&self, name: &str, meaning: &str) -> Result<()> {
+        if self.entries(name).any(|(_, value)| !value.trim().is_empty()) {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "the Kafka setting `{name}` is missing; set it to {meaning}"
+        )))
+    }
+
+    fn check(&self, name: &str, is_safe: impl Fn(&str) -> bool, harm: &str) -> Result<()> {
+        match self.entries(name).find(|(_, value)| !is_safe(value)) {
+            Some((name, value)) => Err(invalid(format!("the Kafka setting `{name}={value}` {harm}; remove it"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Allows only the `safe` values. The first one is the default.
+    fn restrict(&mut self, name: &str, safe: &[&str], harm: &str) -> Result<()> {
+        self.suggest(name, safe[0]);
+        self.check(
+            name,
+            |value| safe.iter().any(|safe| safe.eq_ignore_ascii_case(value)),
+            harm,
+        )
+    }
+}
+
+fn canonical(name: &str) -> &str {
+    match name.strip_prefix("topic.").unwrap_or(name) {
+        "metadata.broker.list" => "bootstrap.servers",
+        "request.required.acks" => "acks",
+        "delivery.timeout.ms" => "message.timeout.ms",
+        // With the prefix, this is another setting, which must not replace the default.
+        "enable.auto.commit" => name,
+        other => other,
+    }
+}
+
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::InvalidInput, text)
+}

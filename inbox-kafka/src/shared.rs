@@ -1,0 +1,42 @@
+//! [`Shared`]: what the broker and its polling thread have in common.
+
+use inbox_core::Error;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::assignment::Assignment;
+
+/// No lock is held during a call to the client, so async code never waits for Kafka when it takes one.
+#[derive(Debug, Default)]
+pub(crate) struct Shared {
+    pub(crate) assignment: Mutex<Assignment>,
+    pub(crate) phase: Mutex<Phase>,
+    /// The latest retryable error that no fetch has returned yet.
+    pub(crate) trouble: Mutex<Option<Error>>,
+    /// Wakes a waiting fetch.
+    pub(crate) has_messages: Notify,
+}
+
+/// What the broker wants from the thread.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    /// Nothing was fetched yet. A process that cannot reach its store must not take partitions from others.
+    #[default]
+    Unused,
+    Running,
+    /// Dropped without being closed, for example by a panic. This counts as a crash.
+    Abandoned,
+    Closed,
+}
+
+impl Shared {
+    /// Enters a phase, unless a later one has begun.
+    pub(crate) fn advance_to(&self, next: Phase) {
+        let mut phase = self.phase.lock();
+        *phase = next.max(*phase);
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        *self.phase.lock()
+    }
+}
