@@ -11,7 +11,7 @@ use rdkafka::{ClientContext, TopicPartitionList};
 
 use crate::assignment::Assignment;
 use crate::offsets;
-use crate::shared::Shared;
+use crate::shared::{Phase, Shared};
 
 /// Passes the client's logs and errors to `tracing`.
 pub(crate) struct Logs;
@@ -66,7 +66,8 @@ impl Member {
                     .revoke(element.topic(), element.partition())
             })
             .collect();
-        if client.assignment_lost() {
+        // Another member may own lost partitions already, and an abandoned broker must not report a clean stop.
+        if client.assignment_lost() || self.shared.phase() == Phase::Abandoned {
             return;
         }
         if let Err(error) = offsets::commit(client, &checkpoints) {

@@ -39,7 +39,7 @@ pub(crate) fn of_consumer(error: &KafkaError, reason: &str, has_joined: bool) ->
     let (kind, remedy) = match code {
         Code::Fatal => (ErrorKind::Broker, "remove the cause and start the consumer again"),
         // The client would continue after these messages, and the next commit would lose them.
-        Code::BadCompression | Code::BadMessage | Code::NotImplemented => (
+        Code::BadCompression | Code::BadMessage | Code::NotImplemented | Code::CriticalSystemResource => (
             ErrorKind::Broker,
             "repair the partition, or move the group's offset past the unreadable messages",
         ),

@@ -63,9 +63,7 @@ impl Poller {
     /// Runs until the broker is closed or dropped, or an error is not retryable. Then it leaves the group by dropping
     /// the client, which can block for as long as the group's session lasts.
     pub(crate) fn run(mut self, topics: &[String]) -> Result<()> {
-        while self.shared.phase() == Phase::Unused {
-            sleep(BUSY_WAIT);
-        }
+        self.shared.block_while_unused();
         let consumed = self.consume(topics);
         let checkpoint = match self.shared.phase() {
             Phase::Abandoned => Partition::checkpoint,

@@ -1,7 +1,7 @@
 //! [`Shared`]: what the broker and its polling thread have in common.
 
 use inbox_core::Error;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 use crate::assignment::Assignment;
@@ -10,7 +10,8 @@ use crate::assignment::Assignment;
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     pub(crate) assignment: Mutex<Assignment>,
-    pub(crate) phase: Mutex<Phase>,
+    phase: Mutex<Phase>,
+    has_advanced: Condvar,
     /// The latest retryable error that no fetch has returned yet.
     pub(crate) trouble: Mutex<Option<Error>>,
     /// Wakes a waiting fetch.
@@ -34,6 +35,11 @@ impl Shared {
     pub(crate) fn advance_to(&self, next: Phase) {
         let mut phase = self.phase.lock();
         *phase = next.max(*phase);
+        self.has_advanced.notify_one();
+    }
+
+    pub(crate) fn block_while_unused(&self) {
+        self.has_advanced.wait_while(&mut self.phase.lock(), |phase| *phase == Phase::Unused);
     }
 
     pub(crate) fn phase(&self) -> Phase {

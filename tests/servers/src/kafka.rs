@@ -8,6 +8,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use crate::kafka_request::{Metadata, create_topic, has_coordinator, metadata};
 use crate::programs::find;
+use crate::proxy::Proxy;
 use crate::shell::{Folder, Shell, free_port};
 
 /// Formats the storage at the first start, and then becomes the server.
@@ -20,7 +21,7 @@ exec "$0" kafka.Kafka server.properties
 const SETTINGS: &str = "
 process.roles=broker,controller
 controller.listener.names=CONTROLLER
-listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SECOND:PLAINTEXT
+listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,PROXIED:PLAINTEXT
 log.dirs=data
 auto.create.topics.enable=false
 num.network.threads=1
@@ -56,7 +57,7 @@ pub struct Kafka {
 struct Node {
     shell: Shell,
     address: String,
-    second_address: String,
+    proxy: Proxy,
     is_running: bool,
 }
 
@@ -104,9 +105,9 @@ impl Kafka {
         addresses.join(",")
     }
 
-    /// Returns the address of the listener `SECOND`, which a test can [set up](Self::start_with) for TLS or SASL.
-    pub fn second_address(&self) -> &str {
-        &self.any_node().second_address
+    /// Returns the proxy of the listener `PROXIED`, which a test can also [set up](Self::start_with) for TLS or SASL.
+    pub fn proxy(&self) -> &Proxy {
+        &self.any_node().proxy
     }
 
     /// Creates a topic with settings such as `("cleanup.policy", "compact")`, and waits until all nodes know it.
@@ -166,10 +167,13 @@ impl Kafka {
 impl Node {
     fn launch(id: usize, controller: &str, settings: &str) -> Self {
         let folder = Folder::new();
-        let (address, second_address) = (free_address(), free_address());
-        let listeners = format!("PLAINTEXT://{address},SECOND://{second_address},CONTROLLER://{controller}");
+        let (address, proxied) = (free_address(), reserve_port());
+        let proxy = Proxy::before("127.0.0.1", proxied);
+        let advertised = format!("PLAINTEXT://{address},PROXIED://127.0.0.1:{}", proxy.port());
+        let listeners = format!("PLAINTEXT://{address},PROXIED://127.0.0.1:{proxied},CONTROLLER://{controller}");
         let file = folder.path().join("server.properties");
-        fs::write(&file, format!("node.id={id}\nlisteners={listeners}\n{settings}\n"))
+        let settings = format!("node.id={id}\nlisteners={listeners}\nadvertised.listeners={advertised}\n{settings}\n");
+        fs::write(&file, settings)
             .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let program = program();
         let server = ["/bin/sh".as_ref(), "-ec".as_ref(), START.as_ref(), program.as_os_str()];
@@ -178,7 +182,7 @@ impl Node {
         Self {
             shell,
             address,
-            second_address,
+            proxy,
             is_running: true,
         }
     }
@@ -198,13 +202,17 @@ fn program() -> PathBuf {
     )
 }
 
-/// Kafka binds its ports only after seconds, so `free_port` alone could return one of them again.
 fn free_address() -> String {
+ format!("127.0.0.1:{}", reserve_port())
+}
+
+/// Kafka binds its ports only after seconds, so `free_port` alone could return one of them again.
+fn reserve_port() -> u16 {
     static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
         let port = free_port();
         if TAKEN.lock().unwrap_or_else(PoisonError::into_inner).insert(port) {
-            return format!("127.0.0.1:{port}");
+            return port;
         }
     }
 }

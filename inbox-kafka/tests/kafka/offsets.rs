@@ -1,0 +1,66 @@
+//! Commits, fetches and outages.
+
+use std::time::{Duration, Instant};
+
+use inbox_consumer::{Broker, FetchLimit};
+use inbox_core::Error;
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+
+use crate::mock;
+use crate::support::{ack, eventually, failure, numbers, receive};
+
+#[tokio::test]
+async fn new_group_starts_at_the_beginning_and_commits_up_to_the_first_unfinished_message() {
+    let (cluster, topic) = mock(1);
+    topic.fill(0..8, 1).await;
+    let broker = topic.broker();
+    let deliveries = receive(&broker, 5).await;
+    assert_eq!(numbers(&deliveries), [0, 1, 2, 3, 4]);
+
+    // A commit that fails is repeated.
+    let refusal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_COMMIT_OFFSET_SIZE;
+    cluster.request_errors(RDKafkaApiKey::OffsetCommit, &[refusal]);
+    broker.nack(&deliveries[2].receipt, Duration::MAX).await.unwrap();
+    for index in [4, 1, 3, 0] {
+        ack(&broker, &deliveries[index]).await.unwrap();
+    }
+    eventually("a commit", async || topic.offsets(0) == (2, 8)).await;
+
+    ack(&broker, &deliveries[2]).await.unwrap();
+    broker.close().await.unwrap();
+    assert_eq!(topic.offsets(0), (5, 8));
+    assert!(!broker.fetch(1).await.unwrap_err().is_retryable());
+}
+
+#[tokio::test]
+async fn fetches_limit_their_bytes_and_take_turns_among_partitions() {
+    let (_cluster, topic) = mock(2);
+    topic.fill(0..20, 1_000).await;
+    let broker = topic.broker();
+    // After this, all messages are certain to be buffered.
+    for delivery in receive(&broker, 20).await {
+        broker.nack(&delivery.receipt, Duration::ZERO).await.unwrap();
+    }
+    let one = broker.fetch_within(FetchLimit::new(10, 1)).await.unwrap();
+    let two = broker.fetch_within(FetchLimit::new(10, 2_500)).await.unwrap();
+    assert_eq!((one.len(), two.len(), one[0].deliveries), (1, 2, 2));
+    let [first, second] = [&one, &two].map(|fetched| fetched[0].message.origin.split('/').nth(1));
+    assert_ne!(first, second);
+}
+
+#[tokio::test]
+async fn outage_is_retryable_and_does_not_block_a_drop() {
+    let (cluster, topic) = mock(1);
+    topic.fill(0..1, 1).await;
+    cluster.broker_down(1).unwrap();
+    let broker = topic.broker();
+    failure(&broker, Error::is_retryable).await;
+    cluster.broker_up(1).unwrap();
+    let deliveries = receive(&broker, 1).await;
+
+    cluster.broker_down(1).unwrap();
+    ack(&broker, &deliveries[0]).await.unwrap();
+    let start = Instant::now();
+    drop(broker);
+    assert!(start.elapsed() < Duration::from_secs(20), "it waited for the session to end");
+}

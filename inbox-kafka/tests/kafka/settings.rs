@@ -1,0 +1,64 @@
+//! Settings that are refused.
+
+use inbox_core::{Error, ErrorKind};
+use inbox_kafka::{Kafka, KafkaPublisher};
+use rdkafka::ClientConfig;
+
+use crate::mock;
+
+fn assert_refused(settings: &[&str], create: impl Fn(&ClientConfig) -> Option<Error>) {
+    let (_cluster, topic) = mock(1);
+    for setting in settings {
+        let (name, value) = setting.split_once('=').unwrap();
+        let error = create(topic.config.clone().set(name, value)).unwrap_or_else(|| panic!("{setting} is accepted"));
+        assert_eq!(error.kind(), ErrorKind::InvalidInput);
+        let text = error.to_string();
+        let remedy = if value.is_empty() { "; set it to" } else { "; remove it" };
+        assert!(text.contains(name) && text.contains(remedy), "{text}");
+    }
+}
+
+#[test]
+fn unsafe_consumer_settings_are_refused_with_the_remedy() {
+    let settings = [
+        "enable.auto.commit=true",
+        "enable.auto.commit=1",
+        "enable.auto.offset.store=TRUE",
+        "auto.offset.reset=latest",
+        "topic.auto.offset.reset=end",
+        "isolation.level=read_uncommitted",
+        "group.id=",
+        "bootstrap.servers=",
+    ];
+    assert_refused(&settings, |config| Kafka::new(config, &["orders"]).err());
+}
+
+#[test]
+fn unsafe_publisher_settings_are_refused_with_the_remedy() {
+    let settings = [
+        "acks=1",
+        "request.required.acks=0",
+        "topic.acks=1",
+        "transactional.id=billing",
+        "delivery.report.only.error=true",
+        "message.timeout.ms=0",
+        "delivery.timeout.ms=300000",
+    ];
+    assert_refused(&settings, |config| KafkaPublisher::new(config).err());
+}
+
+#[test]
+fn invalid_topics_are_refused() {
+    let (_cluster, topic) = mock(1);
+    for topics in [&[][..], &[""], &["orders.>"], &["^orders\0"]] {
+        assert_eq!(Kafka::new(&topic.config, topics).unwrap_err().kind(), ErrorKind::InvalidInput);
+    }
+}
+
+#[test]
+fn error_about_a_misspelled_setting_omits_its_value() {
+    let (_cluster, mut topic) = mock(1);
+    let error = Kafka::new(topic.config.set("sasl.pasword", "secret"), &["orders"]).unwrap_err();
+    let text = format!("{error:#} {error:?}");
+    assert!(text.contains("sasl.pasword") && !text.contains("secret"), "{text}");
+}

@@ -1,0 +1,175 @@
+//! Rebalances, full buffers and crashes.
+
+use std::time::Duration;
+
+use inbox_consumer::{Broker, Consumer};
+use inbox_core::{Error, Inbox, MemoryInbox};
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+
+use crate::server::topic;
+use crate::support::{Topic, ack, eventually, fetch, numbers, receive};
+
+/// 17 such messages fill the buffer.
+const LARGE: usize = 500_000;
+
+#[tokio::test]
+async fn member_stays_in_its_group_while_nothing_is_fetched() {
+    let mut topic = topic(1, &[]);
+    topic.config.set("session.timeout.ms", "6000").set("max.poll.interval.ms", "6000");
+    topic.fill(0..30, LARGE).await;
+    let broker = topic.broker();
+    let first = receive(&broker, 1).await;
+    sleep(Duration::from_secs(8)).await;
+    assert_eq!(numbers(&receive(&broker, 29).await), Vec::from_iter(1..30));
+    assert!(broker.is_current(&first[0].receipt));
+}
+
+#[tokio::test]
+async fn paused_partition_that_comes_back_continues_and_ignores_old_receipts() {
+    let topic = topic(1, &[]);
+    topic.fill(0..30, LARGE).await;
+    let broker = topic.broker();
+    let old = receive(&broker, 1).await.remove(0);
+    // Long enough for the pause.
+    sleep(Duration::from_millis(1_500)).await;
+    let other = topic.broker();
+    fetch(&other, 1).await;
+    eventually("a rebalance", async || !broker.is_current(&old.receipt)).await;
+    other.close().await.unwrap();
+
+    // Each rebalance starts the partition again.
+    let mut again = Vec::new();
+    eventually("all messages", async || {
+        again.extend(fetch(&broker, 30).await);
+        again.retain(|delivery| broker.is_current(&delivery.receipt));
+        again.len() >= 30
+    })
+    .await;
+    assert_eq!(numbers(&again), Vec::from_iter(0..30));
+    assert!(ack(&broker, &old).await.is_err());
+    broker.close().await.ok();
+    assert_eq!(topic.offsets(0), (0, 30));
+}
+
+#[tokio::test]
+async fn revoked_partition_is_committed() {
+    let mut topic = topic(1, &[]);
+    topic.config.set("auto.commit.interval.ms", "3600000");
+    topic.fill(0..2, 1).await;
+    let (broker, other) = (topic.broker(), topic.broker());
+    ack(&broker, &receive(&broker, 2).await[0]).await.unwrap();
+    fetch(&other, 1).await;
+    eventually("the commit", async || topic.offsets(0) == (1, 2)).await;
+}
+
+#[tokio::test]
+async fn messages_that_wait_after_a_nack_have_limited_memory() {
+    let topic = topic(1, &[]);
+    topic.fill(0..30, LARGE).await;
+    let broker = topic.broker();
+    let mut returned = Vec::new();
+    eventually("a full buffer", async || {
+        let Some(delivery) = fetch(&broker, 1).await.pop() else {
+            return returned.len() >= 17;
+        };
+        broker.nack(&delivery.receipt, Duration::MAX).await.unwrap();
+        returned.push(delivery);
+        false
+    })
+    .await;
+    assert!(returned.len() < 25, "{} messages", returned.len());
+    for delivery in &returned {
+        ack(&broker, delivery).await.unwrap();
+    }
+    let rest = receive(&broker, 30 - returned.len()).await;
+    assert_eq!(numbers(&rest), Vec::from_iter(returned.len()..30));
+}
+
+#[tokio::test]
+async fn clean_restarts_make_no_suspects_and_crashes_only_a_few() {
+    let topic = topic(1, &[]);
+    topic.fill(0..300, 1).await;
+    for is_clean in [true, true, true, false, false] {
+        let broker = topic.broker();
+        assert!(!receive(&broker, 1).await[0].is_suspect);
+        if is_clean {
+            broker.close().await.unwrap();
+        }
+    }
+    let deliveries = receive(&topic.broker(), 300).await;
+    assert!(deliveries[0].is_suspect);
+    assert!(deliveries[101..].iter().all(|delivery| !delivery.is_suspect));
+}
+
+#[tokio::test]
+async fn keys_stay_in_order_across_eager_rebalances() {
+    keys_stay_in_order(topic(4, &[])).await;
+}
+
+#[tokio::test]
+async fn keys_stay_in_order_across_cooperative_rebalances() {
+    let mut topic = topic(4, &[]);
+    topic.config.set("partition.assignment.strategy", "cooperative-sticky");
+    keys_stay_in_order(topic).await;
+}
+
+#[tokio::test]
+async fn keys_stay_in_order_with_the_new_group_protocol() {
+    let mut topic = topic(4, &[]);
+    topic.config.set("group.protocol", "consumer").remove("heartbeat.interval.ms");
+    keys_stay_in_order(topic).await;
+}
+
+/// Each member joins while the previous one is busy, which then stops or crashes. Some messages need a retry.
+async fn keys_stay_in_order(topic: Topic) {
+    let inbox = Inbox::new(MemoryInbox::with_state(Vec::<usize>::new()), "billing").unwrap();
+    let processed = || inbox.store().state(Vec::len);
+    let mut published = 0;
+    let mut previous = None;
+    for round in 0..4 {
+        let (stop, stopped) = oneshot::channel::<()>();
+        let (note_delivery, has_partition) = watch::channel(false);
+        let consumer = Consumer::new(topic.broker(), inbox.clone())
+            .in_order_of_keys()
+            .concurrency(4)
+            .prefetch(50)
+            .backoff(Duration::from_millis(20), Duration::from_millis(20))
+            .until(async { stopped.await.unwrap_or_default() });
+        let member = tokio::spawn(consumer.run(async move |tx, message| {
+            // Only messages from the store have a token.
+            note_delivery.send_modify(|has_partition| *has_partition |= message.token == 0);
+            let number: usize = message.original_id.parse().unwrap();
+            sleep(Duration::from_millis(5 + number as u64 % 17)).await;
+            if number % 97 == 96 && message.attempt == 1 {
+                return Err(Error::transient("not yet"));
+            }
+            tx.apply(move |seen| seen.push(number));
+            Ok(())
+        }));
+        eventually("work for the new member", async || {
+            if published < processed() + 100 {
+                topic.fill(published..published + 100, 1).await;
+                published += 100;
+            }
+            *has_partition.borrow()
+        })
+        .await;
+        match previous.replace((stop, member)) {
+            Some((_, member)) if round == 2 => member.abort(),
+            Some((stop, member)) => {
+                drop(stop);
+                member.await.unwrap().unwrap();
+            }
+            None => {}
+        }
+    }
+    eventually("all messages", async || processed() >= published).await;
+    let seen = inbox.store().state(Clone::clone);
+    for key in 0..10 {
+        let of_key: Vec<usize> = seen.iter().copied().filter(|number| number % 10 == key).collect();
+        assert_eq!(of_key, (key..published).step_by(10).collect::<Vec<_>>());
+    }
+    let has_no_lag = |(committed, end)| committed == end;
+    eventually("no lag", async || (0..4).all(|partition| has_no_lag(topic.offsets(partition)))).await;
+}

@@ -1,0 +1,11 @@
+//! Tests on a real Apache Kafka. Run them with `scripts/test-kafka`.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests may panic")]
+
+mod conformance;
+mod group;
+mod java;
+mod server;
+#[path = "../support/mod.rs"]
+mod support;
+mod topics;

@@ -1,0 +1,120 @@
+//! What the tests on the mock cluster and on a real Kafka share.
+
+use std::time::{Duration, Instant};
+
+use inbox_consumer::{Broker, Committed, Fetched, Publisher};
+use inbox_core::{Error, Message, MessageId, Result};
+use inbox_kafka::{Kafka, KafkaPublisher, Receipt};
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{FutureProducer, FutureRecord};
+use rdkafka::{ClientConfig, TopicPartitionList};
+use tokio::time::sleep;
+
+pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+
+/// A topic, and a consumer group with the same name.
+pub(crate) struct Topic {
+    pub(crate) name: String,
+    pub(crate) config: ClientConfig,
+}
+
+impl Topic {
+    pub(crate) fn at(address: &str) -> Self {
+        let name = inbox_test_servers::unique_name();
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", address).set("group.id", &name);
+        config.set("fetch.wait.max.ms", "50").set("heartbeat.interval.ms", "200");
+        Self { name, config }
+    }
+
+    pub(crate) fn broker(&self) -> Kafka {
+        Kafka::new(&self.config, &[&self.name]).unwrap()
+    }
+
+    pub(crate) fn publisher(&self) -> KafkaPublisher {
+        KafkaPublisher::new(&self.config).unwrap()
+    }
+
+    /// Returns a message whose id is `number`.
+    pub(crate) fn message(&self, number: usize, key: impl Into<Vec<u8>>, size: usize) -> Message {
+        let id = number.to_string();
+        let mut message = Message::new(MessageId::new(&id).unwrap(), vec![b'x'; size]);
+        (message.original_id, message.subject) = (id, self.name.clone());
+        message.headers.push(Message::KEY_HEADER, key);
+        message
+    }
+
+    /// Publishes messages with ten keys.
+    pub(crate) async fn fill(&self, numbers: impl Iterator<Item = usize>, size: usize) {
+        let messages: Vec<_> = numbers.map(|n| self.message(n, (n % 10).to_string(), size)).collect();
+        publish(&self.publisher(), &messages).await.into_iter().for_each(Result::unwrap);
+    }
+
+    /// Publishes with the plain client.
+    pub(crate) async fn produce(&self, key: Option<&[u8]>, headers: &[(&str, Option<&[u8]>)], payload: Option<&[u8]>) {
+        let headers = headers.iter().map(|&(key, value)| Header { key, value });
+        let mut record = FutureRecord::to(&self.name).headers(headers.fold(OwnedHeaders::new(), OwnedHeaders::insert));
+        (record.key, record.payload) = (key, payload);
+        let producer: FutureProducer = self.config.create().unwrap();
+        producer.send(record, PATIENCE).await.unwrap();
+    }
+
+    /// Returns the group's offset in a partition, and the end of the partition.
+    pub(crate) fn offsets(&self, partition: i32) -> (i64, i64) {
+        let client: BaseConsumer = self.config.create().unwrap();
+        let mut list = TopicPartitionList::new();
+        list.add_partition(&self.name, partition);
+        let committed = client.committed_offsets(list, PATIENCE).unwrap().elements()[0].offset();
+        let (_, end) = client.fetch_watermarks(&self.name, partition, PATIENCE).unwrap();
+        (committed.to_raw().unwrap().max(0), end)
+    }
+}
+
+pub(crate) async fn publish(publisher: &KafkaPublisher, messages: &[Message]) -> Vec<Result<()>> {
+    publisher.publish(&messages.iter().collect::<Vec<_>>()).await
+}
+
+pub(crate) async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> bool) {
+    let start = Instant::now();
+    while !is_reached().await {
+        assert!(start.elapsed() < PATIENCE, "waited in vain for {what}");
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Fetches once. An outage counts as no messages.
+pub(crate) async fn fetch(broker: &Kafka, limit: usize) -> Vec<Fetched<Receipt>> {
+    let result = broker.fetch(limit).await;
+    result.inspect_err(|error| assert!(error.is_retryable(), "{error:#}")).unwrap_or_default()
+}
+
+pub(crate) async fn receive(broker: &Kafka, count: usize) -> Vec<Fetched<Receipt>> {
+    let mut all = Vec::new();
+    eventually("messages", async || {
+        all.extend(fetch(broker, count - all.len()).await);
+        all.len() == count
+    })
+    .await;
+    all
+}
+
+/// Waits for an error. No message may come before it.
+pub(crate) async fn failure(broker: &Kafka, is_wanted: impl Fn(&Error) -> bool) -> Error {
+    let mut found = None;
+    eventually("an error", async || {
+        let result = broker.fetch(1).await;
+        found = result.inspect(|fetched| assert!(fetched.is_empty())).err();
+        found.as_ref().is_some_and(&is_wanted)
+    })
+    .await;
+    found.unwrap()
+}
+
+pub(crate) async fn ack(broker: &Kafka, delivery: &Fetched<Receipt>) -> Result<()> {
+    broker.ack(Committed::for_tests(delivery.receipt.clone())).await
+}
+
+pub(crate) fn numbers(deliveries: &[Fetched<Receipt>]) -> Vec<usize> {
+    deliveries.iter().map(|one| one.message.original_id.parse().unwrap()).collect()
+}
