@@ -39,7 +39,8 @@ impl Shared {
     }
 
     pub(crate) fn block_while_unused(&self) {
-        self.has_advanced.wait_while(&mut self.phase.lock(), |phase| *phase == Phase::Unused);
+        self.has_advanced
+            .wait_while(&mut self.phase.lock(), |phase| *phase == Phase::Unused);
     }
 
     pub(crate) fn phase(&self) -> Phase {

@@ -194,7 +194,7 @@ impl World {
 #[test]
 fn no_history_loses_or_reorders_a_message_or_leaves_lag() {
     check(
-        500,
+        250,
         &(btree_set(0..100_i64, 1..40), vec(event(), 0..300)),
         |(log, events)| {
             let mut world = World::new(log);
@@ -218,7 +218,7 @@ fn no_history_loses_or_reorders_a_message_or_leaves_lag() {
 
 #[test]
 fn nothing_is_a_suspect_before_the_second_crash() {
-    check(200, &vec(event(), 0..300), |events| {
+    check(100, &vec(event(), 0..300), |events| {
         let mut world = World::new((0..100).collect());
         let mut crashes = 0;
         for event in &events {

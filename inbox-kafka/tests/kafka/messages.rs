@@ -16,28 +16,47 @@ async fn keys_and_tombstones_survive_a_retry_and_headers_cannot_imitate_them() {
     tombstone.headers.push(Message::TOMBSTONE_HEADER, "");
     let results = publish(&topic.publisher(), &[tombstone, topic.message(2, "", 0)]).await;
     assert!(results.iter().all(Result::is_ok));
-    let imitation = [("id", Some(&b"3"[..])), (Message::KEY_HEADER, Some(b"k")), (Message::TOMBSTONE_HEADER, None)];
+    let imitation = [
+        ("id", Some(&b"3"[..])),
+        (Message::KEY_HEADER, Some(b"k")),
+        (Message::TOMBSTONE_HEADER, None),
+    ];
     topic.produce(None, &imitation, Some(b"")).await;
-    topic.produce(Some(b"k"), &[("id", Some(b"4")), ("null", None)], None).await;
+    topic
+        .produce(Some(b"k"), &[("id", Some(b"4")), ("null", None)], None)
+        .await;
 
     let inbox = Inbox::new(MemoryInbox::with_state(Vec::<Message>::new()), "billing").unwrap();
     let consumer = Consumer::new(topic.broker(), inbox.clone()).in_order_of_keys();
-    let run = consumer.backoff(Duration::ZERO, Duration::ZERO).run(async |tx, message| {
-        if message.attempt == 1 {
-            return Err(Error::transient("not yet"));
-        }
-        let message = message.clone();
-        tx.apply(move |seen| seen.push(message));
-        Ok(())
-    });
+    let run = consumer
+        .backoff(Duration::ZERO, Duration::ZERO)
+        .run(async |tx, message| {
+            if message.attempt == 1 {
+                return Err(Error::transient("not yet"));
+            }
+            let message = message.clone();
+            tx.apply(move |seen| seen.push(message));
+            Ok(())
+        });
     tokio::select! {
         result = run => panic!("{result:?}"),
         () = eventually("the retries", async || inbox.store().state(Vec::len) == 4) => {}
     }
     let mut seen = inbox.store().state(Clone::clone);
     seen.sort_by_key(|message| message.original_id.clone());
-    let shapes: Vec<_> = seen.iter().map(|message| (message.key(), message.is_tombstone())).collect();
-    assert_eq!(shapes, [(Some(&b"\xff\0"[..]), true), (Some(b""), false), (None, false), (Some(b"k"), true)]);
+    let shapes: Vec<_> = seen
+        .iter()
+        .map(|message| (message.key(), message.is_tombstone()))
+        .collect();
+    assert_eq!(
+        shapes,
+        [
+            (Some(&b"\xff\0"[..]), true),
+            (Some(b""), false),
+            (None, false),
+            (Some(b"k"), true)
+        ]
+    );
     assert_eq!(seen[3].headers.get("null"), Some(""));
 }
 
@@ -60,13 +79,23 @@ async fn header_name_and_offset_metadata_that_are_not_utf8_stop_nothing() {
     let (cluster, topic) = mock(1);
     produce_malformed(&topic, UNCOMPRESSED);
     topic.fill(2..3, 1).await;
-    let commit = KafkaRequest::new(8, 0).string(&topic.name).length(1).string(&topic.name);
+    let commit = KafkaRequest::new(8, 0)
+        .string(&topic.name)
+        .length(1)
+        .string(&topic.name);
     let commit = commit.length(1).int32(0).raw(0_i64.to_be_bytes()).string(b"\xff");
     let response = commit.send(&cluster.bootstrap_servers()).unwrap();
     assert!(response.get_ref().ends_with(&[0, 0]), "the commit has an error code");
 
     let deliveries = receive(&topic.broker(), 2).await;
-    assert!(deliveries[0].invalid.as_ref().unwrap().to_string().contains("not UTF-8"));
+    assert!(
+        deliveries[0]
+            .invalid
+            .as_ref()
+            .unwrap()
+            .to_string()
+            .contains("not UTF-8")
+    );
     assert_eq!(deliveries[0].message.original_id, "1");
     assert_eq!(deliveries[0].message.published_at, None);
     assert!(deliveries[1].invalid.is_none());
@@ -90,10 +119,16 @@ fn produce_malformed(topic: &Topic, codec: i16) {
     const RECORD: &[u8] = b"\x1c\0\0\0\x01\0\x04\x02\xff\0\x04id\x021";
     let time = 1_800_000_000_000_000_000_i64.to_be_bytes();
     let (no_transaction, acks, timeout_ms) = (-1, 1, 30_000);
-    let request = KafkaRequest::new(0, 3).int16(no_transaction).int16(acks).int32(timeout_ms);
+    let request = KafkaRequest::new(0, 3)
+        .int16(no_transaction)
+        .int16(acks)
+        .int32(timeout_ms);
     let partition = request.length(1).string(&topic.name).length(1).int32(0);
     let (offset, epoch, magic, checksum, no_producer) = ([0; 8], 0, [2], 0, [0xff; 14]);
-    let batch = partition.length(61 + RECORD.len()).raw(offset).length(49 + RECORD.len());
+    let batch = partition
+        .length(61 + RECORD.len())
+        .raw(offset)
+        .length(49 + RECORD.len());
     let batch = batch.int32(epoch).raw(magic).int32(checksum).int16(codec).int32(0);
     let batch = batch.raw(time).raw(time).raw(no_producer).length(1).raw(RECORD);
     batch.send(topic.config.get("bootstrap.servers").unwrap()).unwrap();

@@ -62,5 +62,8 @@ async fn outage_is_retryable_and_does_not_block_a_drop() {
     ack(&broker, &deliveries[0]).await.unwrap();
     let start = Instant::now();
     drop(broker);
-    assert!(start.elapsed() < Duration::from_secs(20), "it waited for the session to end");
+    assert!(
+        start.elapsed() < Duration::from_secs(20),
+        "it waited for the session to end"
+    );
 }

@@ -16,7 +16,10 @@ async fn outage_rejects_no_message() {
     let error = publish(&publisher, &messages).await.remove(0).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     cluster.broker_up(1).unwrap();
-    eventually("a confirmation", async || publish(&publisher, &messages).await[0].is_ok()).await;
+    eventually("a confirmation", async || {
+        publish(&publisher, &messages).await[0].is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -25,8 +28,17 @@ async fn publisher_works_again_after_a_fatal_error() {
     let fatal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_OUT_OF_ORDER_SEQUENCE_NUMBER;
     cluster.request_errors(RDKafkaApiKey::Produce, &[fatal]);
     let (publisher, messages) = (topic.publisher(), [topic.message(0, "k", 1)]);
-    assert!(publish(&publisher, &messages).await.remove(0).unwrap_err().is_retryable());
-    eventually("a confirmation", async || publish(&publisher, &messages).await[0].is_ok()).await;
+    assert!(
+        publish(&publisher, &messages)
+            .await
+            .remove(0)
+            .unwrap_err()
+            .is_retryable()
+    );
+    eventually("a confirmation", async || {
+        publish(&publisher, &messages).await[0].is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -36,6 +48,9 @@ async fn only_messages_that_can_never_be_sent_are_rejected() {
     messages[0].subject = "orders\0".into();
     let results = publish(&topic.publisher(), &messages).await.into_iter();
     let kinds: Vec<_> = results.map(|result| result.err().map(|error| error.kind())).collect();
-    assert_eq!(kinds, [Some(ErrorKind::InvalidInput), Some(ErrorKind::InvalidInput), None]);
+    assert_eq!(
+        kinds,
+        [Some(ErrorKind::InvalidInput), Some(ErrorKind::InvalidInput), None]
+    );
     assert_eq!(topic.offsets(0), (0, 1));
 }

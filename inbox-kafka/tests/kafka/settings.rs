@@ -51,7 +51,10 @@ fn unsafe_publisher_settings_are_refused_with_the_remedy() {
 fn invalid_topics_are_refused() {
     let (_cluster, topic) = mock(1);
     for topics in [&[][..], &[""], &["orders.>"], &["^orders\0"]] {
-        assert_eq!(Kafka::new(&topic.config, topics).unwrap_err().kind(), ErrorKind::InvalidInput);
+        assert_eq!(
+            Kafka::new(&topic.config, topics).unwrap_err().kind(),
+            ErrorKind::InvalidInput
+        );
     }
 }
 

@@ -16,12 +16,15 @@ const LARGE: usize = 500_000;
 #[tokio::test]
 async fn member_stays_in_its_group_while_nothing_is_fetched() {
     let mut topic = topic(1, &[]);
-    topic.config.set("session.timeout.ms", "6000").set("max.poll.interval.ms", "6000");
+    topic
+        .config
+        .set("session.timeout.ms", "6000")
+        .set("max.poll.interval.ms", "6000");
     topic.fill(0..30, LARGE).await;
     let broker = topic.broker();
     let first = receive(&broker, 1).await;
     sleep(Duration::from_secs(8)).await;
-    assert_eq!(numbers(&receive(&broker, 29).await), Vec::from_iter(1..30));
+    assert_eq!(numbers(&receive(&broker, 29).await), (1..30).collect::<Vec<_>>());
     assert!(broker.is_current(&first[0].receipt));
 }
 
@@ -46,7 +49,7 @@ async fn paused_partition_that_comes_back_continues_and_ignores_old_receipts() {
         again.len() >= 30
     })
     .await;
-    assert_eq!(numbers(&again), Vec::from_iter(0..30));
+    assert_eq!(numbers(&again), (0..30).collect::<Vec<_>>());
     assert!(ack(&broker, &old).await.is_err());
     broker.close().await.ok();
     assert_eq!(topic.offsets(0), (0, 30));
@@ -83,7 +86,7 @@ async fn messages_that_wait_after_a_nack_have_limited_memory() {
         ack(&broker, delivery).await.unwrap();
     }
     let rest = receive(&broker, 30 - returned.len()).await;
-    assert_eq!(numbers(&rest), Vec::from_iter(returned.len()..30));
+    assert_eq!(numbers(&rest), (returned.len()..30).collect::<Vec<_>>());
 }
 
 #[tokio::test]
@@ -117,7 +120,10 @@ async fn keys_stay_in_order_across_cooperative_rebalances() {
 #[tokio::test]
 async fn keys_stay_in_order_with_the_new_group_protocol() {
     let mut topic = topic(4, &[]);
-    topic.config.set("group.protocol", "consumer").remove("heartbeat.interval.ms");
+    topic
+        .config
+        .set("group.protocol", "consumer")
+        .remove("heartbeat.interval.ms");
     keys_stay_in_order(topic).await;
 }
 
@@ -171,5 +177,8 @@ async fn keys_stay_in_order(topic: Topic) {
         assert_eq!(of_key, (key..published).step_by(10).collect::<Vec<_>>());
     }
     let has_no_lag = |(committed, end)| committed == end;
-    eventually("no lag", async || (0..4).all(|partition| has_no_lag(topic.offsets(partition)))).await;
+    eventually("no lag", async || {
+        (0..4).all(|partition| has_no_lag(topic.offsets(partition)))
+    })
+    .await;
 }

@@ -11,9 +11,19 @@ use crate::support::{eventually, publish, receive};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_on_a_compacted_topic_give_the_right_total_and_no_lag() {
-    let topic = topic(3, &[("cleanup.policy", "compact"), ("segment.ms", "100"), ("min.cleanable.dirty.ratio", "0")]);
+    let topic = topic(
+        3,
+        &[
+            ("cleanup.policy", "compact"),
+            ("segment.ms", "100"),
+            ("min.cleanable.dirty.ratio", "0"),
+        ],
+    );
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real_kafka/Balances.java");
-    let output = Kafka::java().args([source, &SERVER.address(), &topic.name]).output().unwrap();
+    let output = Kafka::java()
+        .args([source, &SERVER.address(), &topic.name])
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
     let inbox = Inbox::new(MemoryInbox::with_state(Vec::<Message>::new()), "billing").unwrap();
@@ -24,7 +34,10 @@ async fn transactions_on_a_compacted_topic_give_the_right_total_and_no_lag() {
         Ok::<_, Error>(())
     }));
     let has_no_lag = |(committed, end)| committed == end;
-    eventually("no lag", async || (0..3).all(|partition| has_no_lag(topic.offsets(partition)))).await;
+    eventually("no lag", async || {
+        (0..3).all(|partition| has_no_lag(topic.offsets(partition)))
+    })
+    .await;
 
     let seen = inbox.store().state(Clone::clone);
     let balances = seen.iter().filter(|message| !message.is_tombstone());
@@ -39,7 +52,12 @@ async fn assert_publisher_chooses_the_same_partitions(mut messages: Vec<Message>
         message.subject.clone_from(&copy.name);
     }
     assert!(publish(&copy.publisher(), &messages).await.iter().all(Result::is_ok));
-    let partition = |message: &Message| (message.ordering_key(), message.origin.split('/').nth(1).map(String::from));
+    let partition = |message: &Message| {
+        (
+            message.ordering_key(),
+            message.origin.split('/').nth(1).map(String::from),
+        )
+    };
     let ours = receive(&copy.broker(), messages.len()).await;
     let ours: BTreeMap<_, _> = ours.iter().map(|delivery| partition(&delivery.message)).collect();
     assert_eq!(ours, messages.iter().map(partition).collect());

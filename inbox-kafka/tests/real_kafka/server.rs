@@ -13,7 +13,11 @@ static IDENTITY: LazyLock<[String; 2]> = LazyLock::new(|| {
     let folder = tempfile::tempdir().unwrap();
     let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out certificate \
                      -subj /CN=127.0.0.1 -addext subjectAltName=IP:127.0.0.1";
-    let output = Command::new("openssl").args(arguments.split(' ')).current_dir(&folder).output().unwrap();
+    let output = Command::new("openssl")
+        .args(arguments.split(' '))
+        .current_dir(&folder)
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
     ["key", "certificate"].map(|file| fs::read_to_string(folder.path().join(file)).unwrap())
 });

@@ -24,7 +24,9 @@ impl Topic {
         let name = inbox_test_servers::unique_name();
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", address).set("group.id", &name);
-        config.set("fetch.wait.max.ms", "50").set("heartbeat.interval.ms", "200");
+        config
+            .set("fetch.wait.max.ms", "50")
+            .set("heartbeat.interval.ms", "200");
         Self { name, config }
     }
 
@@ -48,7 +50,10 @@ impl Topic {
     /// Publishes messages with ten keys.
     pub(crate) async fn fill(&self, numbers: impl Iterator<Item = usize>, size: usize) {
         let messages: Vec<_> = numbers.map(|n| self.message(n, (n % 10).to_string(), size)).collect();
-        publish(&self.publisher(), &messages).await.into_iter().for_each(Result::unwrap);
+        publish(&self.publisher(), &messages)
+            .await
+            .into_iter()
+            .for_each(Result::unwrap);
     }
 
     /// Publishes with the plain client.
@@ -86,7 +91,9 @@ pub(crate) async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> 
 /// Fetches once. An outage counts as no messages.
 pub(crate) async fn fetch(broker: &Kafka, limit: usize) -> Vec<Fetched<Receipt>> {
     let result = broker.fetch(limit).await;
-    result.inspect_err(|error| assert!(error.is_retryable(), "{error:#}")).unwrap_or_default()
+    result
+        .inspect_err(|error| assert!(error.is_retryable(), "{error:#}"))
+        .unwrap_or_default()
 }
 
 pub(crate) async fn receive(broker: &Kafka, count: usize) -> Vec<Fetched<Receipt>> {
@@ -116,5 +123,8 @@ pub(crate) async fn ack(broker: &Kafka, delivery: &Fetched<Receipt>) -> Result<(
 }
 
 pub(crate) fn numbers(deliveries: &[Fetched<Receipt>]) -> Vec<usize> {
-    deliveries.iter().map(|one| one.message.original_id.parse().unwrap()).collect()
+    deliveries
+        .iter()
+        .map(|one| one.message.original_id.parse().unwrap())
+        .collect()
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use crate::kafka_request::{Metadata, create_topic, has_coordinator, metadata};
+use crate::kafka_request::{Metadata, create_topic, has_coordinator, metadata, serves};
 use crate::programs::find;
 use crate::proxy::Proxy;
 use crate::shell::{Folder, Shell, free_port};
@@ -110,7 +110,7 @@ impl Kafka {
         &self.any_node().proxy
     }
 
-    /// Creates a topic with settings such as `("cleanup.policy", "compact")`, and waits until all nodes know it.
+    /// Creates a topic with settings such as `("cleanup.policy", "compact")`, and waits until it is ready.
     ///
     /// # Panics
     ///
@@ -118,7 +118,16 @@ impl Kafka {
     pub fn create_topic(&self, name: &str, partitions: i32, settings: &[(&str, &str)]) {
         create_topic(&self.any_node().address, name, partitions, settings)
             .unwrap_or_else(|error| panic!("cannot create the topic {name}: {error}"));
-        self.wait_until(name, |metadata| leader(metadata, name, partitions - 1).is_some());
+        // A node announces a partition before it accepts writes, and a refused write could be overtaken.
+        for partition in 0..partitions {
+            let is_served = || {
+                self.nodes
+                    .iter()
+                    .any(|node| serves(&node.address, name, partition).unwrap_or(false))
+            };
+            self.any_node().shell.wait_until(name, is_served);
+        }
+        self.wait_until(name, |metadata| leader(metadata, name, 0).is_some());
     }
 
     /// Waits until a running node leads a partition, and returns it. The leader of partition 0 of
@@ -173,8 +182,7 @@ impl Node {
         let listeners = format!("PLAINTEXT://{address},PROXIED://127.0.0.1:{proxied},CONTROLLER://{controller}");
         let file = folder.path().join("server.properties");
         let settings = format!("node.id={id}\nlisteners={listeners}\nadvertised.listeners={advertised}\n{settings}\n");
-        fs::write(&file, settings)
-            .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        fs::write(&file, settings).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let program = program();
         let server = ["/bin/sh".as_ref(), "-ec".as_ref(), START.as_ref(), program.as_os_str()];
         let mut shell = folder.into_shell(&server, "KILL");
@@ -203,7 +211,7 @@ fn program() -> PathBuf {
 }
 
 fn free_address() -> String {
- format!("127.0.0.1:{}", reserve_port())
+    format!("127.0.0.1:{}", reserve_port())
 }
 
 /// Kafka binds its ports only after seconds, so `free_port` alone could return one of them again.

@@ -128,6 +128,16 @@ pub(crate) fn has_coordinator(address: &str) -> io::Result<bool> {
     Ok(KafkaRequest::new(10, 0).string("any").send(address)?.int16()? == 0)
 }
 
+/// Returns whether a node serves a partition as its leader.
+pub(crate) fn serves(address: &str, topic: &str, partition: i32) -> io::Result<bool> {
+    let (no_replica, latest) = (-1, [0xff; 8]);
+    let request = KafkaRequest::new(2, 1).int32(no_replica).length(1).string(topic);
+    let mut response = request.length(1).int32(partition).raw(latest).send(address)?;
+    let (_topics, _name) = (response.int32()?, response.string()?);
+    let (_partitions, _number) = (response.int32()?, response.int32()?);
+    Ok(response.int16()? == 0)
+}
+
 pub(crate) fn create_topic(address: &str, name: &str, partitions: i32, settings: &[(&str, &str)]) -> io::Result<()> {
     let (default_replicas, assignments, timeout_ms) = (-1, 0, 30_000);
     let mut request = KafkaRequest::new(19, 4).length(1).string(name).int32(partitions);
