@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::http::{Request, StatusCode};
+use axum::http::{HeaderName, Method, Request, StatusCode};
 use inbox_core::{Inbox, InboxStore};
 use tower_layer::Layer;
 
-use crate::running::Running;
+use crate::options::{KeySource, Options};
 
 /// A layer that makes the handler's changes once for each idempotency key, and answers repeated requests with the first
 /// response. See the [crate's page](crate).
@@ -46,40 +46,17 @@ pub struct IdempotencyLayer<S> {
     pub(crate) options: Options,
 }
 
-#[derive(Clone)]
-pub(crate) struct Options {
-    pub(crate) lease: Option<Duration>,
-    pub(crate) key: Option<TextOf>,
-    pub(crate) caller: Option<TextOf>,
-    pub(crate) requires_key: bool,
-    pub(crate) stores_error: fn(StatusCode) -> bool,
-    pub(crate) wait: Duration,
-    pub(crate) max_request_body: usize,
-    pub(crate) passes_large_bodies: bool,
-    pub(crate) running: Arc<Running>,
-}
-
-/// Returns text from a request, such as its key.
-pub(crate) type TextOf = Arc<dyn Fn(&Request<Bytes>) -> Option<String> + Send + Sync>;
-
 impl<S: InboxStore> IdempotencyLayer<S> {
     /// Creates a layer that opens a transaction for each request. Handlers get it with the extractor [`Tx`](crate::Tx).
     ///
     /// If the transaction conflicts with another one, for example because of a deadlock, the handler runs again. The
     /// inbox's [retry policy](Inbox::with_retry) applies, but not its time limit; see [`time_limit`](Self::time_limit).
     pub fn new(inbox: Inbox<S>) -> Self {
-        let options = Options {
-            lease: None,
-            key: None,
-            caller: None,
-            requires_key: true,
-            stores_error: |status| status.is_client_error() && !matches!(status.as_u16(), 408 | 425 | 429),
-            wait: Duration::ZERO,
-            max_request_body: 1 << 20,
-            passes_large_bodies: false,
-            running: Arc::default(),
-        };
-        Self { inbox, options }.time_limit(Duration::from_secs(10))
+        let options = Options::default();
+        Self {
+            inbox: inbox.with_time_limit(options.time_limit),
+            options,
+        }
     }
 
     /// Runs handlers under a [lease](Inbox::process_leased) instead of in a transaction. Use this for handlers that
@@ -97,15 +74,42 @@ impl<S: InboxStore> IdempotencyLayer<S> {
         self
     }
 
-    /// Sets where to find a request's key. The default is the header `Idempotency-Key`.
+    /// Sets the header that contains the key, such as `HeaderName::from_static("x-request-id")`. The default is
+    /// `Idempotency-Key`. Double quotes around the key are removed, and requests with the same key are compared.
+    pub fn key_header(mut self, name: HeaderName) -> Self {
+        self.options.key = KeySource::Header(name);
+        self
+    }
+
+    /// Sets a function that finds a request's key, instead of a [header](Self::key_header).
     ///
     /// Use this for webhooks, whose providers send the event's id in another header or in the body. If `key` returns
     /// `None`, the request has no key.
     ///
-    /// The layer then does not compare the bodies of requests with the same key, because some providers change other
-    /// parts of an event when they send it again.
+    /// A request with the same key and another query gets the status 422. One with **another body gets the first
+    /// response**, and the layer logs a warning, because some providers change an event when they send it again. It gets
+    /// the status 422 instead if you call [`compare_bodies`](Self::compare_bodies), or if the key is the value of a
+    /// header with `idempotency` in its name.
     pub fn key(mut self, key: impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static) -> Self {
-        self.options.key = Some(Arc::new(key));
+        self.options.key = KeySource::Function(Arc::new(key));
+        self
+    }
+
+    /// Refuses a request with a used key and another body (status 422), also if the key comes from a
+    /// [function](Self::key).
+    pub fn compare_bodies(mut self) -> Self {
+        self.options.compares_events = true;
+        self
+    }
+
+    /// Handles all requests with this method, in addition to `POST` and `PATCH`. For `PUT` and `DELETE`, the key is
+    /// optional.
+    ///
+    /// Without this, the layer handles `PUT` and `DELETE` only if the handler has the extractor [`Tx`](crate::Tx). It
+    /// learns that by passing the request on, so the layers and extractors between it and `Tx` start twice. Call this if
+    /// one of them reads the body, under a [lease](Self::leased), and for [`Tx::take`](crate::Tx::take).
+    pub fn method(mut self, method: Method) -> Self {
+        self.options.methods.push(method);
         self
     }
 
@@ -131,11 +135,11 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     }
 
     /// Sets which responses with a status of 400 and above are stored. By default, those with a status below 500 are
-    /// stored, except 408, 425 and 429, which ask the client to try again.
+    /// stored, unless they [invite a retry](crate#responses).
     ///
     /// A repeated request gets the stored response. If the response was not stored, the handler runs again.
     pub fn store_errors(mut self, stores: fn(StatusCode) -> bool) -> Self {
-        self.options.stores_error = stores;
+        self.options.stores_error = Some(stores);
         self
     }
 
@@ -156,6 +160,7 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Under a [lease](Self::leased), the handler has no time limit. The limit then applies to taking the lease, and to
     /// storing the response.
     pub fn time_limit(mut self, limit: Duration) -> Self {
+        self.options.time_limit = limit;
         self.inbox = self.inbox.with_time_limit(limit);
         self
     }
@@ -175,7 +180,8 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// - If a request's body is larger than [`max_request_body`](Self::max_request_body), the layer compares only its
     ///   beginning with other requests. The layer cannot run the handler again after a conflict between transactions,
     ///   so the client must repeat the request.
-    /// - If a response has more than [1 MiB](Inbox::MAX_ANSWER_BYTES), or is a stream of unknown size, the layer
+    /// - If a response has more than [1 MiB](Inbox::MAX_ANSWER_BYTES), or is a stream that does not end within a
+    ///   second (or a tenth of the [time limit](Self::time_limit), if that is less), the layer
     ///   commits the changes and sends the response, but does not store it. Repeated requests get a response with the
     ///   status 409. Without this option, the layer rolls the changes back, and the client gets a response with the
     ///   status 500. Under a [lease](Self::leased), such responses are always passed on, because their effects cannot

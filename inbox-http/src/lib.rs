@@ -36,15 +36,19 @@
 //!
 //! # Which requests are the same
 //!
-//! The layer handles `POST` and `PATCH` requests. Requests with other methods pass through.
+//! The layer handles `POST` and `PATCH` requests, and `PUT` and `DELETE` requests whose handlers use [`Tx`]. Others
+//! pass through; see [`IdempotencyLayer::method`].
 //!
 //! The client sends a unique key in the header [`Idempotency-Key`], such as `"8e03978e-40d5-43e8-bc93-6894a57f9324"`,
 //! with or without the quotes. Two requests are the same if they have the same key, method and path, and the same
 //! [caller](IdempotencyLayer::caller). Webhook providers send their own ids; see [`IdempotencyLayer::key`].
 //!
+//! If such a request has another query or body, it is refused. These differences do not count: the boundary of an upload,
+//! the order of the fields in a query or form, and the order of fields, white space and escapes in JSON of up to 32
+//! levels. Everything else is compared byte for byte, including numbers and uploaded files.
+//!
 //! **Check the caller's identity before this layer**, in a layer that you add after it, and tell this layer [who the
-//! caller is](IdempotencyLayer::caller). Otherwise, the response to a request with a wrong password is stored, too, and
-//! callers can read each other's responses.
+//! caller is](IdempotencyLayer::caller). Otherwise, callers can read each other's responses.
 //!
 //! # Responses
 //!
@@ -52,7 +56,11 @@
 //! | --- | --- | --- |
 //! | below 400 | are committed | gets the stored response |
 //! | 400 to 499 | are rolled back | gets the stored response |
-//! | 408, 425, 429, and 500 and above | are rolled back | runs the handler again |
+//! | 400 to 499 that invite a retry, and 500 and above | are rolled back | runs the handler again |
+//!
+//! A response invites a retry if the same request can succeed later (408, 421, 423, 425, 429, or any status with the
+//! header `Retry-After`), with other credentials (401, 403, 407), or with other headers (406, 411, 412, 415, 417, 426, 428,
+//! 431).
 //!
 //! A stored response consists of its status, headers and body, but without the headers `Date` and `Set-Cookie` and
 //! those that concern only the connection. When it is sent again, it has the additional header `Idempotent-Replayed:
@@ -81,11 +89,19 @@
 //! [`Idempotency-Key`]: https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/
 //! [`Inbox::purge`]: inbox_core::Inbox::purge
 
+mod body;
+mod content;
 mod failure;
 mod handler;
+mod identity;
+mod key;
 mod layer;
+mod movable;
+mod on_demand;
 mod once;
+mod options;
 mod problem;
+mod replay;
 mod reply;
 mod request;
 mod response;

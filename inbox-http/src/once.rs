@@ -1,21 +1,21 @@
-//! Runs the handler once for each key, and answers repeated requests with its response.
+//! Runs the handler once for each key.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::Request;
 use axum::response::Response;
-use inbox_core::{
-    Answer, BoxError, Delivery, Error, ErrorKind, InFlight, Lease, MessageId, Outcome, RetryPolicy, Transactions,
-};
+use inbox_core::{BoxError, Error, ErrorKind, InFlight, Lease, Outcome, RetryPolicy, Transactions};
 
 use crate::handler::{Handler, Stop};
+use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
+use crate::movable::MovableStore;
+use crate::problem;
 use crate::reply::{Reply, Undone};
 use crate::request::Repeatable;
 use crate::running::{Run, Stage, Work};
-use crate::tx::{MovableStore, Slot};
-use crate::{problem, response};
+use crate::tx::Slot;
 
 /// Marks a request that has passed an [`IdempotencyLayer`].
 #[derive(Clone)]
@@ -35,7 +35,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let (start, mut pause) = (Instant::now(), Duration::from_millis(10));
         loop {
             let left = self.options.wait.saturating_sub(start.elapsed());
-            let response = match self.options.running.begin(request.delivery.id(), left).await {
+            let response = match self.options.running.begin(request.identity.id(), left).await {
                 None => Err(Stop::InFlight(InFlight::new())),
                 Some(run) => Work::new(Arc::clone(&self).attempt(Arc::clone(&request), run)).await,
             };
@@ -55,9 +55,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
     ) -> Result<Response, Stop<H::Failure>> {
         let response = match self.options.lease {
             None => self.in_transaction(&request, &run).await,
-            Some(lease) => self.under_lease(&request, lease, &run).await,
+            // Boxed, because every request would otherwise allocate and copy room for this large future.
+            Some(lease) => Box::pin(self.under_lease(&request, lease, &run)).await,
         };
-        if response.as_ref().is_ok_and(|response| self.stores(response.status())) {
+        if response.as_ref().is_ok_and(|response| self.options.stores(response)) {
             run.reach(Stage::Answered);
         }
         response
@@ -70,7 +71,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         request: &Repeatable<H>,
         run: &Run,
     ) -> Result<Response, Stop<H::Failure>> {
-        let delivery = request.delivery;
+        let identity = &request.identity;
         let mut inbox = self.inbox.with_store(MovableStore(self.inbox.clone()));
         if request.is_large {
             inbox = inbox.with_retry(RetryPolicy::never()); // the body can be sent only once
@@ -78,23 +79,24 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let handle = async |tx: &mut Option<S::Tx>| {
             run.reach(Stage::Handling);
             let slot = Slot::<S>::new(tx.take());
-            let reply = self.read(request.send(slot.clone()).await).await;
+            let reply = self.read(request.send(slot.clone()).await, identity.content).await;
             *tx = slot.take();
             match reply {
                 Ok(reply) if !reply.is_error() => {
                     if let Some(answer) = &reply.answer {
-                        inbox.write_answer(tx, delivery.id(), answer).await?;
+                        inbox.write_answer(tx, identity.id(), answer).await?;
                     }
                     Ok(reply.response)
                 }
                 reply => Err(Undone::because(reply)),
             }
         };
-        match inbox.process(delivery, handle).await {
+        let outcome = inbox.process_uncounted(identity.delivery, handle).await;
+        match self.conclude(outcome, identity).await {
             Ok(Outcome::Processed(response)) => Ok(response),
-            Ok(Outcome::Duplicate(_)) => self.stored_response(delivery.id()).await,
+            Ok(Outcome::Duplicate(_)) => self.stored_response(identity).await,
             Ok(Outcome::InFlight(in_flight)) => Err(Stop::InFlight(in_flight)),
-            Err(error) => self.after_rollback(error, delivery).await,
+            Err(error) => Box::pin(self.after_rollback(error, identity)).await,
         }
     }
 
@@ -105,23 +107,27 @@ impl<S: Transactions> IdempotencyLayer<S> {
         lease: Duration,
         run: &Run,
     ) -> Result<Response, Stop<H::Failure>> {
-        let delivery = request.delivery;
+        let identity = &request.identity;
         let mut response = None;
         let work = async |lease: Lease| {
             run.reach(Stage::Handling);
-            match self.read(request.send(lease).await).await {
-                Ok(reply) if reply.answer.is_some() || !reply.is_error() => {
-                    response = Some(reply.response);
-                    Ok(reply.answer)
+            match self.read(request.send(lease).await, identity.content).await {
+                Ok(Reply {
+                    response: first,
+                    answer: Some(answer),
+                }) => {
+                    response = Some(first);
+                    Ok(answer)
                 }
                 reply => Err(Undone::because(reply)),
             }
         };
-        let store = async |tx: &mut S::Tx, answer: &Option<Vec<u8>>| match answer {
-            Some(answer) => self.inbox.write_answer(tx, delivery.id(), answer).await,
-            None => Ok(()),
-        };
-        let outcome = self.inbox.process_leased(delivery, lease, work, store).await;
+        let store = async |tx: &mut S::Tx, answer: &Vec<u8>| self.inbox.write_answer(tx, identity.id(), answer).await;
+        let outcome = self
+            .inbox
+            .process_leased_uncounted(identity.delivery, lease, work, store)
+            .await;
+        let outcome = self.conclude(outcome, identity).await;
         if let Some(response) = response {
             // Return the response even if it could not be stored. After an error, the client would repeat the request,
             // and the handler would run again.
@@ -136,13 +142,13 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
         match outcome {
             Ok(Outcome::InFlight(in_flight)) => Err(Stop::InFlight(in_flight)),
-            Ok(_) => self.stored_response(delivery.id()).await,
-            Err(error) => self.after_rollback(error, delivery).await,
+            Ok(_) => self.stored_response(identity).await,
+            Err(error) => Box::pin(self.after_rollback(error, identity)).await,
         }
     }
 
     /// Returns the handler's error response, and stores it if necessary. Its changes were rolled back.
-    async fn after_rollback<E: Send + 'static>(&self, error: Error, delivery: Delivery) -> Result<Response, Stop<E>> {
+    async fn after_rollback<E: Send + 'static>(&self, error: Error, identity: &Identity) -> Result<Response, Stop<E>> {
         let reply = match error.downcast_ref::<Undone<E>>() {
             Some(undone) if !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded => {
                 if undone.cause.is_some() {
@@ -159,19 +165,14 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let Some(answer) = answer else {
             return Ok(response);
         };
-        let store = async |_: &mut S::Tx| Ok::<_, BoxError>(answer.clone());
-        match self.inbox.process_with_answer(delivery, store).await? {
-            Answer::New(_) => Ok(response),
+        let store =
+            async |tx: &mut S::Tx| Ok::<_, BoxError>(self.inbox.write_answer(tx, identity.id(), &answer).await?);
+        let outcome = self.inbox.process_uncounted(identity.delivery, store).await;
+        match self.conclude(outcome, identity).await? {
+            Outcome::Processed(()) => Ok(response),
             // In the meantime, another request with this key has succeeded.
-            Answer::Repeated(_) | Answer::Missing(_) => self.stored_response(delivery.id()).await,
-            Answer::InFlight(in_flight) => Err(Stop::InFlight(in_flight)),
+            Outcome::Duplicate(_) => self.stored_response(identity).await,
+            Outcome::InFlight(in_flight) => Err(Stop::InFlight(in_flight)),
         }
-    }
-
-    /// Returns the response to the first request.
-    async fn stored_response<E>(&self, id: MessageId) -> Result<Response, Stop<E>> {
-        let answer = self.inbox.find_answer(id).await?;
-        let response = answer.and_then(response::decode);
-        response.ok_or_else(|| problem::response_not_stored().into())
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 use inbox_core::{Error, ErrorKind, InFlight};
 use serde_json::json;
@@ -32,14 +32,14 @@ fn retry_after(mut response: Response, pause: Option<Duration>) -> Response {
     response
 }
 
-/// `is_in_header` is `false` if the application takes the key from another part of the request.
-pub(crate) fn missing_key(is_in_header: bool) -> Response {
-    let detail = if is_in_header {
-        "Add a unique key, such as a UUID in the header Idempotency-Key. If you repeat the request, send the same key."
-    } else {
-        "Add the unique id that this server expects, such as the id of an event. If you repeat the request, send the \
-         same id."
+/// `header` is `None` if the application finds the key itself.
+pub(crate) fn missing_key(header: Option<&HeaderName>) -> Response {
+    let key = match header {
+        Some(name) if name == "idempotency-key" => "a unique key, such as a UUID in the header Idempotency-Key",
+        Some(name) => &format!("a unique key, such as a UUID in the header {name}"),
+        None => "the unique id that this server expects, such as the id of an event",
     };
+    let detail = &format!("Add {key}. If you repeat the request, send the same one.");
     let title = "The request has no idempotency key";
     problem(StatusCode::BAD_REQUEST, "missing-key", title, detail)
 }
@@ -49,7 +49,7 @@ pub(crate) fn invalid_key() -> Response {
         StatusCode::BAD_REQUEST,
         "invalid-key",
         "The idempotency key is invalid",
-        "Send one header Idempotency-Key with a text in double quotes that is not blank.",
+        "Send the header with the key once, with a text in double quotes that is not blank.",
     )
 }
 
@@ -111,7 +111,18 @@ pub(crate) fn no_transaction(request: &Parts) -> Response {
         %method,
         path,
         "a handler uses `Tx`, but the request has no open transaction; add an IdempotencyLayer of the same store to this \
-         route, and use `Tx` only for POST and PATCH, only once per handler, and not under a lease"
+         route, and use `Tx` only for POST and PATCH, or PUT and DELETE, only once per handler, and \
+         not under a lease"
+    );
+    internal()
+}
+
+pub(crate) fn body_was_read(request: &Parts) -> Response {
+    let (method, path) = (&request.method, path(&request.extensions, &request.uri));
+    tracing::error!(
+        %method,
+        path,
+        "a handler uses `Tx`, but another layer has already read the body; call `IdempotencyLayer::method` with this method"
     );
     internal()
 }
@@ -139,7 +150,9 @@ pub(crate) fn of(error: &Error) -> Response {
             StatusCode::UNPROCESSABLE_ENTITY,
             "key-reused",
             "The idempotency key was already used for a different request",
-            "Send a new key with each new request.",
+            "This request was not processed, but the first one with this key was. To get its response, send it again \
+             unchanged. Do not repeat it with a new key, because it would be processed twice. Only a new request \
+             needs a new key.",
         );
     }
     if error.is_retryable() {

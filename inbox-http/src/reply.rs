@@ -2,22 +2,25 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::time::Duration;
 
 use axum::body::HttpBody;
-use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
-use inbox_core::{BoxError, Inbox, Transactions};
+use inbox_core::{BoxError, Fingerprint, Inbox, Transactions};
+use tokio::time::Instant;
 
+use crate::body::{self, Read};
 use crate::failure::Cause;
 use crate::layer::IdempotencyLayer;
-use crate::request::read;
+use crate::options::is_error;
 use crate::shared::Shared;
 use crate::{problem, response};
 
 /// A handler's response.
 pub(crate) struct Reply {
     pub(crate) response: Response,
-    /// The stored form of the response, if it must be stored.
+    /// What to store in the record. `None` for an error after which the handler runs again.
     pub(crate) answer: Option<Vec<u8>>,
 }
 
@@ -31,39 +34,50 @@ impl Reply {
     }
 }
 
-fn is_error(status: StatusCode) -> bool {
-    status.is_client_error() || status.is_server_error()
-}
-
 impl<S: Transactions> IdempotencyLayer<S> {
-    /// Returns whether responses with this status are stored.
-    pub(crate) fn stores(&self, status: StatusCode) -> bool {
-        !is_error(status) || (self.options.stores_error)(status)
+    /// Returns until when to wait for the end of a response that may be endless.
+    fn deadline(&self, response: &Response) -> Option<Instant> {
+        if !self.options.passes_large_bodies || response.body().size_hint().exact().is_some() {
+            return None;
+        }
+        let patience = match response.headers().get(CONTENT_TYPE) {
+            // The client wants each event at once.
+            Some(format) if format.as_bytes().starts_with(b"text/event-stream") => Duration::ZERO,
+            _ => Duration::from_secs(1).min(self.options.time_limit / 10),
+        };
+        Some(Instant::now() + patience)
     }
 
-    /// Reads the handler's response if it must be stored.
-    pub(crate) async fn read<E>(&self, response: Result<Response, E>) -> Result<Reply, E> {
+    /// Reads the handler's response if it must be stored. `content` is the fingerprint of the request's content.
+    pub(crate) async fn read<E>(&self, response: Result<Response, E>, content: Fingerprint) -> Result<Reply, E> {
         let response = response?;
-        let may_be_endless = self.options.passes_large_bodies && response.body().size_hint().exact().is_none();
-        if may_be_endless || !self.stores(response.status()) {
+        if !self.options.stores(&response) {
             return Ok(Reply::unstored(response));
         }
+        let deadline = self.deadline(&response);
         let (parts, body) = response.into_parts();
-        let mut answer = response::encode_head(&parts);
-        let passes_large = self.options.passes_large_bodies || self.options.lease.is_some();
-        let problem = match read(body, Inbox::<S>::MAX_ANSWER_BYTES.saturating_sub(answer.len())).await {
-            Ok((body, None)) => {
+        let mut answer = response::encode_head(&parts, content);
+        let limit = Inbox::<S>::MAX_ANSWER_BYTES.saturating_sub(answer.len());
+        // The effects under a lease cannot be undone, so the request must count as processed.
+        let must_pass = self.options.passes_large_bodies || self.options.lease.is_some();
+        let problem = match body::read(body, limit, deadline).await {
+            Read::Whole(body) => {
                 answer.extend_from_slice(&body);
                 return Ok(Reply {
                     response: Response::from_parts(parts, body.into()),
                     answer: Some(answer),
                 });
             }
-            Ok((_, Some(body))) if passes_large => {
-                return Ok(Reply::unstored(Response::from_parts(parts, body)));
+            Read::Partly { whole, .. } | Read::Failed { whole, .. } if must_pass => {
+                return Ok(Reply {
+                    answer: (!is_error(parts.status)).then(|| response::encode_missing(content)),
+                    response: Response::from_parts(parts, whole),
+                });
             }
-            Ok(_) => "it is too large to be stored; return a smaller one, or call `pass_large_bodies`".into(),
-            Err(error) => format!("its body failed: {error}"),
+            Read::Partly { .. } => {
+                "it is too large to be stored; return a smaller one, or call `pass_large_bodies`".into()
+            }
+            Read::Failed { error, .. } => format!("its body failed: {error}"),
         };
         tracing::error!(
             "a response with the status {} was replaced, because {problem}",

@@ -1,9 +1,17 @@
 //! Stores responses as text, in the format of HTTP/1.1, so that they can be read in the database.
+//!
+//! The first line ends with the fingerprint of the request's content: `HTTP/1.1 201 Created; request=0f3a..`. Earlier
+//! versions of the layer ignore it there, whereas they would send a header to the client.
+
+use std::io::Write as _;
 
 use axum::body::{Body, Bytes};
 use axum::http::response::{Builder, Parts};
 use axum::http::{StatusCode, header};
 use axum::response::Response;
+use inbox_core::Fingerprint;
+
+const REQUEST: &str = "; request=";
 
 /// The headers that are not stored: those of the connection, those that the server sets for each response, and cookies,
 /// because they may be secret.
@@ -20,8 +28,14 @@ const NOT_STORED: [header::HeaderName; 9] = [
 ];
 
 /// Returns the status and the headers of a response, for [`decode`].
-pub(crate) fn encode_head(parts: &Parts) -> Vec<u8> {
-    let mut head = format!("HTTP/1.1 {}\r\n", parts.status).into_bytes();
+pub(crate) fn encode_head(parts: &Parts, content: Fingerprint) -> Vec<u8> {
+    let mut head = Vec::with_capacity(256);
+    let _ = write!(
+        head,
+        "HTTP/1.1 {}{REQUEST}{:032x}\r\n",
+        parts.status,
+        u128::from_be_bytes(content.into())
+    );
     for (name, value) in &parts.headers {
         if !NOT_STORED.contains(name) && name != "keep-alive" {
             for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
@@ -31,6 +45,20 @@ pub(crate) fn encode_head(parts: &Parts) -> Vec<u8> {
     }
     head.extend(b"\r\n");
     head
+}
+
+/// Returns what is stored instead of a response that is too large.
+pub(crate) fn encode_missing(content: Fingerprint) -> Vec<u8> {
+    format!("not stored{REQUEST}{content}").into_bytes()
+}
+
+/// Returns the fingerprint of the content of the request that got this answer, if it is stored.
+pub(crate) fn content(answer: &[u8]) -> Option<Fingerprint> {
+    let line = answer.split(|&byte| byte == b'\r').next()?;
+    let (_, digits) = std::str::from_utf8(line).ok()?.split_once(REQUEST)?;
+    Some(Fingerprint::from_bytes(
+        u128::from_str_radix(digits, 16).ok()?.to_be_bytes(),
+    ))
 }
 
 /// Returns a stored response, or `None` if `answer` is not a response.
@@ -65,7 +93,8 @@ mod tests {
             .header("date", "Tue, 01 Dec 2026 04:00:00 GMT")
             .header("keep-alive", "timeout=5");
         let (parts, ()) = response.body(()).unwrap().into_parts();
-        let answer = [encode_head(&parts), b"a\r\n\r\nb".to_vec()].concat();
+        let answer = [encode_head(&parts, Fingerprint::of("request")), b"a\r\n\r\nb".to_vec()].concat();
+        assert_eq!(content(&answer), Some(Fingerprint::of("request")));
         let (stored, _) = decode(answer).unwrap().into_parts();
         assert_eq!(stored.status, parts.status);
         let mut headers = parts.headers;

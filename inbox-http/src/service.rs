@@ -13,6 +13,7 @@ use tracing::Instrument;
 
 use crate::handler::{Handler, Stop};
 use crate::layer::Idempotent;
+use crate::on_demand::{self, Passed};
 use crate::problem;
 use crate::uri::path;
 
@@ -38,10 +39,16 @@ where
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
         let Self { layer, service } = self.clone();
-        let request = request.map(Body::new);
+        let mut request = request.map(Body::new);
         Box::pin(async move {
-            if !matches!(*request.method(), Method::POST | Method::PATCH) {
-                return service.send(request).await;
+            if !layer.options.methods.contains(request.method()) {
+                if !matches!(*request.method(), Method::PUT | Method::DELETE) || layer.options.lease.is_some() {
+                    return service.send(request).await;
+                }
+                request = match on_demand::pass(request, &service).await? {
+                    Passed::Answered(response) => return Ok(response),
+                    Passed::WantsTransaction(request) => request,
+                };
             }
             let path = path(request.extensions(), request.uri());
             // Adds the method and the path to everything that is logged.

@@ -1,18 +1,16 @@
 //! [`Tx`], which gives a handler the open transaction.
 
-use std::error::Error as StdError;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::extract::FromRequestParts;
 use axum::http::Extensions;
 use axum::http::request::Parts;
 use axum::response::Response;
-use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore, Key, Result, Transactions};
+use inbox_core::InboxStore;
 
+use crate::on_demand::Demand;
 use crate::problem;
 use crate::shared::Shared;
 
@@ -49,7 +47,13 @@ impl<S: InboxStore, State: Sync> FromRequestParts<State> for Tx<S> {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, _state: &State) -> Result<Self, Response> {
-        Self::take(&parts.extensions).ok_or_else(|| problem::no_transaction(parts))
+        if let Some(tx) = Self::take(&parts.extensions) {
+            return Ok(tx);
+        }
+        match parts.extensions.get::<Demand>() {
+            Some(demand) => demand.ask().await,
+            None => Err(problem::no_transaction(parts)),
+        }
     }
 }
 
@@ -102,71 +106,5 @@ impl<S: InboxStore> Slot<S> {
 impl<S: InboxStore> Clone for Slot<S> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
-    }
-}
-
-/// A store whose transactions can be moved. [`Inbox::process`] only lends a transaction to its handler, but [`Tx`] must
-/// own it.
-pub(crate) struct MovableStore<S>(pub(crate) Inbox<S>);
-
-/// Returns the error for a handler that did not give the transaction back.
-fn kept() -> Error {
-    let message = "the transaction was still in use after the response, so it was rolled back; drop `Tx` before the \
-                   handler returns, and do not move it into a task or a stream";
-    Error::new(ErrorKind::TransactionEnded, message)
-}
-
-#[async_trait]
-impl<S: Transactions> InboxStore for MovableStore<S> {
-    type Tx = Option<S::Tx>;
-
-    async fn try_claim(&self, tx: &mut Self::Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let tx = tx.as_mut().ok_or_else(kept)?;
-        self.0.store().try_claim(tx, group, delivery).await
-    }
-
-    async fn write_answer(&self, tx: &mut Self::Tx, key: &Key, answer: &[u8]) -> Result<()> {
-        let tx = tx.as_mut().ok_or_else(kept)?;
-        self.0.store().write_answer(tx, key, answer).await
-    }
-
-    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        self.0.store().find_answer(key).await
-    }
-}
-
-#[async_trait]
-impl<S: Transactions> Transactions for MovableStore<S> {
-    async fn begin(&self) -> Result<Self::Tx> {
-        self.0.store().begin().await.map(Some)
-    }
-
-    async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(Self::Tx, bool)> {
-        let (tx, is_new) = self.0.store().begin_with_claim(group, delivery).await?;
-        Ok((Some(tx), is_new))
-    }
-
-    async fn commit(&self, tx: Self::Tx) -> Result<()> {
-        self.0.store().commit(tx.ok_or_else(kept)?).await
-    }
-
-    async fn rollback(&self, tx: Self::Tx) -> Result<()> {
-        self.0.store().rollback(tx.ok_or_else(kept)?).await
-    }
-
-    async fn ready(&self) -> Result<()> {
-        self.0.store().ready().await
-    }
-
-    fn retention(&self) -> Option<Duration> {
-        self.0.store().retention()
-    }
-
-    fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
-        self.0.store().classify(error)
-    }
-
-    fn longest_wait(&self) -> Duration {
-        self.0.store().longest_wait()
     }
 }

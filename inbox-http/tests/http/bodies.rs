@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::routing::post;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use inbox_core::{Lease, Pending};
 use inbox_http::IdempotencyLayer;
 
@@ -112,4 +112,32 @@ async fn handler_never_gets_only_the_beginning_of_a_large_body() {
     let app = app(layer, post(handler));
     assert_eq!(send(&app, request("a", "12345")).await.status, 409);
     assert_eq!(send(&app, request("a", "12345")).await.body, "12345");
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_stream_is_stored_unless_it_is_slow() {
+    for (pause, status) in [(10, 200), (700, 409)] {
+        let handler = async move || {
+            Body::from_stream(stream::iter([b'a', b'b', b'c']).then(move |byte| async move {
+                tokio::time::sleep(Duration::from_millis(pause)).await;
+                Ok::<_, std::convert::Infallible>(vec![byte])
+            }))
+        };
+        let app = app(IdempotencyLayer::new(inbox()).pass_large_bodies(), post(handler));
+        assert_eq!(send(&app, request("a", "[1]")).await.body, "abc");
+        let again = send(&app, request("a", "[ 1 ]")).await;
+        assert_eq!((again.status, again.is_replayed()), (status, status == 200));
+    }
+}
+
+#[tokio::test]
+async fn broken_response_does_not_repeat_the_effect_of_a_lease() {
+    let handler = async || Body::from_stream(stream::iter([Ok("paid"), Err("broken")]));
+    let mut app = app(
+        IdempotencyLayer::new(inbox()).leased(Duration::from_secs(60)),
+        post(handler),
+    );
+    let response = tower_service::Service::call(&mut app, request("a", "")).await.unwrap();
+    axum::body::to_bytes(response.into_body(), MIB).await.unwrap_err();
+    assert!(send(&app, request("a", "")).await.body.contains("#no-response"));
 }

@@ -123,3 +123,15 @@ async fn time_limit_is_logged_with_the_previous_error() {
     assert_eq!(send(&app(layer, post(handler)), request("a", "")).await.status, 503);
     log.assert_contains(&["POST", "/orders", "a deadlock"]);
 }
+
+#[tokio::test]
+async fn changed_event_is_logged() {
+    let (log, _collecting) = Log::collect();
+    let app = app(
+        IdempotencyLayer::new(inbox()).key(|_| Some("event-1".into())),
+        post("received"),
+    );
+    send(&app, request("a", "attempt 1")).await;
+    assert!(send(&app, request("a", "attempt 2")).await.is_replayed());
+    log.assert_contains(&["WARN", "/orders", "compare_bodies"]);
+}

@@ -3,12 +3,17 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod bodies;
+mod clients;
+mod content;
 mod hostile;
 mod lease;
 mod logs;
+mod methods;
 mod requests;
 mod responses;
 mod stores;
+mod upgrade;
+mod webhook;
 
 use std::sync::{Arc, Mutex};
 
@@ -54,6 +59,11 @@ fn counting(layer: IdempotencyLayer<Store>) -> Router {
 fn request(key: &str, body: impl Into<Body>) -> Request {
     let request = Request::post("/orders").header("idempotency-key", key);
     request.body(body.into()).unwrap()
+}
+
+fn with_header(mut request: Request, name: &'static str, value: &str) -> Request {
+    request.headers_mut().insert(name, value.parse().unwrap());
+    request
 }
 
 /// What a client receives.

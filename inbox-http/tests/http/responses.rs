@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use axum::Router;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
+use axum::{Json, Router};
 use inbox_core::{
     Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore, Key, Result, Transactions, async_trait,
 };
@@ -13,7 +13,7 @@ use inbox_http::{Failure, IdempotencyLayer};
 use inbox_sqlite::SqliteInbox;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::{Store, Tx, app, changes, counting, inbox, request, send};
+use crate::{Store, Tx, app, changes, counting, inbox, request, send, with_header};
 
 /// A handler that stores its run, and returns the status in the body of the request.
 async fn answer(mut tx: Tx, status: String) -> (StatusCode, String) {
@@ -40,11 +40,33 @@ async fn client_errors_are_stored_without_the_changes() {
 #[tokio::test]
 async fn errors_that_ask_for_another_try_run_again() {
     let app = app(IdempotencyLayer::new(inbox()), post(answer));
-    for status in ["408", "425", "429"] {
+    for status in ["401", "403", "406", "412", "415", "408", "425", "429"] {
         for _ in 0..2 {
             let reply = send(&app, request(status, status)).await;
             assert!(reply.status.to_string() == status && !reply.is_replayed(), "{reply:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn request_succeeds_after_its_headers_are_corrected() {
+    let handler = async |headers: HeaderMap, _: Json<u32>| match headers["authorization"].as_bytes() {
+        b"expired" => Ok(StatusCode::UNAUTHORIZED),
+        b"busy" => Err((StatusCode::CONFLICT, [("retry-after", "1")])),
+        _ => Ok(StatusCode::CREATED),
+    };
+    let app = app(IdempotencyLayer::new(inbox()), post(handler));
+    for (format, token, status) in [
+        ("text/plain", "fresh", 415),
+        ("application/json", "expired", 401),
+        ("application/json", "busy", 409),
+        ("application/json", "fresh", 201),
+    ] {
+        let request = with_header(request("a", "1"), "content-type", format);
+        assert_eq!(
+            send(&app, with_header(request, "authorization", token)).await.status,
+            status
+        );
     }
 }
 

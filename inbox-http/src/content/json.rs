@@ -1,0 +1,67 @@
+//! The canonical form of JSON: sorted fields, no white space, and one way to escape each character.
+//!
+//! `serde_json::Value` would round long numbers and drop repeated fields, and so make different requests equal.
+
+use std::fmt;
+
+use serde::Deserializer as _;
+use serde::de::{MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+/// Each level is read once more, so this limits the time as well as the stack.
+const MAX_DEPTH: usize = 32;
+
+/// Returns `None` if `body` is not JSON, or is nested too deeply.
+pub(super) fn canonical(body: &[u8]) -> Option<Vec<u8>> {
+    let mut canonical = Vec::with_capacity(body.len());
+    let value: &RawValue = serde_json::from_slice(body).ok()?;
+    write(&mut canonical, value.get(), MAX_DEPTH)?;
+    Some(canonical)
+}
+
+fn write(canonical: &mut Vec<u8>, json: &str, levels: usize) -> Option<()> {
+    match json.as_bytes().first()? {
+        b'{' => {
+            let levels = levels.checked_sub(1)?;
+            let mut fields = serde_json::Deserializer::from_str(json).deserialize_map(Fields).ok()?;
+            // Repeated fields keep their order.
+            fields.sort_by(|(a, _), (b, _)| a.cmp(b));
+            canonical.push(b'{');
+            for (name, value) in fields {
+                serde_json::to_writer(&mut *canonical, &name).ok()?;
+                write(canonical, value.get(), levels)?;
+            }
+            canonical.push(b'}');
+        }
+        b'[' => {
+            let levels = levels.checked_sub(1)?;
+            canonical.push(b'[');
+            for element in serde_json::from_str::<Vec<&RawValue>>(json).ok()? {
+                write(canonical, element.get(), levels)?;
+            }
+            canonical.push(b']');
+        }
+        b'"' if json.contains('\\') => {
+            let text: String = serde_json::from_str(json).ok()?;
+            serde_json::to_writer(&mut *canonical, &text).ok()?;
+        }
+        _ => canonical.extend_from_slice(json.as_bytes()),
+    }
+    canonical.push(b',');
+    Some(())
+}
+
+/// Reads all fields of an object.
+struct Fields;
+
+impl<'j> Visitor<'j> for Fields {
+    type Value = Vec<(String, &'j RawValue)>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<M: MapAccess<'j>>(self, mut object: M) -> Result<Self::Value, M::Error> {
+        std::iter::from_fn(|| object.next_entry().transpose()).collect()
+    }
+}

@@ -1,0 +1,60 @@
+//! Canonical forms, which leave out what a client may write differently when it repeats a request.
+//!
+//! Their fingerprints are stored, so the forms must not change. If in doubt, they keep a difference: the request is then
+//! refused, and not lost.
+
+mod json;
+
+use axum::body::Bytes;
+use axum::http::Request;
+use axum::http::header::CONTENT_TYPE;
+use memchr::memmem;
+use mime::Mime;
+
+/// Returns the canonical form of the request's body, or `None` if only its bytes can be compared.
+pub(crate) fn body(request: &Request<Bytes>) -> Option<Vec<u8>> {
+    let body = request.body();
+    let Some(format) = request.headers().get(CONTENT_TYPE) else {
+        return json::canonical(body);
+    };
+    let format: Mime = format.to_str().ok()?.parse().ok()?;
+    match (format.type_(), format.subtype(), format.suffix()) {
+        (mime::MULTIPART, _, _) => multipart(body, format.get_param(mime::BOUNDARY)?.as_str()),
+        (_, mime::JSON, _) | (_, _, Some(mime::JSON)) => json::canonical(body),
+        // `curl -d` sends everything with this type.
+        (_, mime::WWW_FORM_URLENCODED, _) => json::canonical(body).or_else(|| Some(form(body))),
+        _ => None,
+    }
+}
+
+/// Sorts the fields of a form or query by name. The elements of a list keep their order, such as `a=2&a=1`, or
+/// `a[][y]=1&a[][x]=2`, whose brackets may be escaped.
+pub(crate) fn form(text: &[u8]) -> Vec<u8> {
+    let mut fields: Vec<&[u8]> = text.split(|&byte| byte == b'&').collect();
+    fields.sort_by_key(|&field| field.split(|byte| b"=[%".contains(byte)).next());
+    fields.join(&b'&')
+}
+
+/// Leaves out the boundary, which clients choose at random. Each part keeps its position, headers and bytes.
+fn multipart(body: &[u8], boundary: &str) -> Option<Vec<u8>> {
+    let delimiter = format!("\r\n--{boundary}");
+    let finder = memmem::Finder::new(&delimiter);
+    // The first boundary needs no line break before it.
+    let mut rest = match body.strip_prefix(delimiter.trim_start().as_bytes()) {
+        Some(rest) => rest,
+        None => &body[finder.find(body)? + delimiter.len()..],
+    };
+    let mut canonical = Vec::with_capacity(body.len());
+    while let Some(end) = finder.find(rest) {
+        push_with_length(&mut canonical, &rest[..end]);
+        rest = &rest[end + delimiter.len()..];
+    }
+    push_with_length(&mut canonical, if rest == b"--\r\n" { b"--" } else { rest });
+    Some(canonical)
+}
+
+/// With its length, a piece cannot be confused with two shorter ones.
+fn push_with_length(canonical: &mut Vec<u8>, piece: &[u8]) {
+    canonical.extend_from_slice(&(piece.len() as u64).to_be_bytes());
+    canonical.extend_from_slice(piece);
+}

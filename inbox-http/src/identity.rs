@@ -1,0 +1,58 @@
+//! [`Identity`], which decides whether two requests are the same.
+
+use axum::body::Bytes;
+use axum::http::Request;
+use axum::response::Response;
+use inbox_core::{Delivery, Fingerprint, MessageId};
+
+use crate::options::Options;
+use crate::uri::path;
+use crate::{content, key, problem};
+
+/// The id of a request, and its two fingerprints. Requests with one id are the same if either fingerprint is.
+///
+/// The fingerprint in the record stays that of the bytes, because earlier versions of the layer compare only that one,
+/// and may run at the same time.
+pub(crate) struct Identity {
+    /// The id for the caller, key, method and path, with the fingerprint for the record.
+    pub(crate) delivery: Delivery,
+    /// The fingerprint of the [canonical](content) query and body, which is stored with the response.
+    pub(crate) content: Fingerprint,
+}
+
+impl Identity {
+    /// Returns a response if the caller or the key is missing.
+    pub(crate) fn of(request: &Request<Bytes>, options: &Options) -> Result<Self, Response> {
+        let caller = match &options.caller {
+            Some(caller) => format!("caller {}", caller(request).ok_or_else(problem::unknown_caller)?),
+            None => "anybody".into(),
+        };
+        let key = key::find(request, options)?;
+        let path = path(request.extensions(), request.uri());
+        let id = MessageId::from_parts([request.method().as_str(), path, &caller, &key]);
+        let id = id.map_err(|_| problem::invalid_key())?;
+
+        let query = request.uri().query().unwrap_or_default();
+        let canonical_query = Fingerprint::of(content::form(query.as_bytes()));
+        let body = Fingerprint::of(request.body());
+        // Bytes that merely look like a canonical form must not get its fingerprint.
+        let canonical_body = content::body(request).map_or_else(|| both(body, body), Fingerprint::of);
+        let recorded = if options.compares_events || key::is_of_client(&key, request.headers(), options) {
+            both(Fingerprint::of(query), body)
+        } else {
+            canonical_query // providers can change the body of an event
+        };
+        Ok(Self {
+            delivery: Delivery::new(id).with_fingerprint(recorded),
+            content: both(canonical_query, canonical_body),
+        })
+    }
+
+    pub(crate) const fn id(&self) -> MessageId {
+        self.delivery.id()
+    }
+}
+
+fn both(first: Fingerprint, second: Fingerprint) -> Fingerprint {
+    Fingerprint::of([*first.as_bytes(), *second.as_bytes()].as_flattened())
+}

@@ -1,0 +1,92 @@
+//! Finds the idempotency key of a request.
+
+use std::hash::{BuildHasher, RandomState};
+use std::time::SystemTime;
+
+use axum::body::Bytes;
+use axum::http::{HeaderMap, HeaderName, Request};
+use axum::response::Response;
+
+use crate::options::{KeySource, Options};
+use crate::problem;
+
+/// Returns the request's key, or a response if it is invalid or missing.
+pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String, Response> {
+    let (key, header) = match &options.key {
+        KeySource::Header(name) => (header_key(request.headers(), name)?, Some(name)),
+        KeySource::Function(key) => (key(request).filter(|key| !key.trim().is_empty()), None),
+    };
+    match key {
+        Some(key) => Ok(key),
+        None if options.requires_key && !request.method().is_idempotent() => Err(problem::missing_key(header)),
+        None => Ok(random_key()),
+    }
+}
+
+/// Returns whether a client has chosen this key for one request. Otherwise, it is the id of an event.
+pub(crate) fn is_of_client(key: &str, headers: &HeaderMap, options: &Options) -> bool {
+    matches!(options.key, KeySource::Header(_))
+        || headers
+            .iter()
+            .any(|(name, value)| name.as_str().contains("idempotency") && value == key)
+}
+
+/// Returns the value of the header with the key, or a response if it is invalid.
+///
+/// The value should be a string of a structured field (RFC 8941), but many clients leave out the quotes.
+fn header_key(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Response> {
+    let mut values = headers.get_all(name).iter();
+    let Some(value) = values.next() else {
+        return Ok(None);
+    };
+    let text = value.to_str().ok().filter(|_| values.next().is_none());
+    let key = text.and_then(|text| unquoted(text.trim()));
+    key.map(Some).ok_or_else(problem::invalid_key)
+}
+
+/// Returns a random key, for a request that has none.
+fn random_key() -> String {
+    let now = SystemTime::now();
+    // The hasher has random keys.
+    format!("{now:?} {:x}", RandomState::new().hash_one(now))
+}
+
+fn unquoted(text: &str) -> Option<String> {
+    let Some(quoted) = text.strip_prefix('"') else {
+        return Some(text.to_owned());
+    };
+    let (mut key, mut rest) = (String::new(), quoted.chars());
+    loop {
+        match rest.next()? {
+            '"' => break,
+            '\\' => key.push(rest.next().filter(|escaped| matches!(escaped, '"' | '\\'))?),
+            other => key.push(other),
+        }
+    }
+    // Parameters can follow the string. They have no meaning here.
+    let rest = rest.as_str().trim_start();
+    (rest.is_empty() || rest.starts_with(';')).then_some(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_can_have_quotes() {
+        let cases = [
+            ("8e03978e", Some("8e03978e")),
+            (r#""8e03978e""#, Some("8e03978e")),
+            (r#""a \"b\" \\c"; version=1"#, Some(r#"a "b" \c"#)),
+            (r#"a"b"#, Some(r#"a"b"#)),
+            (r#""""#, Some("")),
+            (r#""a"#, None),
+            (r#""a" b"#, None),
+            (r#""a", "b""#, None),
+            (r#""\a""#, None),
+        ];
+        for (text, key) in cases {
+            assert_eq!(unquoted(text).as_deref(), key, "{text}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! [`MovableStore`], which lets a handler own the transaction.
+
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_core::{
+    Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Inbox, InboxStore, Key, PendingMessage, Result,
+    Transactions,
+};
+
+/// A store whose transactions can be moved. [`Inbox::process`] only lends a transaction to its handler, but `Tx` must
+/// own it.
+pub(crate) struct MovableStore<S>(pub(crate) Inbox<S>);
+
+/// Returns the error for a handler that did not give the transaction back.
+fn kept() -> Error {
+    let message = "the transaction was still in use after the response, so it was rolled back; drop `Tx` before the \
+                   handler returns, and do not move it into a task or a stream";
+    Error::new(ErrorKind::TransactionEnded, message)
+}
+
+#[async_trait]
+impl<S: Transactions> InboxStore for MovableStore<S> {
+    type Tx = Option<S::Tx>;
+
+    async fn try_claim(&self, tx: &mut Self::Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        let tx = tx.as_mut().ok_or_else(kept)?;
+        self.0.store().try_claim(tx, group, delivery).await
+    }
+
+    async fn write_answer(&self, tx: &mut Self::Tx, key: &Key, answer: &[u8]) -> Result<()> {
+        let tx = tx.as_mut().ok_or_else(kept)?;
+        self.0.store().write_answer(tx, key, answer).await
+    }
+
+    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
+        self.0.store().find_answer(key).await
+    }
+}
+
+#[async_trait]
+impl<S: Transactions> Transactions for MovableStore<S> {
+    async fn begin(&self) -> Result<Self::Tx> {
+        self.0.store().begin().await.map(Some)
+    }
+
+    async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(Self::Tx, bool)> {
+        let (tx, is_new) = self.0.store().begin_with_claim(group, delivery).await?;
+        Ok((Some(tx), is_new))
+    }
+
+    async fn commit(&self, tx: Self::Tx) -> Result<()> {
+        self.0.store().commit(tx.ok_or_else(kept)?).await
+    }
+
+    async fn rollback(&self, tx: Self::Tx) -> Result<()> {
+        self.0.store().rollback(tx.ok_or_else(kept)?).await
+    }
+
+    async fn enqueue(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        let tx = tx.as_mut().ok_or_else(kept)?;
+        self.0.store().enqueue(tx, message, delay).await
+    }
+
+    async fn ready(&self) -> Result<()> {
+        self.0.store().ready().await
+    }
+
+    fn retention(&self) -> Option<Duration> {
+        self.0.store().retention()
+    }
+
+    fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+        self.0.store().classify(error)
+    }
+
+    fn longest_wait(&self) -> Duration {
+        self.0.store().longest_wait()
+    }
+}

@@ -1,0 +1,90 @@
+//! Finds out whether the handler of a `PUT` or `DELETE` request wants a transaction.
+//!
+//! The layer cannot open one for all of them. A handler that opens its own would wait for the layer's lock or connection.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
+use axum::response::Response;
+use http_body::{Frame, SizeHint};
+use tokio::sync::Notify;
+
+use crate::handler::Handler;
+use crate::problem;
+use crate::shared::Shared;
+
+/// The extension with which the extractor [`Tx`](crate::Tx) asks for a transaction.
+#[derive(Clone, Default)]
+pub(crate) struct Demand(Arc<Notify>);
+
+impl Demand {
+    /// Never returns, so the handler does not start. The layer cancels this call, and sends the request again.
+    pub(crate) async fn ask<T>(&self) -> T {
+        self.0.notify_one();
+        std::future::pending().await
+    }
+}
+
+pub(crate) enum Passed {
+    Answered(Response),
+    WantsTransaction(Request),
+}
+
+/// Passes a request on, and takes it back if an extractor asks for a transaction.
+pub(crate) async fn pass<H: Handler>(request: Request, handler: &H) -> Result<Passed, H::Failure> {
+    let (parts, body) = request.into_parts();
+    let (size, unread) = (body.size_hint(), Arc::new(Shared::new(Some(body))));
+    let is_empty = size.exact() == Some(0);
+    let mut request = Request::from_parts(parts.clone(), Body::new(Lent::Unread(Arc::clone(&unread), size)));
+    let demand = Demand::default();
+    request.extensions_mut().insert(demand.clone());
+    tokio::select! {
+        response = handler.send(request) => return response.map(Passed::Answered),
+        () = demand.0.notified() => {}
+    }
+    Ok(match unread.take().or_else(|| is_empty.then(Body::empty)) {
+        Some(body) => Passed::WantsTransaction(Request::from_parts(parts, body)),
+        None => Passed::Answered(problem::body_was_read(&parts)),
+    })
+}
+
+/// A body that can be taken back until somebody reads it.
+enum Lent {
+    Unread(Arc<Shared<Body>>, SizeHint),
+    Reading(Body),
+}
+
+impl HttpBody for Lent {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        match &mut *self {
+            Self::Reading(body) => Pin::new(body).poll_frame(cx),
+            Self::Unread(body, _) => {
+                let body = body
+                    .take()
+                    .ok_or_else(|| axum::Error::new("the request was cancelled"))?;
+                *self = Self::Reading(body);
+                self.poll_frame(cx)
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Unread(_, size) => size.exact() == Some(0),
+            Self::Reading(body) => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Unread(_, size) => size.to_owned(),
+            Self::Reading(body) => body.size_hint(),
+        }
+    }
+}

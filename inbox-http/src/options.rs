@@ -1,0 +1,80 @@
+//! [`Options`], the settings of a layer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::http::header::RETRY_AFTER;
+use axum::http::{HeaderName, Method, Request, StatusCode};
+use axum::response::Response;
+
+use crate::running::Running;
+
+/// The client errors after which the same query and body can succeed: later, with other credentials, or with other
+/// headers.
+const INVITE_A_RETRY: [u16; 16] = [
+    401, 403, 406, 407, 408, 411, 412, 415, 417, 421, 423, 425, 426, 428, 429, 431,
+];
+
+#[derive(Clone)]
+pub(crate) struct Options {
+    pub(crate) methods: Vec<Method>,
+    pub(crate) lease: Option<Duration>,
+    pub(crate) key: KeySource,
+    pub(crate) caller: Option<TextOf>,
+    pub(crate) requires_key: bool,
+    pub(crate) compares_events: bool,
+    pub(crate) stores_error: Option<fn(StatusCode) -> bool>,
+    pub(crate) wait: Duration,
+    pub(crate) time_limit: Duration,
+    pub(crate) max_request_body: usize,
+    pub(crate) passes_large_bodies: bool,
+    pub(crate) running: Arc<Running>,
+}
+
+#[derive(Clone)]
+pub(crate) enum KeySource {
+    Header(HeaderName),
+    Function(TextOf),
+}
+
+/// Returns text from a request, such as its key.
+pub(crate) type TextOf = Arc<dyn Fn(&Request<Bytes>) -> Option<String> + Send + Sync>;
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            methods: vec![Method::POST, Method::PATCH],
+            lease: None,
+            key: KeySource::Header(HeaderName::from_static("idempotency-key")),
+            caller: None,
+            requires_key: true,
+            compares_events: false,
+            stores_error: None,
+            wait: Duration::ZERO,
+            time_limit: Duration::from_secs(10),
+            max_request_body: 1 << 20,
+            passes_large_bodies: false,
+            running: Arc::default(),
+        }
+    }
+}
+
+impl Options {
+    /// Returns whether repeated requests get this response.
+    pub(crate) fn stores(&self, response: &Response) -> bool {
+        let status = response.status();
+        if !is_error(status) {
+            return true;
+        }
+        if let Some(stores) = self.stores_error {
+            return stores(status);
+        }
+        let invites_a_retry = INVITE_A_RETRY.contains(&status.as_u16()) || response.headers().contains_key(RETRY_AFTER);
+        status.is_client_error() && !invites_a_retry
+    }
+}
+
+pub(crate) fn is_error(status: StatusCode) -> bool {
+    status.is_client_error() || status.is_server_error()
+}

@@ -1,0 +1,44 @@
+//! Recognizes a repeated request, and answers it with the first response.
+
+use axum::response::Response;
+use inbox_core::for_consumers::meter;
+use inbox_core::{Error, ErrorKind, Outcome, Processed, Result, Transactions};
+
+use crate::handler::Stop;
+use crate::identity::Identity;
+use crate::layer::IdempotencyLayer;
+use crate::{problem, response};
+
+impl<S: Transactions> IdempotencyLayer<S> {
+    /// Returns and counts the final outcome: a request with other bytes but the same content is a duplicate.
+    pub(crate) async fn conclude<T>(&self, outcome: Result<Outcome<T>>, identity: &Identity) -> Result<Outcome<T>> {
+        let outcome = match outcome {
+            Err(error) if error.kind() == ErrorKind::PayloadMismatch => self.compare_content(identity, error).await,
+            outcome => outcome,
+        };
+        meter::message(self.inbox.group(), outcome.as_ref());
+        outcome
+    }
+
+    async fn compare_content<T>(&self, identity: &Identity, mismatch: Error) -> Result<Outcome<T>> {
+        match self.inbox.find_answer(identity.id()).await? {
+            Some(answer) if response::content(&answer) == Some(identity.content) => {
+                Ok(Outcome::Duplicate(Processed::new(None, None)))
+            }
+            _ => Err(mismatch),
+        }
+    }
+
+    /// Returns the response to the first request.
+    pub(crate) async fn stored_response<E>(&self, identity: &Identity) -> Result<Response, Stop<E>> {
+        let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
+        if response::content(&answer).is_some_and(|first| first != identity.content) {
+            tracing::warn!(
+                message_id = %identity.id(),
+                "a request gets the response to an earlier one with the same key and another body; to refuse such \
+                 requests, call `IdempotencyLayer::compare_bodies`"
+            );
+        }
+        response::decode(answer).ok_or_else(|| problem::response_not_stored().into())
+    }
+}

@@ -1,0 +1,87 @@
+//! A webhook that answers at once, and leaves the work to a consumer.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::routing::post;
+use inbox_consumer::Consumer;
+use inbox_core::{BoxError, Inbox, NewMessage, Transactions};
+use inbox_http::{Failure, IdempotencyLayer, Tx};
+use inbox_sqlite::SqliteInbox;
+
+use crate::{request, send};
+
+async fn receive(
+    State(events): State<Inbox<SqliteInbox>>,
+    mut tx: Tx<SqliteInbox>,
+    event: String,
+) -> Result<StatusCode, Failure> {
+    events
+        .enqueue(&mut *tx, NewMessage::new(&event, event.as_bytes())?)
+        .await?;
+    Ok(if event == "refused" {
+        StatusCode::BAD_REQUEST
+    } else {
+        StatusCode::ACCEPTED
+    })
+}
+
+/// Processes all events. The first attempt of each fails after it has written.
+async fn work(events: &Inbox<SqliteInbox>) {
+    let watched = events.clone();
+    let drained = async move {
+        while watched
+            .count_pending()
+            .await
+            .map_or(true, |left| left.waiting + left.running > 0)
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let consumer = Consumer::from_store(events.clone())
+        .backoff(Duration::ZERO, Duration::ZERO)
+        .until(drained);
+    let run = consumer.run(async |tx, event| {
+        tx.execute("INSERT INTO done VALUES (?1)", [&event.payload])?;
+        if event.attempt == 1 {
+            Err(BoxError::from("not yet"))
+        } else {
+            Ok(())
+        }
+    });
+    tokio::time::timeout(Duration::from_secs(120), run)
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+#[tokio::test]
+async fn webhook_answers_before_the_work_and_the_work_is_done_once() {
+    let store = SqliteInbox::builder().on_connect(|connection| connection.execute_batch("CREATE TABLE done (event)"));
+    let inbox = Inbox::new(store.open(":memory:").await.unwrap(), "api").unwrap();
+    inbox.setup().await.unwrap();
+    let events = inbox.for_group("events").unwrap();
+    let app = Router::new()
+        .route("/orders", post(receive))
+        .layer(IdempotencyLayer::new(inbox))
+        .with_state(events.clone());
+    for (new_key, waiting) in [("before the work", 1), ("after the work", 0)] {
+        for (key, event, status) in [
+            ("a", "paid", 202),
+            ("a", "paid", 202),
+            (new_key, "paid", 202),
+            ("b", "refused", 400),
+        ] {
+            assert_eq!(send(&app, request(key, event)).await.status, status);
+        }
+        assert_eq!(events.count_pending().await.unwrap().waiting, waiting);
+        work(&events).await;
+    }
+    let tx = events.store().begin().await.unwrap();
+    let done = tx.query_row("SELECT group_concat(event) FROM done", [], |row| {
+        row.get::<_, String>(0)
+    });
+    assert_eq!(done.unwrap(), "paid");
+}
