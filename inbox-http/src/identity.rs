@@ -3,7 +3,7 @@
 use axum::body::Bytes;
 use axum::http::Request;
 use axum::response::Response;
-use inbox_core::{Delivery, Fingerprint, MessageId};
+use inbox_core::{Delivery, Fingerprint, MessageId, input};
 
 use crate::options::Options;
 use crate::uri::path;
@@ -24,12 +24,12 @@ impl Identity {
     /// Returns a response if the caller or the key is missing.
     pub(crate) fn of(request: &Request<Bytes>, options: &Options) -> Result<Self, Response> {
         let caller = match &options.caller {
-            Some(caller) => format!("caller {}", caller(request).ok_or_else(problem::unknown_caller)?),
-            None => "anybody".into(),
+            Some(caller) => Some(caller(request).ok_or_else(problem::unknown_caller)?),
+            None => None,
         };
         let key = key::find(request, options)?;
         let path = path(request.extensions(), request.uri());
-        let id = MessageId::from_parts([request.method().as_str(), path, &caller, &key]);
+        let id = input::http_id(request.method().as_str(), path, caller.as_deref(), &key);
         let id = id.map_err(|_| problem::invalid_key())?;
 
         let query = request.uri().query().unwrap_or_default();

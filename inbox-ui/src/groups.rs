@@ -60,14 +60,16 @@ fn summary(dead: u64, waiting: u64) -> String {
 
 fn row(group: &Group) -> Markup {
     let (name, records, pending) = (group.stats.group.as_str(), &group.stats.records, &group.stats.pending);
+    let errors = group.errors.groups.len() as u64;
     html! {
         tr id={ "group-" (name) } {
             th scope="row" {
                 a href=(link("group", &[("name", name)])) { (name) }
-                @if let (Some(error), Some(oldest)) = (group.errors.first(), pending.oldest_dead) {
+                @if let (Some(error), Some(oldest)) = (group.errors.groups.first(), pending.oldest_dead) {
                     p.error { (error.pattern) }
                     p.quiet {
-                        @if group.errors.len() > 1 { "and " (count(group.errors.len() as u64 - 1, "other error")) ", " }
+                        @if group.errors.left_out > 0 { "and many other errors, " }
+                        @else if errors > 1 { "and " (count(errors - 1, "other error")) ", " }
                         "oldest " (relative(oldest))
                     }
                 }

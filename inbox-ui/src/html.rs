@@ -58,7 +58,7 @@ impl IntoResponse for Page {
                         }
                     }
                     p #live role="status" {}
-                    @if let Some(notice) = self.notice { p.notice role="status" { (notice) } }
+                    @if let Some(notice) = self.notice { div.notice role="status" { (notice) } }
                     main data-live[self.live] { (self.content) }
                 }
             }
@@ -73,6 +73,11 @@ pub(crate) fn link(path: &str, query: &[(&str, &str)]) -> String {
     form_urlencoded::Serializer::for_suffix(format!("{path}?"), start)
         .extend_pairs(query)
         .finish()
+}
+
+/// Returns the hidden fields of a form.
+pub(crate) fn hidden(fields: &[(&str, &str)]) -> Markup {
+    html! { @for (name, value) in fields { input type="hidden" name=(name) value=(value); } }
 }
 
 /// Cuts text that would be too long for a list.

@@ -1,5 +1,5 @@
 //! A web page for people who operate consumers that use the inbox pattern. They see what happens in each consumer
-//! group, find a message by its id, and retry or discard messages that failed.
+//! group, find a message by its id or content, and retry, correct, export or discard messages that failed.
 //!
 //! ```
 //! use axum::Router;
@@ -7,33 +7,41 @@
 //!
 //! # fn main() -> inbox_core::Result<()> {
 //! let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
-//! let app: Router = Router::new().nest("/inbox", inbox_ui::router(inbox));
+//! let app: Router = Router::new().nest_service("/inbox", inbox_ui::router(inbox));
 //! # Ok(()) }
 //! ```
 //!
-//! The page is then at `/inbox`, without a slash at the end. It shows **all groups** of the store, whatever the inbox's
-//! own group is. With JavaScript, it updates itself, but it also works without. It loads nothing from other servers.
+//! The page is then at `/inbox` and `/inbox/`. With `nest` instead of `nest_service`, axum routes only the first. The page
+//! shows **all groups** of the store, whatever the inbox's own group is. With JavaScript, it updates itself, but it also
+//! works without. It loads nothing from other servers.
 //!
 //! To run the page on its own port, use [`serve`]. Try it with `cargo run -p inbox-ui --example demo`.
 //!
 //! # Security
 //!
-//! The page shows payloads and headers, and can discard messages. So give access to operators only: [`router`] leaves
+//! The page shows payloads and headers, and can change messages. So give access to operators only: [`router`] leaves
 //! that to your service, and [`serve`] asks for a password. Other websites cannot change anything through the browser
 //! of an operator.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod app;
+mod blocked;
 mod change;
 mod chart;
+mod download;
+mod filter;
 mod group;
 mod groups;
 mod guard;
 mod html;
 mod message;
+mod names;
+mod patience;
 mod payload;
 mod problem;
+mod recent;
+mod repair;
 mod search;
 
 use std::io;
@@ -43,10 +51,10 @@ use std::time::Duration;
 /// Re-exported because [`router`] returns an `axum::Router`.
 #[doc(no_inline)]
 pub use axum;
-use axum::extract::OriginalUri;
+use axum::extract::{DefaultBodyLimit, OriginalUri};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Redirect;
-use axum::routing::{get, post};
+use axum::routing::get;
 use axum::{Router, middleware};
 use inbox_core::{Inbox, Pending, Upkeep};
 use tokio::net::TcpListener;
@@ -69,10 +77,17 @@ pub fn router<S: Upkeep + Pending>(inbox: Inbox<S>) -> Router {
         .route("/groups", get(groups::groups))
         .route("/group", get(group::group))
         .route("/message", get(message::message))
-        .route("/payload", get(message::download))
+        .route("/payload", get(download::payload))
         .route("/search", get(search::search))
-        .route("/retry", post(change::retry))
-        .route("/discard", get(change::confirm).post(change::discard))
+        .route("/original", get(download::original))
+        .route("/export", get(download::export))
+        .route(
+            "/repair",
+            get(repair::form)
+                .post(repair::repair)
+                .layer(DefaultBodyLimit::max(repair::MAX_FORM)),
+        )
+        .merge(change::routes())
         .route("/style.css", file("text/css; charset=utf-8", include_str!("style.css")))
         .route(
             "/script.js",

@@ -1,68 +1,80 @@
-//! The page of a message, and its payload as a file.
+//! The page of a message.
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use axum::extract::{Query, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use inbox_core::{Inbox, MessageId, Pending, PendingMessage, PendingState, Record, Upkeep};
+use axum::http::StatusCode;
+use inbox_core::{BlockedKey, MessageId, Pending, PendingChange, PendingMessage, PendingState, Record, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::app::{App, Found, find};
-use crate::change::{Change, Notice, buttons_of};
-use crate::html::{Page, absolute, count, link, relative, short};
+use crate::blocked;
+use crate::change::{Notice, buttons_of};
+use crate::html::{Page, absolute, count, link, relative};
+use crate::names::{name_of, page_of};
 use crate::payload::{PayloadText, bytes_as_text, cut};
 use crate::problem::Problem;
 
+/// The query parameters that name a message.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Options {
-    group: String,
-    /// The id in any form that [`MessageId::new`] accepts.
+pub(crate) struct Which {
+    pub(crate) group: String,
+    /// The id in any form that [`input::ids`] accepts.
     id: String,
 }
 
-impl Options {
-    fn link(&self, path: &str) -> String {
-        link(path, &[("group", &self.group), ("id", &self.id)])
-    }
-
-    async fn find<S: Upkeep + Pending>(&self, inbox: &Inbox<S>) -> Result<(MessageId, Found), Problem> {
-        let id = MessageId::new(&self.id)?;
-        let found = find(inbox, id).await?;
-        Ok((id, found))
+impl Which {
+    /// Returns the message with its payload.
+    pub(crate) async fn pending<S: Upkeep + Pending>(&self, app: &App<S>) -> Result<PendingMessage, Problem> {
+        match find(&app.inbox.for_group(&self.group)?, &self.id).await? {
+            Some(Found::Pending(message)) => Ok(*message),
+            _ => Err(Problem {
+                status: StatusCode::NOT_FOUND,
+                title: "No payload".into(),
+                details: self.id.clone(),
+                advice: "The inbox keeps payloads only until a message is processed.",
+                live: false,
+            }),
+        }
     }
 }
 
 pub(crate) async fn message<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(options): Query<Options>,
+    Query(which): Query<Which>,
     Query(notice): Query<Notice>,
 ) -> Result<Page, Problem> {
-    let inbox = app.inbox.for_group(&options.group)?;
-    let (id, found) = options.find(&inbox).await?;
-    let title = found.pending.as_ref().map_or_else(|| options.id.clone(), name_of);
-    let is_known = found.pending.is_some() || found.record.is_some();
-    let content = html! {
-        p.parent { a href=(link("group", &[("name", &options.group)])) { (options.group) } }
-        h1 { (title) }
-        @match (&found.pending, &found.record) {
-            (Some(message), _) => { (pending(message, &options)) }
-            (None, Some(record)) => { (processed(record)) }
-            (None, None) => {
-                p { "The group has no record of this message." }
-                (reasons(id))
-            }
+    let inbox = app.inbox.for_group(&which.group)?;
+    let found = find(&inbox, &which.id).await?;
+    let here = link("message", &[("group", &which.group), ("id", &which.id)]);
+    let (title, details) = match &found {
+        Some(Found::Pending(message)) => {
+            let blocked = blocked::key_of(&inbox, message).await?;
+            (name_of(message), pending(message, blocked.as_ref(), &here))
+        }
+        Some(Found::Processed(record)) => (which.id.clone(), processed(record)),
+        None => {
+            let reasons = reasons(MessageId::new(&which.id)?);
+            (
+                which.id.clone(),
+                html! { p { "The group has no record of this message." } (reasons) },
+            )
         }
     };
+    let content = html! {
+        p.parent { a href=(link("group", &[("name", &which.group)])) { (which.group) } }
+        h1 { (title) }
+        (details)
+    };
     let mut page = Page::new(title, content);
-    if !is_known {
+    if found.is_none() {
         page.status = StatusCode::NOT_FOUND;
-        page.search = options.id;
+        page.search = which.id;
     }
-    page.notice = notice.text(&app, &inbox).await?;
+    page.notice = notice.text(&app, &inbox, &here).await?;
     Ok(page)
 }
 
@@ -75,6 +87,7 @@ pub(crate) fn reasons(id: MessageId) -> Markup {
             li { "It was processed so long ago that its record is purged." }
             li { "It belongs to another group, or to another database." }
             li { "The consumer uses another field of the message as its id." }
+            li { "It is an idempotency key: " (input::HTTP_KEY_HINT) "." }
         }
         p.quiet { "In the database, this id is " code { (id) } "." }
     }
@@ -94,24 +107,28 @@ fn processed(record: &Record) -> Markup {
     }
 }
 
-fn pending(pending: &PendingMessage, options: &Options) -> Markup {
+fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str) -> Markup {
     let message = &pending.message;
-    let change = Change {
-        group: options.group.clone(),
-        message: Some(options.id.clone()),
-        back: options.link("message"),
-        ..Change::default()
-    };
+    let original = pending.original_payload();
+    let is_shown = |name| original.is_none() || name != PendingMessage::ORIGINAL_PAYLOAD_HEADER;
+    let headers: Vec<_> = message.headers.iter().filter(|(name, _)| is_shown(*name)).collect();
     html! {
         div.state.bad[pending.state == PendingState::Dead] {
             (state(pending))
-            (buttons_of(pending, &change, &name_of(pending)))
+            @if let Some(blocked) = blocked { (blocked::summary(blocked)) }
+            div.buttons {
+                (buttons_of(pending, here))
+                @if PendingChange::Retry.applies_to(pending) && !pending.may_have_effects() {
+                    a.button href=(page_of(pending, "repair")) { "Correct the payload…" }
+                }
+            }
         }
         @if !pending.error.is_empty() {
             h2 { "Last error" }
             pre.error { (cut(&pending.error).0) }
         }
-        @if pending.state != PendingState::Leased { (content(&message.payload, options)) }
+        @if pending.state != PendingState::Leased { (content("Payload", &message.payload, &page_of(pending, "payload"))) }
+        @if let Some(original) = original { (content("Original payload", original, &page_of(pending, "original"))) }
         h2 { "Details" }
         dl {
             dt { "Attempts" } dd { (message.attempt) }
@@ -122,12 +139,12 @@ fn pending(pending: &PendingMessage, options: &Options) -> Markup {
             dt { "In this list since" } dd { (absolute(pending.created_at)) }
             dt { "Id in the database" } dd { code { (message.id) } }
         }
-        @if !message.headers.is_empty() {
+        @if !headers.is_empty() {
             h2 { "Headers" }
             table {
                 thead { tr { th scope="col" { "Name" } th scope="col" { "Value" } } }
                 tbody {
-                    @for (name, value) in message.headers.iter() {
+                    @for (name, value) in headers {
                         tr { th scope="row" { (name) } td { (bytes_as_text(value)) } }
                     }
                 }
@@ -144,10 +161,12 @@ fn state(pending: &PendingMessage) -> Markup {
         PendingState::Dead => html! {
             h2 { "Dead letter" }
             p { "It failed after " (attempts) ", and nobody retries it automatically." }
-            @if pending.is_poison() {
+            @if pending.may_have_effects() {
+                p { "Some of its effects may be stored, and a retry would repeat them. Check them first." }
+            } @else if pending.is_poison() {
                 p {
-                    "The consumer cannot process this message, and a retry only helps after a change of the consumer. Show "
-                    "it to the developers. If nobody needs it, discard it."
+                    "The consumer cannot process this message, and a retry only helps after a change of the consumer or "
+                    "the payload. Show it to the developers. If nobody needs it, discard it."
                 }
             } @else {
                 p {
@@ -160,7 +179,7 @@ fn state(pending: &PendingMessage) -> Markup {
             h2 { "Discarded" }
             p {
                 "Somebody discarded it " (relative(at)) ", and it was never processed. If the broker delivers it again, it is "
-                "skipped. To undo this, retry it."
+                "skipped. Restore it to make it a dead letter, or retry it."
             }
         },
         PendingState::Waiting if at > now => html! {
@@ -196,57 +215,15 @@ fn state(pending: &PendingMessage) -> Markup {
     }
 }
 
-fn content(payload: &[u8], options: &Options) -> Markup {
+fn content(title: &str, payload: &[u8], file: &str) -> Markup {
     let shown = PayloadText::new(payload);
     html! {
-        h2 { "Payload" }
+        h2 { (title) }
         p.quiet {
             (shown.format) ", " (count(payload.len() as u64, "byte")) ". "
             @if shown.is_cut { "Only the beginning is shown. " }
-            a href=(options.link("payload")) download { "Download" }
+            a href=(file) download { "Download" }
         }
         pre.binary[shown.format == "binary"] { (shown.text) }
-    }
-}
-
-/// Sends the payload as a file, which browsers never show as a page.
-pub(crate) async fn download<S: Upkeep + Pending>(
-    State(app): State<Arc<App<S>>>,
-    Query(options): Query<Options>,
-) -> Result<Response, Problem> {
-    let (id, found) = options.find(&app.inbox.for_group(&options.group)?).await?;
-    let Some(message) = found.pending else {
-        return Err(Problem {
-            status: StatusCode::NOT_FOUND,
-            title: "No payload".into(),
-            details: options.id,
-            advice: "The inbox keeps payloads only until a message is processed.",
-            live: false,
-        });
-    };
-    let headers = [
-        (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
-        (header::CONTENT_DISPOSITION, format!("attachment; filename=\"{id}\"")),
-    ];
-    Ok((headers, message.message.payload).into_response())
-}
-
-/// Returns the id as the producer wrote it, if it is known.
-pub(crate) fn name_of(message: &PendingMessage) -> String {
-    match message.message.original_id.as_str() {
-        "" => message.message.id.to_string(),
-        original => short(original),
-    }
-}
-
-/// Returns the id for links and forms: the producer's text if it leads to the message, and otherwise the UUID.
-pub(crate) fn id_of(message: &PendingMessage) -> String {
-    let original = message.message.original_id.as_str();
-    // Browsers change line breaks in forms, and servers reject long URLs.
-    let is_safe = original.len() <= 300 && !original.contains(char::is_control);
-    if is_safe && MessageId::new(original).is_ok_and(|id| id == message.message.id) {
-        original.into()
-    } else {
-        message.message.id.to_string()
     }
 }

@@ -45,7 +45,7 @@ impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         let (title, advice) = match error.kind() {
             ErrorKind::InvalidInput => (
-                "This is not a valid id or name",
+                "This is not a valid id, name or filter",
                 "Check the text, and search again, or choose a group.",
             ),
             ErrorKind::Schema => (

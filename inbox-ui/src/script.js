@@ -2,7 +2,7 @@
 "use strict";
 
 const INTERVAL = 3000;
-const TIMEOUT = 10000;
+const TIMEOUT = 30000;
 
 const idOf = (node) => (node.nodeType === Node.ELEMENT_NODE ? node.getAttribute("id") : null);
 const isSame = (a, b) => a.nodeName === b.nodeName && idOf(a) === idOf(b);
@@ -49,6 +49,23 @@ const notice = document.querySelector(".notice");
 const live = document.querySelector("#live");
 let updated = new Date();
 
+const checkboxes = () => [...document.querySelectorAll("input[form=selected]")];
+
+// A message that appears later is not selected, even if the whole page was.
+function showSelection() {
+  const page = document.querySelector("#page");
+  if (!page) return;
+  const selected = checkboxes().filter((box) => box.checked).length;
+  page.checked = selected === checkboxes().length;
+  page.indeterminate = selected > 0 && !page.checked;
+  for (const button of document.querySelectorAll("#selected button")) button.disabled = selected === 0;
+}
+
+document.addEventListener("change", ({ target }) => {
+  if (target.id === "page") for (const box of checkboxes()) box.checked = target.checked;
+  showSelection();
+});
+
 async function refresh() {
   if (document.hidden) return;
   let problem = "The server of this page does not answer.";
@@ -60,6 +77,7 @@ async function refresh() {
     const fresh = page.querySelector("main");
     localize(fresh);
     update(main, fresh);
+    showSelection();
     const freshNotice = page.querySelector(".notice");
     if (notice && freshNotice) update(notice, freshNotice);
     document.title = page.title;
@@ -71,10 +89,14 @@ async function refresh() {
 }
 
 async function keepUpToDate() {
+  const start = performance.now();
   await refresh();
-  setTimeout(keepUpToDate, INTERVAL);
+  // A page that is expensive for the store is loaded less often.
+  setTimeout(keepUpToDate, Math.max(INTERVAL, performance.now() - start));
 }
 
+document.body.classList.add("has-script");
+showSelection();
 localize(document);
 if ("live" in main.dataset) {
   setTimeout(keepUpToDate, INTERVAL);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
-use inbox_core::{MessageId, Pending, PendingMessage, PendingState, Upkeep};
+use inbox_core::{MessageId, Pending, PendingMessage, PendingState, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -24,19 +24,13 @@ pub(crate) async fn search<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
     Query(search): Query<Search>,
 ) -> Result<Response, Problem> {
-    // Copying an id often adds a space, but spaces can also belong to an id.
-    let mut texts = vec![search.id.as_str(), search.id.trim()];
-    texts.dedup();
+    input::ids(&search.id)?; // also if there is no group
     let groups = app.names().await?;
     let mut found = Vec::new();
-    for text in texts {
-        let id = MessageId::new(text)?;
-        for group in &groups {
-            let message = find(&app.inbox.for_group(group.clone())?, id).await?;
-            if message.pending.is_some() || message.record.is_some() {
-                let link = link("message", &[("group", group.as_str()), ("id", text)]);
-                found.push((message, group.as_str(), link));
-            }
+    for group in &groups {
+        if let Some(message) = find(&app.inbox.for_group(group.clone())?, &search.id).await? {
+            let link = link("message", &[("group", group.as_str()), ("id", &search.id)]);
+            found.push((message, group.as_str(), link));
         }
     }
     if let [(_, _, only)] = found.as_slice() {
@@ -46,6 +40,16 @@ pub(crate) async fn search<S: Upkeep + Pending>(
         h1 { (search.id) }
         @if found.is_empty() {
             p { "No group has a record of this message." }
+            @if !groups.is_empty() {
+                div.state {
+                    p { "If this is not an id, but for example an order number, search the payloads and errors of a group:" }
+                    div.buttons {
+                        @for group in &groups {
+                            a.button href=(link("group", &[("name", group.as_str()), ("text", &search.id)])) { (group) }
+                        }
+                    }
+                }
+            }
             (reasons(MessageId::new(search.id.trim())?))
         } @else {
             p { "Each group processes the message separately:" }
@@ -64,19 +68,19 @@ pub(crate) async fn search<S: Upkeep + Pending>(
 
 /// Shows what a group did with the message.
 fn state(found: &Found) -> Markup {
-    let processed = found.record.as_ref().and_then(|record| record.processed_at);
     let since = |pending: &PendingMessage| match pending.state {
         PendingState::Discarded => pending.available_at.unwrap_or(pending.created_at),
         _ => pending.created_at,
     };
-    html! {
-        @if let Some(pending) = &found.pending {
+    match found {
+        Found::Pending(pending) => html! {
             span.bad[pending.state == PendingState::Dead] { (pending.state.as_str()) }
             span.quiet { " (" (relative(since(pending))) ")" }
             @if let Some(error) = pending.error.lines().next() { p.error { (short(error)) } }
-        } @else {
+        },
+        Found::Processed(record) => html! {
             "processed "
-            @if let Some(at) = processed { span.quiet { "(" (relative(at)) ")" } }
-        }
+            @if let Some(at) = record.processed_at { span.quiet { "(" (relative(at)) ")" } }
+        },
     }
 }

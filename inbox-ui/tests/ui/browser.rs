@@ -1,4 +1,4 @@
-//! A test in a real browser.
+//! Tests in a real browser.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -6,11 +6,13 @@ use std::time::Duration;
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{BoxError, Inbox};
+use inbox_core::{BoxError, Inbox, Pending, Transactions, Upkeep};
 use inbox_sqlite::SqliteInbox;
 use inbox_test_servers::Browser;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot};
+
+use crate::{billing, dead, park};
 
 static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
 static RETRIED: Notify = Notify::const_new();
@@ -28,10 +30,23 @@ async fn connect(browser: &Browser) -> Client {
         .unwrap()
 }
 
+/// Serves the page, and opens it.
+async fn open(browser: &Browser, inbox: Inbox<impl Upkeep + Pending>) -> Client {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    tokio::spawn(inbox_ui::serve(inbox, listener, None, std::future::pending()));
+    let client = connect(browser).await;
+    client.goto(&url).await.unwrap();
+    client
+}
+
 /// Waits for an element that contains this text, and returns it.
 async fn see(client: &Client, element: &str, text: &str) -> fantoccini::elements::Element {
     let path = format!("//{element}[contains(., '{text}')]");
-    let wait = client.wait().every(Duration::from_millis(20));
+    let wait = client
+        .wait()
+        .at_most(Duration::from_secs(300))
+        .every(Duration::from_millis(20));
     let found = wait.for_element(Locator::XPath(&path)).await;
     found.unwrap_or_else(|error| panic!("no {element} with the text {text}: {error}"))
 }
@@ -99,4 +114,118 @@ async fn operator_retries_a_dead_letter_and_sees_it_succeed() {
     see(&client, "h2", "Processed").await;
     client.close().await.unwrap();
     consumer.abort();
+}
+
+async fn field(client: &Client, selector: &str) -> fantoccini::elements::Element {
+    client.find(Locator::Css(selector)).await.unwrap()
+}
+
+/// Stores these dead letters directly, because a consumer would take much longer.
+const OTHER_DEAD_LETTERS: &str = r#"
+    WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 99999)
+    INSERT INTO inbox_pending (event_id, consumer_group, message_id, state, attempts, error, token, payload)
+    SELECT CAST(printf('%016d', n) AS BLOB), 'billing', 'event-' || n, 'dead', 1, 'no amount', 1,
+        CAST(printf('{"order":"A-%06d"}', n) AS BLOB)
+    FROM numbers"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_finds_one_of_100_000_dead_letters_and_corrects_it() {
+    const CORRECTED: &str = "{\"order\":\"A-731042\",\n\"amount\":250}";
+    let folder = tempfile::tempdir().unwrap();
+    let store = SqliteInbox::open(folder.path().join("inbox.db")).await.unwrap();
+    let inbox = Inbox::new(store.clone(), "billing").unwrap();
+    inbox.setup().await.unwrap();
+    let tx = store.begin().await.unwrap();
+    tx.execute_batch("CREATE TABLE invoices (payload)").unwrap();
+    tx.execute_batch(OTHER_DEAD_LETTERS).unwrap();
+    store.commit(tx).await.unwrap();
+
+    let broker = MemoryBroker::new();
+    let consumer = Consumer::new(broker.clone(), inbox.clone()).attempts(1);
+    let consumer = tokio::spawn(consumer.run(async |tx, message| {
+        tx.execute("INSERT INTO invoices VALUES (?1)", [&message.payload])?;
+        let order: serde_json::Value = serde_json::from_slice(&message.payload)?;
+        order.get("amount").map(drop).ok_or_else(|| BoxError::from("no amount"))
+    }));
+    broker.publish("orders", "event-100000", r#"{"order":"A-731042"}"#);
+    broker.drained().await;
+
+    let browser = tokio::task::spawn_blocking(Browser::start).await.unwrap();
+    let client = open(&browser, inbox.clone()).await;
+    see(&client, "h1", "100,000 dead letters").await;
+    field(&client, "[type=search]")
+        .await
+        .send_keys("A-731042\n")
+        .await
+        .unwrap();
+    see(&client, "p", "search the payloads").await;
+    see(&client, "a", "billing").await.click().await.unwrap();
+    see(&client, "h2", "1 matching message").await;
+    see(&client, "a", "event-100000").await.click().await.unwrap();
+    see(&client, "a", "Correct the payload").await.click().await.unwrap();
+    let payload = see(&client, "textarea", "A-731042").await;
+    payload.clear().await.unwrap();
+    payload.send_keys(CORRECTED).await.unwrap();
+    see(&client, "button", "Retry with this payload")
+        .await
+        .click()
+        .await
+        .unwrap();
+    see(&client, "h2", "Processed").await;
+    client.close().await.unwrap();
+
+    broker.publish("orders", "event-100000", CORRECTED);
+    broker.drained().await;
+    consumer.abort();
+    assert_eq!(inbox.count_pending().await.unwrap().dead, 99_999);
+    let tx = store.begin().await.unwrap();
+    let invoices = tx.query_row("SELECT group_concat(payload) FROM invoices", [], |row| {
+        row.get::<_, String>(0)
+    });
+    assert_eq!(invoices.unwrap(), CORRECTED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ticks_and_typed_text_survive_updates_of_the_page() {
+    let inbox = billing();
+    for id in ["order-1", "order-2", "order-3"] {
+        park(&inbox, &dead(&inbox, id, "no amount")).await;
+    }
+    let browser = tokio::task::spawn_blocking(Browser::start).await.unwrap();
+    let client = open(&browser, inbox.clone()).await;
+    see(&client, "a", "billing").await.click().await.unwrap();
+    see(&client, "body[@class='has-script']//label", "Select this page")
+        .await
+        .click()
+        .await
+        .unwrap();
+    field(&client, "[aria-label='Select order-2']")
+        .await
+        .click()
+        .await
+        .unwrap();
+    field(&client, "[name=text]").await.send_keys("typed").await.unwrap();
+    park(&inbox, &dead(&inbox, "order-4", "no amount")).await;
+    return_to_tab(&client).await;
+    see(&client, "a", "order-4").await;
+    assert_eq!(
+        field(&client, "[name=text]")
+            .await
+            .prop("value")
+            .await
+            .unwrap()
+            .unwrap(),
+        "typed"
+    );
+
+    see(&client, "button", "Discard selected").await.click().await.unwrap();
+    see(&client, "button", "Discard 2 messages")
+        .await
+        .click()
+        .await
+        .unwrap();
+    see(&client, "button", "Undo").await.click().await.unwrap();
+    see(&client, "p", "Restored 2 messages").await;
+    assert_eq!(inbox.count_pending().await.unwrap().dead, 4);
+    client.close().await.unwrap();
 }

@@ -4,9 +4,13 @@
 
 mod access;
 mod browser;
+mod bulk;
 mod changes;
 mod down;
+mod filter;
+mod forms;
 mod pages;
+mod repair;
 
 use std::time::Duration;
 
@@ -25,6 +29,11 @@ struct Answer {
 }
 
 impl Answer {
+    #[track_caller]
+    fn assert_shows(&self, text: &str) {
+        assert!(self.body.contains(text), "{text} is missing: {}", self.body);
+    }
+
     fn location(&self) -> &str {
         assert_eq!(self.status, StatusCode::SEE_OTHER, "{}", self.body);
         self.headers[header::LOCATION].to_str().unwrap()
@@ -56,7 +65,7 @@ fn billing() -> Inbox<MemoryInbox> {
 }
 
 /// Creates a dead letter of the inbox's group.
-fn dead(inbox: &Inbox<MemoryInbox>, id: &str, error: &str) -> PendingMessage {
+fn dead(inbox: &Inbox<impl InboxStore>, id: &str, error: &str) -> PendingMessage {
     let mut message = Message::new(MessageId::new(id).unwrap(), "{}");
     id.clone_into(&mut message.original_id);
     let mut dead = PendingMessage::new(inbox.group().clone(), message, PendingState::Dead);
@@ -65,7 +74,7 @@ fn dead(inbox: &Inbox<MemoryInbox>, id: &str, error: &str) -> PendingMessage {
 }
 
 /// Stores a pending message, as a consumer does.
-async fn park(inbox: &Inbox<MemoryInbox>, message: &PendingMessage) {
+async fn park(inbox: &Inbox<impl Transactions + Pending>, message: &PendingMessage) {
     let store = inbox.store();
     let mut tx = store.begin().await.unwrap();
     let claim = store

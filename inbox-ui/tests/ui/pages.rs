@@ -34,6 +34,8 @@ async fn markup_is_escaped_in_every_field() {
         (format!("/message?group=other&id={text}"), 1),
         (format!("/discard?group={text}&message={text}&back={text}"), 3),
         (format!("/discard?group={text}&error={text}&back={text}"), 3),
+        (format!("/group?name={text}&text={text}&subject={text}&key={text}"), 10),
+        (format!("/repair?group={text}&id={text}"), 3),
         (format!("/search?id=unknown{text}"), 1),
     ] {
         let body = get(&router, &page).await.body;
@@ -219,6 +221,8 @@ async fn payloads_are_files_and_never_pages() {
 async fn search_accepts_every_form_of_an_id() {
     let inbox = billing();
     process(&inbox, "order-1").await;
+    let webhook = inbox_core::input::http_id("POST", "/webhooks", None, "event-1").unwrap();
+    process(&inbox, &webhook.to_string()).await;
     process(&inbox, "E519B160-7C2D-400E-B105-586B05B70328").await;
     process(&inbox, "order-2").await;
     process(&inbox.for_group("email").unwrap(), "order-2").await;
@@ -229,6 +233,9 @@ async fn search_accepts_every_form_of_an_id() {
         "order-1",
         "%20order-1%20",
         &uuid,
+        "%7BE519B160-7C2D-400E-B105-586B05B70328%7D%0D",
+        "e519b1607c2d400eb105586b05b70328",
+        "POST+/webhooks+event-1",
         "e519b160-7c2d-400e-b105-586b05b70328",
     ] {
         let found = get(&router, &format!("/search?id={id}")).await;
@@ -265,6 +272,8 @@ async fn unusable_store_is_explained() {
             "/group?name=billing",
             "/message?group=billing&id=1",
             "/search?id=1",
+            "/export?group=billing",
+            "/discard?group=billing&all=dead",
         ] {
             let answer = get(&router, page).await;
             assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE, "{page}");
@@ -312,4 +321,12 @@ async fn links_work_below_another_path() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn address_can_end_with_a_slash() {
+    let router = Router::new().nest_service("/inbox", inbox_ui::router(billing()));
+    assert_eq!(get(&router, "/inbox").await.location(), "./inbox/groups");
+    assert_eq!(get(&router, "/inbox/").await.location(), "groups");
+    get(&router, "/inbox/groups").await.assert_shows("No messages yet");
 }

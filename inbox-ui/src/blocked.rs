@@ -1,0 +1,55 @@
+//! Ordering keys whose messages wait for an earlier one.
+
+use inbox_core::{BlockedKey, Inbox, Pending, PendingMessage, PendingState, Result};
+use maud::{Markup, html};
+
+use crate::change::buttons_of;
+use crate::html::{count, short};
+use crate::names::link_to;
+use crate::patience::patiently;
+
+/// The number of keys to show.
+const KEYS: u16 = 10;
+
+/// Returns the message's ordering key, if the message blocks it or waits in it.
+pub(crate) async fn key_of<S: Pending>(inbox: &Inbox<S>, message: &PendingMessage) -> Result<Option<BlockedKey>> {
+    match (&message.ordering_key, message.state) {
+        (Some(key), PendingState::Waiting | PendingState::Running) => {
+            Ok(patiently(inbox.blocked(Some(key), 1)).await?.pop())
+        }
+        _ => Ok(None),
+    }
+}
+
+pub(crate) fn summary(key: &BlockedKey) -> Markup {
+    html! {
+        p {
+            (link_to(&key.first)) " blocks " (count(key.behind, "later message"))
+            " with the ordering key " b { (short(&key.ordering_key)) } "."
+        }
+    }
+}
+
+/// Shows the keys with the most waiting messages, or only one key.
+pub(crate) async fn section<S: Pending>(inbox: &Inbox<S>, only: Option<&str>, back: &str) -> Result<Markup> {
+    let keys = patiently(inbox.blocked(only, (KEYS + 1).into())).await?;
+    Ok(html! {
+        @if !keys.is_empty() {
+            section #blocked {
+                h2 { "Blocked ordering keys" }
+                ul.rows {
+                    @for key in keys.iter().take(KEYS.into()) {
+                        li id={ "blocked-" (key.first.message.id) } {
+                            div {
+                                (summary(key))
+                                @if let Some(error) = key.first.error.lines().next() { p.error { (short(error)) } }
+                            }
+                            (buttons_of(&key.first, back))
+                        }
+                    }
+                }
+                @if keys.len() > KEYS.into() { p.quiet { "More keys are blocked. To see one of them, filter by it." } }
+            }
+        }
+    })
+}

@@ -1,0 +1,92 @@
+//! The buttons that change messages.
+
+use inbox_core::{PendingChange, PendingMessage, PendingState};
+use maud::{Markup, html};
+
+use super::target::Target;
+use crate::filter::Filter;
+use crate::html::number;
+use crate::names::{id_of, name_of};
+
+pub(super) const CHANGES: [PendingChange; 3] = [PendingChange::Retry, PendingChange::Restore, PendingChange::Discard];
+
+pub(super) const fn verb(change: PendingChange) -> &'static str {
+    match change {
+        PendingChange::Retry => "Retry",
+        PendingChange::Discard => "Discard",
+        PendingChange::Restore => "Restore",
+    }
+}
+
+fn changes_from(state: PendingState) -> impl Iterator<Item = PendingChange> {
+    CHANGES.into_iter().filter(move |change| change.starts_from(state))
+}
+
+/// Shows the buttons for `amount` messages in this state. `about` describes the messages to screen readers. If the
+/// messages are poison, a retry probably does not help.
+pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, about: &str, is_poison: bool) -> Markup {
+    // If the form cannot say exactly which messages were counted, a confirmation counts them again.
+    let is_exact = target.shown.is_some() || !target.messages.is_empty();
+    let amount = if target.messages.is_empty() {
+        format!(" {}", number(amount))
+    } else {
+        String::new()
+    };
+    html! {
+        div.buttons {
+            @for change in changes_from(state) {
+                @let verb = verb(change);
+                @if change == PendingChange::Discard {
+                    form action="discard" {
+                        (target.inputs())
+                        button.quiet aria-label={ "Discard: " (about) } { "Discard…" }
+                    }
+                } @else if is_exact {
+                    form method="post" action=(change.as_str()) {
+                        (target.inputs())
+                        button.quiet[is_poison] aria-label={ (verb) (amount) ": " (about) } { (verb) (amount) }
+                    }
+                } @else {
+                    form action={ "confirm-" (change.as_str()) } {
+                        (target.inputs())
+                        button.quiet[is_poison] aria-label={ (verb) " all: " (about) } { (verb) " all…" }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Shows the buttons for one message.
+pub(crate) fn buttons_of(message: &PendingMessage, back: &str) -> Markup {
+    let target = Target {
+        messages: vec![id_of(message)],
+        ..in_state(message.group.as_str(), message.state, back)
+    };
+    buttons(&target, message.state, 1, &name_of(message), message.is_poison())
+}
+
+/// Shows the form `selected`, to which the checkboxes of a list belong.
+pub(crate) fn buttons_of_selected(group: &str, state: PendingState, back: &str) -> Markup {
+    html! {
+        form #selected .buttons method="post" {
+            (in_state(group, state, back).inputs())
+            @for change in changes_from(state) {
+                @if change == PendingChange::Discard {
+                    button.quiet formmethod="get" formaction="discard" { "Discard selected…" }
+                } @else {
+                    button formaction=(change.as_str()) { (verb(change)) " selected" }
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn in_state(group: &str, state: PendingState, back: &str) -> Target {
+    Target {
+        group: group.into(),
+        filter: Filter::default().with_state(state),
+        back: back.into(),
+        ..Target::default()
+    }
+}

@@ -1,0 +1,89 @@
+//! The page that asks before a change. Its button changes the messages that it has counted, and no others.
+
+use std::sync::Arc;
+
+use inbox_core::{Inbox, Pending, PendingChange, Result, Selection};
+use maud::html;
+
+use super::buttons::verb;
+use super::target::Target;
+use crate::app::App;
+use crate::html::{Page, count, number};
+use crate::names::link_to;
+use crate::patience::in_time;
+
+/// The number of messages to name.
+const NAMED: usize = 10;
+
+pub(super) async fn page<S: Pending>(
+    app: &App<S>,
+    inbox: &Inbox<S>,
+    change: PendingChange,
+    target: Target,
+    selection: Selection,
+) -> Result<Page> {
+    if selection.is_empty() {
+        let title = format!("Nothing to {}", change.as_str());
+        let content = html! { h1 { (title) } p { a href=(target.back()) { "Back" } } };
+        return Ok(Page {
+            live: false,
+            ..Page::new(title, content)
+        });
+    }
+    let mut named = Vec::new();
+    for id in selection.ids().into_iter().take(NAMED) {
+        named.extend(in_time(inbox.find_pending(id)).await?.as_ref().map(link_to));
+    }
+    let (amount, risky) = (selection.len(), selection.may_have_effects());
+    let target = Target {
+        shown: Some(selection.snapshot()),
+        confirmed: Some(app.selections.add(inbox.group(), amount, Arc::new(selection))),
+        ..target
+    };
+    let action = format!("{} {}", verb(change), count(amount as u64, "message"));
+    let is_discard = change == PendingChange::Discard;
+    let content = html! {
+        h1 { (action) "?" }
+        dl {
+            dt { "Group" } dd { (target.group) }
+            (target.filter.description())
+            dt { "Messages" }
+            dd {
+                @for (index, link) in named.iter().enumerate() { @if index > 0 { ", " } (link) }
+                @if amount > NAMED { " and " (number((amount - NAMED) as u64)) " more" }
+            }
+        }
+        form method="post" action=(change.as_str()) {
+            (target.inputs())
+            @if change == PendingChange::Retry && risky > 0 {
+                div.state.bad {
+                    p { "Effects of " (count(risky as u64, "message")) " may be stored, and a retry would repeat them." }
+                    label {
+                        input type="checkbox" name="effects" value="checked" required[risky == amount];
+                        " I have checked that they are not stored. Without this, such messages are left out."
+                    }
+                }
+            }
+            p { (consequence(change)) " Messages that arrive or fail from now on are not changed." }
+            div.buttons {
+                button.danger[is_discard].primary[!is_discard] { (action) }
+                a.button href=(target.back()) { "Cancel" }
+            }
+        }
+    };
+    // Do not update the content while somebody reads it.
+    Ok(Page {
+        live: false,
+        ..Page::new(action + "?", content)
+    })
+}
+
+const fn consequence(change: PendingChange) -> &'static str {
+    match change {
+        PendingChange::Retry => "Consumers process what you retry as soon as they can.",
+        PendingChange::Discard => {
+            "Consumers skip what you discard, even if the broker delivers it again. You can undo this."
+        }
+        PendingChange::Restore => "What you restore becomes a dead letter, and is not retried automatically.",
+    }
+}

@@ -1,0 +1,84 @@
+//! Retries, discards and restores messages. A button changes the messages that were shown, and never later ones.
+
+mod buttons;
+mod confirm;
+mod job;
+mod notice;
+mod target;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{get, post};
+use inbox_core::{Pending, PendingChange, Result, Upkeep};
+use maud::html;
+use tokio::time::timeout;
+
+pub(crate) use self::buttons::{buttons, buttons_of, buttons_of_selected};
+pub(crate) use self::notice::Notice;
+pub(crate) use self::target::Target;
+use crate::app::App;
+use crate::html::Page;
+use crate::problem::Problem;
+use crate::recent::Stage;
+
+/// If a change takes longer than this, the page shows its progress.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+pub(crate) fn routes<S: Upkeep + Pending>() -> Router<Arc<App<S>>> {
+    let asks = |change| get(move |State(app), target| ask::<S>(app, change, target));
+    let applies = |change| {
+        post(move |State(app), target| async move { apply::<S>(app, change, target).await.map_err(Problem::of_change) })
+    };
+    Router::new()
+        .route(
+            "/discard",
+            asks(PendingChange::Discard).merge(applies(PendingChange::Discard)),
+        )
+        .route("/confirm-retry", asks(PendingChange::Retry))
+        .route("/retry", applies(PendingChange::Retry))
+        .route("/confirm-restore", asks(PendingChange::Restore))
+        .route("/restore", applies(PendingChange::Restore))
+}
+
+async fn ask<S: Upkeep + Pending>(app: Arc<App<S>>, change: PendingChange, target: Target) -> Result<Page, Problem> {
+    let inbox = app.inbox.for_group(&target.group)?;
+    let selection = target.select(&inbox).await?;
+    Ok(confirm::page(&app, &inbox, change, target, selection).await?)
+}
+
+async fn apply<S: Upkeep + Pending>(app: Arc<App<S>>, change: PendingChange, target: Target) -> Result<Response> {
+    let inbox = app.inbox.for_group(&target.group)?;
+    let confirmed = target
+        .confirmed
+        .and_then(|number| app.selections.get(inbox.group(), number));
+    let mut selection = match confirmed {
+        Some(selection) => Arc::unwrap_or_clone(selection),
+        None => target.select(&inbox).await?,
+    };
+    let is_different = target.shown.is_some_and(|shown| shown != selection.snapshot());
+    // Scripts send no state. They cannot answer a question, so their retry just leaves such messages out.
+    let may_ask = !target.filter.state.is_empty() && target.confirmed.is_none();
+    if is_different || may_ask && change == PendingChange::Retry && selection.may_have_effects() > 0 {
+        let mut page = confirm::page(&app, &inbox, change, target, selection).await?;
+        page.notice =
+            is_different.then(|| html! { p { "Nothing was changed, because the list is no longer as it was shown." } });
+        return Ok((StatusCode::CONFLICT, page).into_response());
+    }
+    if target.effects_checked {
+        selection = selection.effects_checked();
+    }
+
+    let mut progress = job::start(Arc::clone(&app), inbox.clone(), change, selection);
+    let number = app.jobs.add(inbox.group(), 0, progress.clone());
+    let _ = timeout(PATIENCE, async { while progress.changed().await.is_ok() {} }).await;
+    let job = progress.borrow().clone();
+    match job.stage {
+        Stage::Failed(error) => Err(error),
+        _ => Ok(Redirect::to(&notice::link_for(&target, change, &job, number)).into_response()),
+    }
+}

@@ -1,0 +1,138 @@
+//! [`Notice`] says what the last button did.
+
+use inbox_core::{Inbox, Pending, PendingChange, PendingState, Result};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::buttons::{CHANGES, in_state};
+use super::target::Target;
+use crate::app::App;
+use crate::html::{count, link, number};
+use crate::patience::patiently;
+use crate::recent::{Job, Stage};
+
+/// The query parameters that say what the last button did.
+#[derive(Deserialize)]
+pub(crate) struct Notice {
+    did: Option<String>,
+    /// The number of changed messages, for processes that do not know the job. Missing if it was still running.
+    changed: Option<u64>,
+    /// The changed message.
+    which: Option<String>,
+    /// The number of the job.
+    #[serde(alias = "retry")]
+    job: Option<u64>,
+}
+
+/// Returns the link that shows the notice for a job.
+pub(super) fn link_for(target: &Target, change: PendingChange, job: &Job, number: u64) -> String {
+    let (back, is_done) = (target.back(), matches!(job.stage, Stage::Done(_)));
+    let mut fields = vec![("did", change.as_str().to_owned())];
+    fields.extend(is_done.then(|| ("changed", job.changed.to_string())));
+    if let ([id], true) = (target.messages.as_slice(), back.starts_with("group?")) {
+        fields.push(("which", id.clone()));
+    }
+    if change == PendingChange::Retry {
+        fields.push(("retry", number.to_string()));
+    } else if !is_done || target.shown.is_some() {
+        fields.push(("job", number.to_string()));
+    }
+    form_urlencoded::Serializer::for_suffix(back, 0)
+        .extend_pairs(fields)
+        .finish()
+}
+
+impl Notice {
+    /// Shows the progress or the result of the change. `here` is the page without the notice.
+    pub(crate) async fn text<S: Pending>(&self, app: &App<S>, inbox: &Inbox<S>, here: &str) -> Result<Option<Markup>> {
+        let did = self.did.as_deref().unwrap_or_default();
+        let Some(change) = CHANGES.into_iter().find(|change| change.as_str() == did) else {
+            return Ok((did == "repair").then(|| html! { p { "Corrected the payload, and retried the message." } }));
+        };
+        let job = self.job.and_then(|number| app.jobs.get(inbox.group(), number));
+        let Some(job) = job.map(|job| job.borrow().clone()) else {
+            return Ok(Some(html! {
+                @if let Some(changed) = self.changed {
+                    p { (result(change, changed)) "." (self.next_step(change, inbox.group().as_str())) }
+                } @else {
+                    p { "Another process has started the change. If the numbers show no progress, repeat it." }
+                }
+            }));
+        };
+        let so_far = format!(
+            "{} {} of {}",
+            past(change),
+            number(job.changed),
+            count(job.selected, "message")
+        );
+        Ok(Some(match &job.stage {
+            Stage::Running => html! {
+                p { (so_far) " so far. This continues if you leave the page." }
+                progress value=(job.changed) max=(job.selected) aria-label="Progress" {}
+            },
+            Stage::Failed(error) => html! {
+                p.bad { (so_far) ". Then the store failed: " (format!("{error:#}")) ". Repeating a change is safe." }
+            },
+            Stage::Done(entry) => {
+                let group = inbox.group().as_str();
+                let changed = app
+                    .selections
+                    .get(inbox.group(), *entry)
+                    .filter(|changed| !changed.is_empty());
+                let outcome = match changed.as_ref().filter(|_| change == PendingChange::Retry) {
+                    Some(changed) => Some(patiently(inbox.retry_outcome(&changed.ids())).await?),
+                    None => None,
+                };
+                let undo = changed
+                    .filter(|_| change == PendingChange::Discard)
+                    .map(|changed| Target {
+                        all: true,
+                        shown: Some(changed.snapshot()),
+                        confirmed: Some(*entry),
+                        ..in_state(group, PendingState::Discarded, here)
+                    });
+                html! {
+                    p {
+                        (result(change, job.changed)) @if let Some(outcome) = &outcome { ": " (outcome) } "."
+                        @if outcome.is_some_and(|outcome| outcome.waiting == job.changed) {
+                            " If this does not change, check that a consumer of the group is running."
+                        }
+                        @if job.changed < job.selected {
+                            " Left out " (count(job.selected - job.changed, "message")) " that had changed"
+                            @if change == PendingChange::Retry { ", or whose effects may be stored" } "."
+                        }
+                        (self.next_step(change, group))
+                    }
+                    @if let Some(undo) = undo { form method="post" action="restore" { (undo.inputs()) button { "Undo" } } }
+                }
+            }
+        }))
+    }
+
+    fn next_step(&self, change: PendingChange, group: &str) -> Markup {
+        html! {
+            @if change == PendingChange::Discard {
+                " " a href=(link("group", &[("name", group), ("state", "discarded")])) { "Show discarded messages" }
+            } @else if let Some(id) = &self.which {
+                " " a href=(link("message", &[("group", group), ("id", id)])) { "Show the message" }
+            }
+        }
+    }
+}
+
+fn result(change: PendingChange, changed: u64) -> String {
+    let messages = count(changed, "message");
+    match (changed, change) {
+        (0, _) => "Nothing changed: the messages are no longer as they were shown".into(),
+        (_, PendingChange::Restore) => format!("Restored {messages} to the dead letters"),
+        _ => format!("{} {messages}", past(change)),
+    }
+}
+
+const fn past(change: PendingChange) -> &'static str {
+    match change {
+        PendingChange::Retry => "Retried",
+        PendingChange::Discard => "Discarded",
+        PendingChange::Restore => "Restored",
+    }
+}

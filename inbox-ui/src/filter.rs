@@ -1,0 +1,136 @@
+//! [`Filter`], a [`PendingFilter`] as the fields of links and forms.
+
+use std::time::SystemTime;
+
+use inbox_core::{Error, ErrorKind, PendingFilter, PendingState, Result, input};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::html::{hidden, link};
+
+/// The conditions as they were typed. Empty texts select everything.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Filter {
+    pub(crate) state: String,
+    /// An error pattern. The empty one selects the messages without an error.
+    pub(crate) error: Option<String>,
+    pub(crate) text: String,
+    pub(crate) subject: String,
+    pub(crate) key: String,
+    pub(crate) since: String,
+    pub(crate) until: String,
+}
+
+/// A text field of the form.
+struct Field<'f> {
+    name: &'static str,
+    label: &'static str,
+    hint: &'static str,
+    value: &'f str,
+}
+
+impl Filter {
+    pub(crate) fn with_state(self, state: PendingState) -> Self {
+        Self {
+            state: state.as_str().into(),
+            ..self
+        }
+    }
+
+    /// Sets the condition with this name, if there is one.
+    pub(crate) fn set(&mut self, name: &str, value: String) {
+        match name {
+            "state" => self.state = value,
+            "error" => self.error = Some(value),
+            "text" => self.text = value,
+            "subject" => self.subject = value,
+            "key" => self.key = value,
+            "since" => self.since = value,
+            "until" => self.until = value,
+            _ => {}
+        }
+    }
+
+    pub(crate) fn parse(&self) -> Result<PendingFilter> {
+        let text = |text: &str| (!text.trim().is_empty()).then(|| input::search_text(text)).transpose();
+        let time = |text: &str| {
+            (!text.trim().is_empty())
+                .then(|| input::time(text, SystemTime::now()))
+                .transpose()
+        };
+        let exact = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let mut filter = PendingFilter::new();
+        if !self.state.is_empty() {
+            let unknown = || Error::new(ErrorKind::InvalidInput, "there is no such state");
+            filter = filter.state(PendingState::from_name(&self.state).ok_or_else(unknown)?);
+        }
+        filter.error_group.clone_from(&self.error);
+        filter.text = text(&self.text)?;
+        (filter.subject, filter.ordering_key) = (exact(&self.subject), exact(&self.key));
+        (filter.since, filter.until) = (time(&self.since)?, time(&self.until)?);
+        Ok(filter)
+    }
+
+    fn typed(&self) -> [Field<'_>; 5] {
+        [
+            ("text", "Text", "in the id, error or payload", &self.text),
+            ("subject", "Subject", "", &self.subject),
+            ("key", "Ordering key", "", &self.key),
+            ("since", "Since (UTC)", "2h", &self.since),
+            ("until", "Until (UTC)", "2026-01-31", &self.until),
+        ]
+        .map(|(name, label, hint, value)| Field {
+            name,
+            label,
+            hint,
+            value,
+        })
+    }
+
+    /// Returns whether there is a condition apart from the state and the error.
+    pub(crate) fn is_search(&self) -> bool {
+        self.typed().iter().any(|field| !field.value.is_empty())
+    }
+
+    /// Returns the names and values of the conditions that are set.
+    pub(crate) fn fields(&self) -> Vec<(&'static str, &str)> {
+        let mut fields = vec![("state", self.state.as_str())];
+        fields.extend(self.typed().map(|field| (field.name, field.value)));
+        fields.retain(|(_, value)| !value.is_empty());
+        fields.extend(self.error.as_deref().map(|error| ("error", error)));
+        fields
+    }
+
+    /// Returns a link with these parameters and the conditions.
+    pub(crate) fn link(&self, path: &str, query: &[(&str, &str)]) -> String {
+        link(path, &[query, &self.fields()].concat())
+    }
+
+    /// Shows the form that changes the filter on the page of a group.
+    pub(crate) fn form(&self, group: &str) -> Markup {
+        html! {
+            form #filter action="group" aria-label="Filter" {
+                (hidden(&[("name", group), ("state", &self.state)]))
+                @if let Some(error) = &self.error { (hidden(&[("error", error)])) }
+                @for field in self.typed() {
+                    label {
+                        span.quiet { (field.label) }
+                        input name=(field.name) value=(field.value) placeholder=(field.hint) autocomplete="off"
+                            autocapitalize="none" spellcheck="false";
+                    }
+                }
+                button { "Filter" }
+            }
+        }
+    }
+
+    /// Shows the conditions as entries of a description list.
+    pub(crate) fn description(&self) -> Markup {
+        html! {
+            @if !self.state.is_empty() { dt { "State" } dd { (self.state) } }
+            @if let Some(error) = &self.error { dt { "Error" } dd { (error) } }
+            @for field in self.typed() { @if !field.value.is_empty() { dt { (field.label) } dd { (field.value) } } }
+        }
+    }
+}

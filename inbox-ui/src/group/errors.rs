@@ -1,0 +1,48 @@
+//! The dead letters by error.
+
+use inbox_core::{ErrorCount, ErrorGroups};
+use maud::{Markup, html};
+
+use super::view::View;
+use crate::change::buttons;
+use crate::filter::Filter;
+use crate::html::{count, relative};
+
+/// The number of errors to show.
+const ERRORS: usize = 20;
+
+pub(super) fn section(errors: &ErrorGroups, view: &View) -> Markup {
+    let left_out = errors.left_out + errors.groups.iter().skip(ERRORS).map(|error| error.count).sum::<u64>();
+    html! {
+        @if !errors.groups.is_empty() || left_out > 0 {
+            section #errors {
+                h2 { "Errors" }
+                p.quiet { "Fix the cause, then retry. Nothing is lost: the messages stay until somebody retries or discards them." }
+                ul.rows { @for error in errors.groups.iter().take(ERRORS) { (row(error, view)) } }
+                @if left_out > 0 {
+                    p { "Not shown here: " (count(left_out, "message")) " with rarer errors. Use the filter to find them." }
+                }
+            }
+        }
+    }
+}
+
+fn row(error: &ErrorCount, view: &View) -> Markup {
+    let pattern = error.pattern.as_str();
+    let filter = Filter {
+        error: Some(pattern.into()),
+        ..view.filter.clone()
+    };
+    html! {
+        li {
+            div {
+                a.error href=(view.first_page(&filter)) { @if pattern.is_empty() { "No error text" } @else { (pattern) } }
+                p.quiet {
+                    (count(error.count, "message")) ", the oldest " (relative(error.oldest))
+                    @if error.is_poison() { ". A retry only helps after a change of the consumer or the payload." }
+                }
+            }
+            (buttons(&view.target(filter, Some(error.snapshot)), view.state, error.count, pattern, error.is_poison()))
+        }
+    }
+}

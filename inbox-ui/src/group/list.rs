@@ -1,0 +1,117 @@
+//! One page of the messages that match.
+
+use std::time::Duration;
+
+use inbox_core::{
+    Inbox, Message, MessageId, Pending, PendingChange, PendingFilter, PendingMessage, PendingState, Result, from_ticks,
+    to_ticks,
+};
+use maud::{Markup, html};
+
+use super::view::{Total, View};
+use crate::change::{buttons, buttons_of, buttons_of_selected};
+use crate::filter::Filter;
+use crate::html::{count, relative, short};
+use crate::names::{link_to, name_of};
+use crate::patience::patiently;
+
+/// The number of messages on a page.
+const PAGE: u16 = 50;
+
+pub(super) async fn section<S: Pending>(
+    inbox: &Inbox<S>,
+    view: &View,
+    filter: &PendingFilter,
+    total: Total,
+) -> Result<Markup> {
+    let after = view.after.as_deref().and_then(|text| from_position(inbox, text));
+    let mut messages = patiently(inbox.search(filter, after.as_ref(), (PAGE + 1).into())).await?;
+    let has_more = messages.len() > PAGE.into();
+    messages.truncate(PAGE.into());
+    let (here, is_filtered) = (view.link(), view.filter.is_search() || view.filter.error.is_some());
+    let title = count(total.count, if is_filtered { "matching message" } else { "message" });
+    Ok(html! {
+        section #messages {
+            div.heading {
+                h2 { (title) }
+                @if is_filtered { a href=(view.first_page(&Filter::default().with_state(view.state))) { "Clear the filter" } }
+                @if total.count > 0 { a href=(view.filter.link("export", &[("group", &view.group)])) { "Export" } }
+                @if total.count > 1 {
+                    (buttons(&view.target(view.filter.clone(), total.shown), view.state, total.count, &title, false))
+                }
+            }
+            @if messages.is_empty() {
+                p.quiet { @if is_filtered { "Messages in the other states may match." } @else { (nothing(view.state)) } }
+            }
+            ul.rows.messages {
+                @if !messages.is_empty() && PendingChange::Retry.starts_from(view.state) {
+                    li #selection {
+                        div { label.scripted { input #page type="checkbox"; span.quiet { "Select this page" } } }
+                        (buttons_of_selected(&view.group, view.state, &here))
+                    }
+                }
+                @for message in &messages { (row(message, &here)) }
+            }
+            @if view.after.is_some() || has_more {
+                nav.pages aria-label="Pages" {
+                    @if view.after.is_some() { a href=(view.first_page(&view.filter)) { "First page" } }
+                    @if let Some(last) = messages.last().filter(|_| has_more) {
+                        a rel="next" href=(view.page_after(&position(last))) { "Next page" }
+                    }
+                }
+            }
+        }
+    })
+}
+
+const fn nothing(state: PendingState) -> &'static str {
+    match state {
+        PendingState::Dead => "No dead letters.",
+        PendingState::Discarded => "No messages are discarded.",
+        PendingState::Waiting => "No messages wait for a retry.",
+        PendingState::Running => "No retries are running. First attempts are not listed here.",
+        PendingState::Leased => "No messages are leased.",
+    }
+}
+
+fn row(message: &PendingMessage, here: &str) -> Markup {
+    let next = message.available_at.filter(|_| message.state == PendingState::Waiting);
+    html! {
+        li id={ "message-" (message.message.id) } {
+            @if PendingChange::Retry.applies_to(message) {
+                // Without `autocomplete`, a reload could restore the tick to the message that has moved to this row.
+                input type="checkbox" form="selected" name="message" value=(message.message.id) autocomplete="off"
+                    aria-label={ "Select " (name_of(message)) };
+            }
+            div {
+                (link_to(message)) " "
+                span.quiet {
+                    @if !message.message.subject.is_empty() { (message.message.subject) ", " }
+                    (relative(message.created_at)) ", " (count(message.message.attempt.into(), "attempt"))
+                    @if let Some(next) = next { ", next " (relative(next)) }
+                }
+                @if let Some(error) = message.error.lines().next() {
+                    p.error { (short(error)) }
+                } @else if let Some(key) = &message.ordering_key {
+                    p { "Waits for earlier messages with the ordering key " (short(key)) }
+                }
+            }
+            (buttons_of(message, here))
+        }
+    }
+}
+
+/// Converts the position of a message in a list to text for a link.
+fn position(message: &PendingMessage) -> String {
+    let time = to_ticks(message.created_at, Duration::from_nanos(1));
+    format!("{time}.{}", message.message.id)
+}
+
+/// Parses the text of [`position`]. The message has only the fields that [`Inbox::search`] needs.
+fn from_position<S: Pending>(inbox: &Inbox<S>, text: &str) -> Option<PendingMessage> {
+    let (time, id) = text.split_once('.')?;
+    let message = Message::new(MessageId::new(id).ok()?, []);
+    let mut message = PendingMessage::new(inbox.group().clone(), message, PendingState::Dead);
+    message.created_at = from_ticks(time.parse().ok()?, Duration::from_nanos(1))?;
+    Some(message)
+}

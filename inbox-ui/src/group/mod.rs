@@ -1,0 +1,182 @@
+//! The page of a group: its pending messages, by state and by error.
+
+mod errors;
+mod list;
+mod view;
+
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use inbox_core::{ErrorGroups, Inbox, Pending, PendingCounts, PendingFilter, PendingState, Result, Upkeep};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use self::view::{Total, View};
+use crate::app::{self, App, Group};
+use crate::blocked;
+use crate::change::Notice;
+use crate::chart::{chart, rate};
+use crate::filter::Filter;
+use crate::groups::done;
+use crate::html::{Page, number, relative};
+use crate::problem::Problem;
+
+#[derive(Deserialize)]
+pub(crate) struct Options {
+    #[serde(default)]
+    name: String,
+    after: Option<String>,
+}
+
+pub(crate) async fn group<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    Query(options): Query<Options>,
+    Query(filter): Query<Filter>,
+    Query(notice): Query<Notice>,
+) -> Result<Page, Problem> {
+    let inbox = app.inbox.for_group(&options.name)?;
+    let groups = app.groups().await?;
+    let Some(group) = groups.into_iter().find(|group| group.stats.group == *inbox.group()) else {
+        return Err(Problem {
+            status: StatusCode::NOT_FOUND,
+            title: "Unknown group".into(),
+            details: options.name,
+            advice: "The store has no messages of this group. They may be purged, or the name may be different.",
+            live: true,
+        });
+    };
+    let pending = &group.stats.pending;
+    let state = PendingState::from_name(&filter.state).unwrap_or_else(|| most_important(pending));
+    let view = View {
+        group: options.name,
+        state,
+        filter: filter.with_state(state),
+        after: options.after,
+    };
+    let (status, results) = match view.filter.parse() {
+        Ok(filter) => (StatusCode::OK, results(&inbox, &group, &view, &filter).await?),
+        Err(error) => (
+            StatusCode::BAD_REQUEST,
+            html! { p.state.bad role="alert" { "Correct the filter: " (error) "." } },
+        ),
+    };
+    let content = html! { (history(&group)) (tabs(pending, &view)) (view.filter.form(&view.group)) (results) };
+    let notice = notice.text(&app, &inbox, &view.link()).await?;
+    Ok(Page {
+        status,
+        // A search can read all payloads, so it is repeated only to show what a change does.
+        live: !view.filter.is_search() || notice.is_some(),
+        notice,
+        ..Page::new(view.group, content)
+    })
+}
+
+async fn results<S: Pending>(inbox: &Inbox<S>, group: &Group, view: &View, filter: &PendingFilter) -> Result<Markup> {
+    let errors = matching_errors(inbox, group, view, filter).await?;
+    let total = if let Some(errors) = &errors {
+        Total::of(errors)
+    } else {
+        let count = counts(&group.stats.pending).find(|(state, _)| *state == view.state);
+        Total {
+            count: count.map_or(0, |(_, count)| count),
+            shown: None,
+        }
+    };
+    let causes = match (view.state, &errors) {
+        (PendingState::Dead, Some(errors)) => errors::section(errors, view),
+        (PendingState::Waiting, _) => blocked::section(inbox, filter.ordering_key.as_deref(), &view.link()).await?,
+        _ => html! {},
+    };
+    let messages = list::section(inbox, view, filter, total).await?;
+    Ok(html! { (causes) (messages) })
+}
+
+/// Counts the messages that match by error, with the shared counts if possible. Returns `None` if only the total of the
+/// state is needed.
+async fn matching_errors<S: Pending>(
+    inbox: &Inbox<S>,
+    group: &Group,
+    view: &View,
+    filter: &PendingFilter,
+) -> Result<Option<ErrorGroups>> {
+    let (mut shared, is_dead) = (group.errors.clone(), view.state == PendingState::Dead);
+    match (view.filter.is_search(), &filter.error_group) {
+        (false, None) => Ok(is_dead.then_some(shared)),
+        (false, Some(only)) if is_dead && shared.left_out == 0 => {
+            shared.groups.retain(|error| error.pattern == *only);
+            Ok(Some(shared))
+        }
+        _ => app::errors(inbox, filter).await.map(Some),
+    }
+}
+
+fn tabs(pending: &PendingCounts, view: &View) -> Markup {
+    let filter = Filter {
+        error: None,
+        ..view.filter.clone()
+    };
+    html! {
+        nav.states aria-label="States" {
+            @for (state, amount) in counts(pending) {
+                a.bad[state == PendingState::Dead && amount > 0] aria-current=[(state == view.state).then_some("page")]
+                    href=(view.first_page(&filter.clone().with_state(state))) {
+                    (label(state)) " " b { (number(amount)) }
+                }
+            }
+        }
+    }
+}
+
+/// Shows what happened so far.
+fn history(group: &Group) -> Markup {
+    let (name, records) = (group.stats.group.as_str(), &group.stats.records);
+    html! {
+        div.history {
+            div {
+                h1 { (name) }
+                p.quiet {
+                    (done(group.stats.done(), records)) " processed"
+                    @if let Some(oldest) = records.oldest.filter(|_| group.stats.done() > 0) {
+                        ", the first " (relative(oldest))
+                    }
+                }
+            }
+            figure {
+                (chart(records))
+                figcaption.quiet { "Last hour, now " (rate(records)) " per minute" }
+            }
+        }
+    }
+}
+
+fn counts(pending: &PendingCounts) -> impl Iterator<Item = (PendingState, u64)> {
+    let counts = [
+        (PendingState::Dead, pending.dead),
+        (PendingState::Waiting, pending.waiting),
+        (PendingState::Running, pending.running),
+        (PendingState::Leased, pending.leased),
+        (PendingState::Discarded, pending.discarded),
+    ];
+    // Most groups never have messages in the last two states.
+    let is_common = |state| !matches!(state, PendingState::Leased | PendingState::Discarded);
+    counts
+        .into_iter()
+        .filter(move |&(state, amount)| is_common(state) || amount > 0)
+}
+
+/// Returns the first state that has messages.
+fn most_important(pending: &PendingCounts) -> PendingState {
+    let state = counts(pending).find(|&(_, amount)| amount > 0);
+    state.map_or(PendingState::Dead, |(state, _)| state)
+}
+
+const fn label(state: PendingState) -> &'static str {
+    match state {
+        PendingState::Dead => "Dead",
+        PendingState::Discarded => "Discarded",
+        PendingState::Waiting => "Waiting",
+        PendingState::Running => "Running",
+        PendingState::Leased => "Leased",
+    }
+}

@@ -1,0 +1,62 @@
+//! [`View`], which messages the page of a group shows.
+
+use inbox_core::{ErrorGroups, PendingState, Snapshot};
+
+use crate::change::Target;
+use crate::filter::Filter;
+
+pub(super) struct View {
+    pub(super) group: String,
+    pub(super) state: PendingState,
+    pub(super) filter: Filter,
+    /// The position of the last message on the previous page.
+    pub(super) after: Option<String>,
+}
+
+impl View {
+    /// Returns a link to this page.
+    pub(super) fn link(&self) -> String {
+        match &self.after {
+            Some(position) => self.page_after(position),
+            None => self.first_page(&self.filter),
+        }
+    }
+
+    pub(super) fn first_page(&self, filter: &Filter) -> String {
+        filter.link("group", &[("name", &self.group)])
+    }
+
+    pub(super) fn page_after(&self, position: &str) -> String {
+        self.filter.link("group", &[("name", &self.group), ("after", position)])
+    }
+
+    /// Returns the fields of a button that changes the messages that match, and returns to this page.
+    pub(super) fn target(&self, filter: Filter, shown: Option<Snapshot>) -> Target {
+        Target {
+            group: self.group.clone(),
+            all: true,
+            filter,
+            shown,
+            back: self.link(),
+            ..Target::default()
+        }
+    }
+}
+
+/// The messages that match, on all pages.
+#[derive(Clone, Copy)]
+pub(super) struct Total {
+    pub(super) count: u64,
+    /// `None` if only their number is known.
+    pub(super) shown: Option<Snapshot>,
+}
+
+impl Total {
+    pub(super) fn of(errors: &ErrorGroups) -> Self {
+        let snapshots = errors.groups.iter().map(|error| error.snapshot);
+        Self {
+            count: errors.left_out + errors.groups.iter().map(|error| error.count).sum::<u64>(),
+            shown: snapshots.reduce(Snapshot::merge).filter(|_| errors.left_out == 0),
+        }
+    }
+}

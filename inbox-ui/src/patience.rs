@@ -1,0 +1,32 @@
+//! Time limits for calls of the store.
+
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use tokio::task::JoinError;
+use tokio::time::timeout;
+
+/// Waits for the answer to a simple question.
+pub(crate) fn in_time<T>(answer: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
+    within(Duration::from_secs(5), answer)
+}
+
+/// Waits for a call that may read all messages, or wait for locks.
+pub(crate) fn patiently<T>(answer: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
+    within(Duration::from_secs(120), answer)
+}
+
+async fn within<T>(limit: Duration, answer: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(limit, answer).await.unwrap_or_else(|_| {
+        let message = format!("the store did not answer within {limit:?}; check that the database is running");
+        Err(Error::new(ErrorKind::Unavailable, message))
+    })
+}
+
+/// Returns the result of a task.
+pub(crate) fn finished<T>(task: Result<Result<T>, JoinError>) -> Result<T> {
+    task.unwrap_or_else(|error| {
+        let message = "the page failed because of a bug in the store or in inbox-ui; look at the log of its process";
+        Err(Error::new(ErrorKind::Store, message).with_source(error))
+    })
+}

@@ -1,0 +1,134 @@
+//! The form that retries a message with a corrected payload.
+
+use std::sync::Arc;
+
+use axum::Form;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Redirect, Response};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use inbox_core::{Error, ErrorKind, Fingerprint, Inbox, Pending, PendingMessage, Result, Revision, Upkeep, input};
+use maud::html;
+use serde::Deserialize;
+
+use crate::app::App;
+use crate::html::{Page, hidden, short};
+use crate::message::Which;
+use crate::names::{link_to, page_of};
+use crate::patience::{in_time, patiently};
+use crate::problem::Problem;
+
+/// The largest form. Browsers send up to six bytes for one: `%0D%0A` for a line break.
+pub(crate) const MAX_FORM: usize = 6 * input::MAX_PAYLOAD + input::MAX_TEXT;
+
+#[derive(Deserialize)]
+pub(crate) struct Correction {
+    payload: String,
+    base64: bool,
+    /// The [`revision`] of the message that the operator saw.
+    shown: String,
+}
+
+fn revision(message: &PendingMessage) -> String {
+    let revision = Revision::from(message);
+    let payload = Fingerprint::of(&message.message.payload);
+    format!(
+        "{}-{}-{payload}",
+        revision.state.as_str(),
+        revision.token.unwrap_or_default()
+    )
+}
+
+impl Correction {
+    fn unchanged(message: &PendingMessage) -> Self {
+        let payload = &message.message.payload;
+        // Browsers would change other control characters, such as a carriage return.
+        let is_safe = |text: &&str| !text.contains(|c: char| c.is_control() && !matches!(c, '\n' | '\t'));
+        let text = std::str::from_utf8(payload).ok().filter(is_safe);
+        Self {
+            payload: text.map_or_else(|| BASE64_STANDARD.encode(payload), Into::into),
+            base64: text.is_none(),
+            shown: revision(message),
+        }
+    }
+
+    fn bytes(&self) -> Result<Vec<u8>> {
+        if !self.base64 {
+            return Ok(self.payload.replace("\r\n", "\n").into());
+        }
+        let decoded = BASE64_STANDARD.decode(self.payload.replace(char::is_whitespace, ""));
+        decoded.map_err(|error| Error::new(ErrorKind::InvalidInput, format!("the text is not Base64: {error}")))
+    }
+
+    /// Returns `false` if the message is no longer as it was shown.
+    async fn apply<S: Pending>(&self, inbox: &Inbox<S>, message: &PendingMessage) -> Result<bool> {
+        let payload = self.bytes()?;
+        input::check_payload(&payload, &message.message.payload)?;
+        Ok(self.shown == revision(message) && patiently(inbox.repair(message, payload)).await?)
+    }
+
+    fn page(&self, message: &PendingMessage, problem: Option<&str>) -> Page {
+        let content = html! {
+            p.parent { (link_to(message)) }
+            h1 { "Correct the payload" }
+            p { "The consumer gets the same message with this payload. The original is kept until the message is processed." }
+            @if let Some(error) = message.error.lines().next() { p.error { (short(error)) } }
+            @if let Some(problem) = problem { p.state.bad role="alert" { "Nothing was changed: " (problem) "." } }
+            form method="post" action=(page_of(message, "repair")) {
+                (hidden(&[("shown", &self.shown), ("base64", &self.base64.to_string())]))
+                label {
+                    span.quiet {
+                        "Payload" @if self.base64 { " in Base64" } ", at most " (input::MAX_PAYLOAD >> 20) " MiB"
+                    }
+                    // Browsers drop the first line break.
+                    textarea name="payload" rows="12" required spellcheck="false" { "\n" (self.payload) }
+                }
+                div.buttons {
+                    button.primary { "Retry with this payload" }
+                    a.button href=(page_of(message, "message")) { "Cancel" }
+                }
+            }
+        };
+        Page {
+            live: false,
+            ..Page::new("Correct the payload", content)
+        }
+    }
+}
+
+pub(crate) async fn form<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    Query(which): Query<Which>,
+) -> Result<Page, Problem> {
+    let message = which.pending(&app).await?;
+    Ok(Correction::unchanged(&message).page(&message, None))
+}
+
+pub(crate) async fn repair<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    Query(which): Query<Which>,
+    Form(mut correction): Form<Correction>,
+) -> Result<Response, Problem> {
+    let message = which
+        .pending(&app)
+        .await
+        .map_err(|problem| Problem { live: false, ..problem })?;
+    let inbox = app.inbox.for_group(&which.group)?;
+    let (status, problem) = match correction.apply(&inbox, &message).await {
+        Ok(true) => {
+            // If this fails, the numbers are only a little late.
+            let _ = in_time(app.recount(&inbox)).await;
+            return Ok(Redirect::to(&(page_of(&message, "message") + "&did=repair")).into_response());
+        }
+        Ok(false) => {
+            correction.shown = revision(&message);
+            let problem = "the message has changed in the meantime; look at it again before you retry it";
+            (StatusCode::CONFLICT, problem.to_owned())
+        }
+        Err(error) if error.kind() == ErrorKind::InvalidInput => (StatusCode::BAD_REQUEST, error.to_string()),
+        Err(error) => return Err(Problem::of_change(error)),
+    };
+    // The operator keeps what they have typed.
+    Ok((status, correction.page(&message, Some(&problem))).into_response())
+}

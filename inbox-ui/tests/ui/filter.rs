@@ -1,0 +1,104 @@
+//! The filter, the export, and what the lists say about the causes.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use inbox_core::{PendingState, input};
+
+use crate::forms::press;
+use crate::{billing, dead, get, park};
+
+#[tokio::test(start_paused = true)]
+async fn list_export_and_changes_use_the_same_filter() {
+    for (name, value, expected) in [
+        ("text", " a-17&% ", "first"),
+        ("text", "SECOND", "second"),
+        ("error", "error of first", "first"),
+        ("subject", "orders.second", "second"),
+        ("key", "key of first", "first"),
+        ("since", "2200-01-01", "second"),
+        ("until", "2200-01-01", "first"),
+    ] {
+        let inbox = billing();
+        for (id, payload) in [("first", &b"A-17&%"[..]), ("second", b"\xff")] {
+            let mut message = dead(&inbox, id, &format!("error of {id}"));
+            (message.message.subject, message.message.payload) = (format!("orders.{id}"), payload.into());
+            message.ordering_key = Some(format!("key of {id}"));
+            park(&inbox, &message).await;
+            inbox
+                .store()
+                .advance_clock(Duration::from_secs(200 * 365 * 24 * 60 * 60));
+        }
+        let router = inbox_ui::router(inbox.clone());
+        assert_eq!(get(&router, "/export?group=billing").await.body.lines().count(), 2);
+        let all = get(&router, "/group?name=billing").await;
+        let page = press(&router, &all, "Filter", &[(name, value)]).await;
+        page.assert_shows("1 matching message");
+        page.assert_shows(&format!(">{expected}</a>"));
+
+        let query = page
+            .body
+            .split("href=\"export")
+            .nth(1)
+            .unwrap()
+            .split('"')
+            .next()
+            .unwrap();
+        let export = get(&router, &format!("/export{}", query.replace("&amp;", "&"))).await;
+        assert_eq!(export.body.lines().count(), 1);
+        export.assert_shows(if expected == "first" {
+            "A-17&%"
+        } else {
+            r#"{"base64":"/w=="}"#
+        });
+
+        press(&router, &page, "Retry 1", &[])
+            .await
+            .assert_shows("Retried 1 message");
+        let waiting = inbox.list_pending(PendingState::Waiting, None, 9).await.unwrap();
+        assert_eq!(waiting[0].message.original_id, expected);
+    }
+}
+
+#[tokio::test]
+async fn invalid_filter_is_kept_for_correction_and_selects_nothing() {
+    let inbox = billing();
+    park(&inbox, &dead(&inbox, "order-1", "")).await;
+    let router = inbox_ui::router(inbox);
+    for (name, value) in [("since", "soon"), ("text", &"a".repeat(input::MAX_TEXT + 1))] {
+        let page = get(&router, &format!("/group?name=billing&{name}={value}")).await;
+        page.assert_shows("Correct the filter");
+        page.assert_shows(&format!("value=\"{value}\""));
+        for path in ["export", "discard"] {
+            let answer = get(&router, &format!("/{path}?group=billing&all=dead&{name}={value}")).await;
+            assert_eq!(answer.status, StatusCode::BAD_REQUEST);
+        }
+    }
+}
+
+#[tokio::test]
+async fn errors_that_are_left_out_are_mentioned() {
+    let inbox = billing();
+    for letter in 'a'..='z' {
+        park(&inbox, &dead(&inbox, &letter.to_string(), &format!("error {letter}"))).await;
+    }
+    let page = get(&inbox_ui::router(inbox), "/group?name=billing").await;
+    page.assert_shows("Not shown here: 6 messages");
+    page.assert_shows("Retry 26");
+}
+
+#[tokio::test]
+async fn blocked_key_names_its_first_message() {
+    let inbox = billing();
+    for id in ["order-1", "order-2", "order-3"] {
+        let mut message = dead(&inbox, id, "");
+        (message.state, message.ordering_key) = (PendingState::Waiting, Some("c-1".into()));
+        park(&inbox, &message).await;
+    }
+    let router = inbox_ui::router(inbox);
+    for page in ["/group?name=billing", "/message?group=billing&id=order-3"] {
+        get(&router, page)
+            .await
+            .assert_shows("order-1</a> blocks 2 later messages with the ordering key <b>c-1");
+    }
+}

@@ -1,0 +1,64 @@
+//! The form that corrects a payload.
+
+use axum::Router;
+use inbox_core::input;
+
+use crate::forms::press;
+use crate::{Answer, billing, dead, get, park};
+
+async fn open(payload: &[u8]) -> (Router, Answer) {
+    let inbox = billing();
+    let mut message = dead(&inbox, "order-1", "no amount");
+    message.message.payload = payload.into();
+    park(&inbox, &message).await;
+    let router = inbox_ui::router(inbox);
+    let form = get(&router, "/repair?group=billing&id=order-1").await;
+    (router, form)
+}
+
+async fn submit(router: &Router, form: &Answer, text: &str) -> Answer {
+    press(router, form, "Retry with this payload", &[("payload", text)]).await
+}
+
+async fn download(router: &Router, path: &str) -> String {
+    get(router, &format!("/{path}?group=billing&id=order-1")).await.body
+}
+
+#[tokio::test]
+async fn payload_is_replaced_and_the_original_stays() {
+    for (original, shown, typed, stored) in [
+        ("\n</textarea>", "\n&lt;/textarea&gt;", "a\r\nb", "a\nb"),
+        ("a\r\n", "YQ0K", "Yg\r\n0K", "b\r\n"),
+        ("\0", "AA==", "AQ==", "\x01"),
+    ] {
+        let (router, form) = open(original.as_bytes()).await;
+        form.assert_shows(&format!(">\n{shown}</textarea>"));
+        let page = submit(&router, &form, typed).await;
+        page.assert_shows("Waiting");
+        page.assert_shows("Original payload");
+        assert_eq!(download(&router, "payload").await, stored);
+        assert_eq!(download(&router, "original").await, original);
+    }
+}
+
+#[tokio::test]
+async fn slips_change_nothing_and_keep_the_text() {
+    let (router, form) = open(b"{}").await;
+    let deep = "[".repeat(input::MAX_DEPTH + 1) + &"]".repeat(input::MAX_DEPTH + 1);
+    for typed in ["[1,", &deep, &"1".repeat(input::MAX_PAYLOAD + 1)] {
+        let page = submit(&router, &form, typed).await;
+        page.assert_shows("Nothing was changed");
+        page.assert_shows(typed);
+    }
+    assert_eq!(download(&router, "payload").await, "{}");
+}
+
+#[tokio::test]
+async fn second_operator_does_not_overwrite_a_correction_unseen() {
+    let (router, form) = open(b"{}").await;
+    submit(&router, &form, "[1]").await;
+    submit(&router, &form, "[2]")
+        .await
+        .assert_shows("has changed in the meantime");
+    assert_eq!(download(&router, "payload").await, "[1]");
+}
