@@ -3,7 +3,9 @@
 //! `inbox --help` explains how to use it.
 
 mod args;
+mod change_log;
 mod commands;
+mod confirm;
 mod failure;
 mod interrupts;
 mod progress;
@@ -19,11 +21,11 @@ use clap::{CommandFactory, Parser};
 use inbox::Inbox;
 use serde_json::json;
 
-use crate::args::{Command, Options, Pending};
+use crate::args::{Command, Options};
 use crate::commands::{pending, setup, show, stats, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print, print_json};
-use crate::store::{Location, open_mysql, open_postgres, open_redis, open_sqlite};
+use crate::store::{Location, TimeLimited, open_mysql, open_postgres, open_redis, open_sqlite};
 
 fn main() -> ExitCode {
     #[cfg(unix)]
@@ -88,6 +90,10 @@ async fn run(options: &Options) -> Result<()> {
     let table = table.as_deref();
     let failed = |failure| failure_of(&options.command, failure);
     let location = Location::parse(store.as_deref()).map_err(failed)?;
+    // Other commands print what they change.
+    let usual_log = matches!(options.command, Command::Ui(_)).then(|| change_log::STDERR.into());
+    let log = options.global.log().or(usual_log);
+    let _log = log.as_deref().map(change_log::open).transpose().map_err(failed)?;
     match (&options.command, location) {
         (Command::Setup(setup), location) if setup.print_sql => {
             let sql = location.setup_sql(table)?;
@@ -117,8 +123,9 @@ fn failure_of(command: &Command, failure: Failure) -> Failure {
 }
 
 async fn run_on<S: Store>(store: S, options: &Options) -> Result<()> {
+    let limit = options.global.timeout;
     let session = &Session {
-        inbox: Inbox::new(store, "inbox")?,
+        inbox: Inbox::new(TimeLimited { store, limit }, "inbox")?,
         group: options.global.group.clone(),
         json: options.global.json,
     };
@@ -129,11 +136,10 @@ async fn run_on<S: Store>(store: S, options: &Options) -> Result<()> {
     match &options.command {
         Command::Stats(options) => stats::stats(session, options).await,
         Command::Show(options) => show::show(session, options).await,
-        Command::Pending(Pending::List(options)) | Command::List(options) => pending::list(session, options).await,
-        Command::Pending(Pending::Retry(options)) | Command::Retry(options) => pending::retry(session, options).await,
-        Command::Pending(Pending::Discard(options)) | Command::Discard(options) => {
-            pending::discard(session, options).await
-        }
+        Command::Pending(command) => pending::run(session, command).await,
+        Command::List(options) => pending::list(session, options).await,
+        Command::Retry(options) => pending::retry(session, options).await,
+        Command::Discard(options) => pending::discard(session, options).await,
         Command::Check => upkeep::check(session).await,
         #[cfg(unix)]
         Command::Exec(options) => commands::exec::exec(session, options).await,

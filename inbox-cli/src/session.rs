@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use inbox::{ConsumerGroup, Inbox, Pending, PendingMessage, Transactions, Upkeep};
+use inbox::{ConsumerGroup, Inbox, MessageId, Pending, PendingMessage, Transactions, Upkeep, input};
 use serde::Serialize;
 
 use crate::args::Id;
@@ -46,6 +46,21 @@ impl<S: Store> Session<S> {
             .collect::<inbox::Result<_>>()?)
     }
 
+    /// Chooses the first reading of a typed id that a group knows.
+    pub(crate) async fn resolve(&self, typed: &Id) -> Result<Id> {
+        if typed.readings.len() > 1 {
+            let inboxes = self.inboxes().await?;
+            for &id in &typed.readings {
+                for inbox in &inboxes {
+                    if inbox.find_pending(id).await?.is_some() || inbox.find(id).await?.is_some() {
+                        return Ok(Id { id, ..typed.clone() });
+                    }
+                }
+            }
+        }
+        Ok(typed.clone())
+    }
+
     /// Returns the inbox of the only group that `has` this message.
     pub(crate) async fn inbox_with(
         &self,
@@ -81,7 +96,8 @@ impl<S: Store> Session<S> {
             } else {
                 format!(
                     "the message {name} is unknown; check the spelling, also upper and lower case; otherwise, no group has \
-                     processed it, or its record was purged"
+                     processed it, or its record was purged; `inbox pending list --text TEXT` searches payloads; {}",
+                    input::HTTP_KEY_HINT
                 )
             },
         ))
@@ -112,20 +128,27 @@ fn names<'g>(groups: impl IntoIterator<Item = &'g ConsumerGroup>) -> String {
 /// Returns the producer's own id if a user can copy it into a command, and otherwise the UUID.
 pub(crate) fn name(message: &PendingMessage) -> String {
     let original = &message.message.original_id;
-    match original.parse::<Id>() {
+    match MessageId::new(original) {
         // The shell would run a command in other ids, such as `$(reboot)`.
-        Ok(same) if is_plain(original) && same.id == message.message.id => same.text,
+        Ok(same) if is_plain(original) && same == message.message.id => original.clone(),
         _ => message.message.id.to_string(),
     }
 }
 
 /// Returns the value of an option as a user types it into a shell.
 pub(crate) fn option(value: &str) -> String {
-    if is_plain(value) {
+    if is_plain(value) && !value.is_empty() {
         value.into()
     } else {
         quoted(&clean(value))
     }
+}
+
+/// Returns an option with its value, for a suggested command.
+pub(crate) fn flag(name: &str, value: &str) -> String {
+    // After a space, such a value would count as the next option.
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!("--{name}{separator}{}", option(value))
 }
 
 /// Writes a line to standard error. Unlike `eprintln!`, does not panic if nobody reads it.

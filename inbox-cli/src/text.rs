@@ -4,24 +4,7 @@ use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use console::{Term, measure_text_width, truncate_str};
-
-/// Replaces control characters and characters that change the direction of text by escapes such as `\u001b`. Otherwise,
-/// a message could control the terminal, or hide what it contains.
-pub(crate) fn clean(text: &str) -> String {
-    let mut clean = String::with_capacity(text.len());
-    for character in text.chars() {
-        let changes_direction = matches!(
-            character,
-            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
-        );
-        if character.is_control() || changes_direction {
-            let _ = write!(clean, "\\u{:04x}", u32::from(character));
-        } else {
-            clean.push(character);
-        }
-    }
-    clean
-}
+pub(crate) use inbox::input::printable as clean;
 
 /// Like [`clean`], but keeps line breaks and tabs.
 pub(crate) fn clean_lines(text: &str) -> String {
@@ -74,10 +57,38 @@ pub(crate) fn hide_if_empty(rows: &mut [Vec<String>], column: usize, empty: &str
 
 /// A time for people and for JSON, as in RFC 3339.
 pub(crate) fn time(time: SystemTime) -> String {
+    timestamp(&humantime::format_rfc3339_millis(time))
+}
+
+/// A time that is not rounded, for a suggested command.
+pub(crate) fn exact_time(time: SystemTime) -> String {
+    timestamp(&humantime::format_rfc3339(time))
+}
+
+fn timestamp(time: &humantime::Rfc3339Timestamp) -> String {
     let mut text = String::new();
     // humantime cannot print times before 1970 or after 9999.
-    let printed = time >= UNIX_EPOCH && write!(text, "{}", humantime::format_rfc3339_millis(time)).is_ok();
+    let printed = *time.get_ref() >= UNIX_EPOCH && write!(text, "{time}").is_ok();
     if printed { text } else { "unknown".into() }
+}
+
+/// A duration whose units nobody can misread, such as `1 hour 6 minutes`.
+pub(crate) fn in_words(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    let parts = [
+        (seconds / 86_400, "day"),
+        (seconds / 3_600 % 24, "hour"),
+        (seconds / 60 % 60, "minute"),
+        (seconds % 60, "second"),
+        (duration.subsec_millis().into(), "millisecond"),
+    ];
+    let parts = parts.into_iter().filter(|(amount, _)| *amount > 0);
+    let parts: Vec<String> = parts.map(|(amount, unit)| count(amount, unit)).collect();
+    if parts.is_empty() {
+        count(duration.subsec_nanos().into(), "nanosecond")
+    } else {
+        parts.join(" ")
+    }
 }
 
 /// How long ago a time was, such as `5m`.

@@ -1,10 +1,11 @@
 //! `inbox show`
 
+use std::borrow::Cow;
 use std::io::{IsTerminal, stdout};
 use std::time::SystemTime;
 
 use inbox::ui::PayloadText;
-use inbox::{Inbox, Key, PendingMessage, PendingState, Record};
+use inbox::{BlockedKey, Inbox, Key, PendingMessage, PendingState, Record};
 use serde_json::{Value, json};
 
 use crate::args::{Id, Show};
@@ -18,10 +19,12 @@ struct Found {
     key: Key,
     record: Option<Record>,
     pending: Option<PendingMessage>,
+    /// Its ordering key, if the message blocks others or waits for one.
+    blocked: Option<BlockedKey>,
 }
 
 pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Result<()> {
-    let id = &options.message.id;
+    let id = &session.resolve(&options.message.id).await?;
     let mut found = Vec::new();
     for inbox in session.inboxes().await? {
         found.extend(find(&inbox, id).await?);
@@ -30,7 +33,10 @@ pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Resu
         return Err(session.unknown(id).await?);
     }
     if options.payload {
-        return print_payload(id, &found);
+        return print_payload(id, found.iter().filter_map(Found::payload).collect());
+    }
+    if options.original_payload {
+        return print_payload(id, found.iter().filter_map(Found::original_payload).collect());
     }
     if session.json {
         return found.iter().try_for_each(|found| print_json(&found.json(id)));
@@ -56,12 +62,23 @@ async fn find<S: Store>(inbox: &Inbox<S>, id: &Id) -> Result<Option<Found>> {
     // Read the record first. Otherwise, a message that fails in between would be reported as processed.
     let record = inbox.find(id.id).await?;
     let pending = inbox.find_pending(id.id).await?;
+    let blocked = match pending
+        .as_ref()
+        .map(|pending| (pending.state, pending.ordering_key.as_deref()))
+    {
+        Some((PendingState::Waiting | PendingState::Running, key @ Some(_))) => inbox.blocked(key, 1).await?.pop(),
+        _ => None,
+    };
     let key = inbox.key(id.id);
-    Ok((pending.is_some() || record.is_some()).then_some(Found { key, record, pending }))
+    Ok((pending.is_some() || record.is_some()).then_some(Found {
+        key,
+        record,
+        pending,
+        blocked,
+    }))
 }
 
-fn print_payload(id: &Id, found: &[Found]) -> Result<()> {
-    let mut payloads: Vec<&[u8]> = found.iter().filter_map(Found::payload).collect();
+fn print_payload(id: &Id, mut payloads: Vec<&[u8]>) -> Result<()> {
     payloads.dedup();
     match payloads[..] {
         [] => Err(Failure::not_found(format!(
@@ -92,6 +109,16 @@ impl Found {
         Some(&pending.message.payload)
     }
 
+    fn original_payload(&self) -> Option<&[u8]> {
+        self.pending.as_ref()?.original_payload().or(self.payload())
+    }
+
+    /// The earlier message that this one waits for.
+    fn blocker(&self) -> Option<&PendingMessage> {
+        let first = &self.blocked.as_ref()?.first;
+        (first.message.id != self.key.id()).then_some(first)
+    }
+
     fn processed_at(&self) -> Option<SystemTime> {
         self.record.as_ref()?.processed_at
     }
@@ -104,16 +131,15 @@ impl Found {
             });
         };
         let message = &pending.message;
-        let headers = message
-            .headers
-            .iter()
-            .map(|(name, value)| (name, String::from_utf8_lossy(value)));
         let mut json = json!(pending::Json::from(pending));
         json["origin"] = json!(message.origin);
         json["published_at"] = json!(message.published_at.map(time));
-        json["headers"] = json!(headers.collect::<Vec<_>>());
+        json["headers"] = json!(headers(pending).collect::<Vec<_>>());
         json["payload"] = json!(self.payload().and_then(|payload| std::str::from_utf8(payload).ok()));
         json["payload_bytes"] = json!(self.payload().map(<[u8]>::len));
+        json["ordering_key"] = json!(pending.ordering_key);
+        json["blocked_by"] = json!(self.blocker().map(|first| first.message.id.to_string()));
+        json["is_repaired"] = json!(pending.original_payload().is_some());
         json
     }
 
@@ -126,7 +152,20 @@ impl Found {
                 .map(|at| format!(" at {} ({} ago)", time(at), age(at)));
             return format!("{group}: processed{}\n", at.unwrap_or_default());
         };
-        let mut text = format!("{group}: {}\n", state(pending)) + &field("error", &pending.error);
+        let state = self.blocker().map_or_else(
+            || state(pending),
+            |first| format!("waiting for the earlier message {}", name(first)),
+        );
+        let mut text = format!("{group}: {state}\n") + &field("error", &pending.error);
+        if let Some(BlockedKey { first, behind, .. }) = &self.blocked {
+            text += &field(
+                "order",
+                &format!("{} blocks {} with its key", name(first), count(*behind, "message")),
+            );
+        }
+        if pending.may_have_effects() {
+            return text + &field("warning", "a retry could repeat an effect; ask the developers");
+        }
         let hint = match pending.state {
             PendingState::Dead if pending.is_poison() => Some(("try again", "only after a change of the consumer: ")),
             PendingState::Dead => Some(("try again", "")),
@@ -144,9 +183,22 @@ impl Found {
                 hint,
                 &format!("{condition}inbox pending retry {}{group}", name(pending)),
             );
+            if pending.state == PendingState::Dead && pending.is_poison() {
+                text += &field(
+                    "correct it",
+                    &format!("inbox pending repair {}{group} --payload FILE", name(pending)),
+                );
+            }
         }
         text
     }
+}
+
+/// The headers that the producer has set.
+fn headers(pending: &PendingMessage) -> impl Iterator<Item = (&str, Cow<'_, str>)> {
+    let headers = pending.message.headers.iter();
+    let headers = headers.filter(|(name, _)| *name != PendingMessage::ORIGINAL_PAYLOAD_HEADER);
+    headers.map(|(name, value)| (name, String::from_utf8_lossy(value)))
 }
 
 /// The message itself, if the inbox stores it.
@@ -159,12 +211,16 @@ fn message(pending: &PendingMessage) -> Option<String> {
         field("message id", &message.original_id),
         field("id", &message.id.to_string()),
         field("subject", &message.subject),
+        field("key", pending.ordering_key.as_deref().unwrap_or_default()),
         field("origin", &message.origin),
         field("published", &message.published_at.map(time).unwrap_or_default()),
     ]
     .concat();
-    for (name, value) in message.headers.iter() {
-        text += &field("header", &format!("{name}: {}", String::from_utf8_lossy(value)));
+    for (name, value) in headers(pending) {
+        text += &field("header", &format!("{name}: {value}"));
+    }
+    if pending.original_payload().is_some() {
+        text += &field("repaired", "--original-payload prints what the broker delivered");
     }
     let payload = PayloadText::new(&message.payload);
     let more = if payload.is_cut {

@@ -1,14 +1,20 @@
 //! `inbox check`, `purge` and `forget`
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use console::style;
 use inbox::{Inbox, Severity};
 use serde_json::json;
 
 use crate::args::{OneMessage, Purge};
+use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result, code};
 use crate::progress::Progress;
 use crate::session::{Session, Store, print, print_json};
-use crate::text::{clean, clean_lines, count};
+use crate::text::{clean, clean_lines, count, in_words, time};
+
+/// Brokers often keep messages for this long, so a shorter age may be a slip, such as `6m` for months.
+const SHORT: Duration = Duration::from_hours(7 * 24);
 
 pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     let health = session.inbox.check().await?;
@@ -61,6 +67,15 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
         return print("Nothing to do: this store deletes old records by itself.\n");
     }
     let inboxes = session.inboxes().await?;
+    let cutoff = SystemTime::now().checked_sub(options.older_than).unwrap_or(UNIX_EPOCH);
+    let (age, cutoff) = (in_words(options.older_than), time(cutoff.max(UNIX_EPOCH)));
+    if !session.json {
+        print(format!("Records older than {age}, from before {cutoff}:\n"))?;
+    }
+    if options.older_than < SHORT && !options.dry_run && !options.yes && can_ask() {
+        let question = format!("A message that is delivered again after only {age} would be processed twice. Delete?");
+        ask(&question, "nothing was deleted")?;
+    }
     let purge = inbox::Purge::older_than(options.older_than);
     let progress = Progress::new(None, "record", "deleted");
     let work = async {
@@ -70,6 +85,8 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
             let count = if options.dry_run {
                 inbox.count_old(options.older_than).await?
             } else {
+                // Logged first, because a purge that is interrupted has also deleted records.
+                tracing::info!(group = %inbox.group(), change = "purge", cutoff, "an operator deletes old records");
                 inbox.purge_with(purge.clone(), |so_far| part(so_far.removed)).await?
             };
             counts.push((inbox.group().as_str(), count));
@@ -79,7 +96,7 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
     for (group, records) in progress.run(work).await? {
         let what = if options.dry_run { "would be deleted" } else { "deleted" };
         session.print(
-            &json!({"group": group, "records": records, "deleted": !options.dry_run}),
+            &json!({"group": group, "records": records, "deleted": !options.dry_run, "older_than": age, "cutoff": cutoff}),
             &format!("{}: {} {what}", clean(group), count(records, "record")),
         )?;
     }
@@ -87,7 +104,7 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
 }
 
 pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &OneMessage) -> Result<()> {
-    let name = clean(&id.text);
+    let (id, name) = (&session.resolve(id).await?, clean(&id.text));
     let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(id.id).await?.is_some());
     let Some(inbox) = session.inbox_with(id, is_known).await? else {
         return Err(Failure::not_found(format!("no group has processed the message {name}")));
@@ -99,6 +116,7 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &O
         ));
     }
     let group = inbox.group().as_str();
+    tracing::info!(%group, change = "forget", message_ids = ?[id.id.as_uuid()], "an operator deleted a record");
     session.print(
         &json!({"id": id.id.to_string(), "group": group, "result": "forgotten"}),
         &format!(

@@ -318,8 +318,9 @@ fn retry_reports_the_outcome() {
 fn discarding_all_needs_confirmation(store: &Store) {
     store.park("billing", vec![dead("a", "x"), dead("b", "x")]);
     store.run(["pending", "discard", "--all"]).fails(2, "needs --yes");
+    let text = store.run(["pending", "discard", "--all", "--yes"]).success();
     assert_eq!(
-        store.run(["pending", "discard", "--all", "--yes"]).success(),
+        text.split_once("To undo it").unwrap().0,
         "billing: 2 messages discarded\n\
          `inbox pending retry ID` undoes this. `inbox pending list --discarded` lists the ids.\n"
     );
@@ -335,18 +336,30 @@ fn purge_deletes_only_old_records(store: &Store) {
         assert_eq!(text, "Nothing to do: this store deletes old records by itself.\n");
         return;
     }
+    let purge = |options: &str, age: &str| {
+        let text = store.shell(&format!("purge --older-than {options}")).success();
+        assert!(
+            text.starts_with(&format!("Records older than {age}, from before 2")),
+            "{text}"
+        );
+        text.split_once('\n').unwrap().1.to_owned()
+    };
     assert_eq!(
-        store.run(["purge", "--older-than", "30d"]).success(),
+        purge("30D", "30 days"),
         "billing: 0 records deleted\nmail: 0 records deleted\n"
     );
     assert_eq!(
-        store.run(["purge", "--older-than", "1ms", "--dry-run"]).success(),
+        purge("1ms --dry-run", "1 millisecond"),
         "billing: 2 records would be deleted\nmail: 1 record would be deleted\n"
     );
     let purged = store
         .run(["purge", "--older-than", "1ms", "--group", "billing", "--json"])
         .json();
-    assert_eq!(purged, [json!({"group": "billing", "records": 2, "deleted": true})]);
+    let cutoff = purged[0]["cutoff"].as_str().unwrap();
+    assert_eq!(
+        purged,
+        [json!({"group": "billing", "records": 2, "deleted": true, "older_than": "1 millisecond", "cutoff": cutoff})]
+    );
     store
         .run(["purge", "--older-than", "0s"])
         .fails(2, "would be processed again");

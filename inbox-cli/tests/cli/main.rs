@@ -2,9 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod bulk;
 mod commands;
 mod errors;
 mod exec;
+mod frozen;
+mod repair;
+mod search;
 mod store;
 mod terminal;
 mod upgrade;

@@ -91,6 +91,33 @@ impl Store {
         Ran::new(self.inbox(arguments).output().unwrap())
     }
 
+    /// Runs `inbox` with arguments as a user types them into a shell.
+    pub(crate) fn shell(&self, arguments: &str) -> Ran {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!(r#""$0" {arguments}"#), env!("CARGO_BIN_EXE_inbox")]);
+        shell
+            .env("INBOX_STORE", &self.url)
+            .env("INBOX_TABLE", &self.table)
+            .env_remove("INBOX_LOG");
+        Ran::new(shell.current_dir(&self.folder).output().unwrap())
+    }
+
+    /// Returns the ids that `pending list` prints with these options, separated by spaces.
+    pub(crate) fn listed(&self, options: &str) -> String {
+        let messages = self.shell(&format!("pending list --json {options}")).json();
+        let ids: Vec<&str> = messages
+            .iter()
+            .map(|message| message["message_id"].as_str().unwrap())
+            .collect();
+        ids.join(" ")
+    }
+
+    /// Turns the waiting messages into dead letters.
+    pub(crate) fn let_waiting_die(&self) {
+        self.shell("pending discard --waiting --all --yes").success();
+        self.shell("pending restore --all").success();
+    }
+
     /// Writes records of processed messages.
     pub(crate) fn process(&self, group: &str, ids: &[&str]) {
         let ids = ids.iter().map(|id| (MessageId::new(id).unwrap(), None));
@@ -177,7 +204,13 @@ pub(crate) fn dead(id: &str, error: &str) -> PendingMessage {
 /// Returns a command that runs `inbox`.
 pub(crate) fn inbox(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_inbox"));
-    for variable in ["INBOX_STORE", "INBOX_TABLE", "INBOX_UI_PASSWORD", "NO_COLOR"] {
+    for variable in [
+        "INBOX_STORE",
+        "INBOX_TABLE",
+        "INBOX_LOG",
+        "INBOX_UI_PASSWORD",
+        "NO_COLOR",
+    ] {
         command.env_remove(variable);
     }
     command.args(arguments).stdin(Stdio::null());

@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use inbox::PendingState;
 use inbox::sqlite::rusqlite::Connection;
 use inbox_test_servers::Redis;
 use rustix::process::{Pid, Signal, kill_process};
@@ -12,7 +13,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 use serde_json::Value;
 
-use crate::store::{Ran, Store, dead};
+use crate::store::{Ran, Store, dead, failed};
 
 /// A terminal with 80 columns that runs a program.
 struct Terminal {
@@ -87,6 +88,46 @@ fn discarding_asks_for_confirmation() {
         terminal.side.write_all(answer.as_bytes()).unwrap();
         let (ended, output) = terminal.finish();
         assert!(ended == Some(code) && output.contains(result), "{ended:?} {output}");
+    }
+}
+
+#[test]
+fn messages_that_die_during_the_question_are_not_discarded() {
+    let store = Store::sqlite();
+    store.park(
+        "billing",
+        vec![
+            failed("older", PendingState::Waiting, "x"),
+            dead("a", "x"),
+            dead("b", "x"),
+        ],
+    );
+    let mut terminal = Terminal::run(&mut store.inbox(["pending", "discard", "--all"]));
+    terminal.wait_for("[y/N]");
+    store.let_waiting_die();
+    store.park("billing", vec![dead("newer", "x")]);
+    terminal.side.write_all(b"y\n").unwrap();
+    assert_eq!(terminal.finish().0, Some(0));
+    assert_eq!(store.listed("--dead"), "older newer");
+}
+
+#[test]
+fn purging_young_records_asks_for_confirmation() {
+    let store = Store::sqlite();
+    store.process("billing", &["a"]);
+    let make_older = format!("UPDATE {} SET processed_at = processed_at - 3600000", store.table);
+    Connection::open(store.path("inbox.db"))
+        .unwrap()
+        .execute_batch(&make_older)
+        .unwrap();
+    let purge = |age| Terminal::run(&mut store.inbox(["purge", "--older-than", age]));
+    assert!(purge("6months").finish().1.contains("0 records deleted"));
+    for (answer, result) in [("\n", "nothing was deleted"), ("y\n", "1 record deleted")] {
+        let mut terminal = purge("6m");
+        let question = terminal.wait_for("[y/N]");
+        assert!(question.contains("older than 6 minutes, from before 2"), "{question}");
+        terminal.side.write_all(answer.as_bytes()).unwrap();
+        assert!(terminal.finish().1.contains(result));
     }
 }
 

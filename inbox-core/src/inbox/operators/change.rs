@@ -83,10 +83,7 @@ impl<S: Pending> Inbox<S> {
 
     async fn apply_batch(&self, change: PendingChange, batch: &[Selected]) -> Result<Selection> {
         let mut batch = batch.to_vec();
-        batch.retain(|selected| {
-            let could_repeat = change == PendingChange::Retry && selected.may_have_effects;
-            change.starts_from(selected.revision.state) && !could_repeat
-        });
+        batch.retain(|selected| selected.allows(change));
         let revisions: Vec<Revision> = batch.iter().map(|selected| selected.revision).collect();
         let answers = self.store.change_batch(self.group(), change, &revisions).await?;
         let changed = batch.into_iter().zip(answers).filter_map(|(mut selected, is_changed)| {

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::{Error, ErrorKind, MessageId, PendingMessage, Result, Revision, to_ticks};
+use crate::{Error, ErrorKind, MessageId, PendingChange, PendingMessage, Result, Revision, to_ticks};
 
 /// A fixed list of distinct pending messages of one group, as they were when they were selected. It needs about 60 bytes
 /// per message.
@@ -32,6 +32,11 @@ impl Selected {
         }
     }
 
+    pub(super) fn allows(&self, change: PendingChange) -> bool {
+        let could_repeat = change == PendingChange::Retry && self.may_have_effects;
+        change.starts_from(self.revision.state) && !could_repeat
+    }
+
     pub(super) fn snapshot(&self) -> Snapshot {
         let mut hasher = DefaultHasher::new();
         self.revision.id.hash(&mut hasher);
@@ -56,6 +61,11 @@ impl Selection {
     /// Returns the ids of the messages.
     pub fn ids(&self) -> Vec<MessageId> {
         self.0.iter().map(|selected| selected.revision.id).collect()
+    }
+
+    /// Counts the messages that this change applies to, unless something else changes them first.
+    pub fn count_for(&self, change: PendingChange) -> usize {
+        self.0.iter().filter(|selected| selected.allows(change)).count()
     }
 
     /// Counts the messages that a retry leaves out, because they [may have effects](PendingMessage::may_have_effects).

@@ -1,7 +1,10 @@
 //! Opens the store that a URL names. Errors contain neither the URL nor its password.
 
+mod location;
+mod time_limit;
+
 use std::fmt::Display;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use inbox::mysql::MySqlInbox;
@@ -9,81 +12,18 @@ use inbox::postgres::PostgresInbox;
 use inbox::redis::{RedisInbox, Servers, Shards, redis};
 use inbox::sqlite::{SqliteInbox, SqliteTable};
 use inbox::{Error, ErrorKind};
+use sqlx::Connection;
 use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlPool, MySqlPoolOptions};
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions};
-use sqlx::{ConnectOptions, Connection};
-use url::Url;
 
+pub(crate) use self::location::Location;
+pub(crate) use self::time_limit::TimeLimited;
 use crate::failure::{Failure, Result, code};
 
 /// How long to wait for a connection.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-const EXAMPLES: &str = "use postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH or redis://HOST";
-
-/// Where a store is.
-pub(crate) enum Location {
-    Postgres(Box<PgConnectOptions>),
-    MySql(Box<MySqlConnectOptions>),
-    Sqlite(PathBuf),
-    Redis(Box<Servers>),
-}
-
 impl Location {
-    pub(crate) fn parse(url: Option<&str>) -> Result<Self> {
-        let url = url.unwrap_or_default();
-        if url.is_empty() {
-            return Err(Failure::usage(format!(
-                "no store is given; set INBOX_STORE or --store; {EXAMPLES}"
-            )));
-        }
-        if let Some(path) = url.strip_prefix("sqlite:") {
-            // Other tools write `sqlite://PATH`.
-            let path = path.strip_prefix("//").unwrap_or(path);
-            return match path {
-                "" => Err(Failure::usage(
-                    "the path of the SQLite database is missing; use sqlite:PATH",
-                )),
-                ":memory:" => Err(Failure::usage(
-                    "a database in memory has no messages of other programs; use a file",
-                )),
-                path => Ok(Self::Sqlite(path.into())),
-            };
-        }
-        let invalid = |why: &dyn Display| Failure::usage(format!("the URL of the store is invalid: {why}; {EXAMPLES}"));
-        match url
-            .split([':', '+'])
-            .next()
-            .unwrap_or_default()
-            .trim()
-            .to_lowercase()
-            .as_str()
-        {
-            "redis" | "rediss" | "valkey" | "valkeys" => {
-                return Ok(Self::Redis(Box::new(url.parse().map_err(|error| invalid(&error))?)));
-            }
-            "postgres" | "postgresql" | "mysql" | "mariadb" if has_several_hosts(url) => {
-                return Err(Failure::usage(
-                    "the URL names several hosts, but this command connects to one; give the address of the primary, \
-                     or of a proxy that follows it, such as HAProxy",
-                ));
-            }
-            _ => {}
-        }
-        let url = Url::parse(url).map_err(|error| invalid(&error))?;
-        match url.scheme() {
-            "postgres" | "postgresql" => {
-                let options = PgConnectOptions::from_url(&url).map_err(|error| invalid(&error))?;
-                Ok(Self::Postgres(Box::new(options.application_name("inbox"))))
-            }
-            "mysql" | "mariadb" => {
-                let options = MySqlConnectOptions::from_url(&url).map_err(|error| invalid(&error))?;
-                Ok(Self::MySql(Box::new(options)))
-            }
-            _ => Err(invalid(&"this kind of store is unknown")),
-        }
-    }
-
     /// Returns the SQL that creates the tables. Does not connect.
     pub(crate) fn setup_sql(&self, table: Option<&str>) -> Result<String> {
         Ok(match self {
@@ -95,15 +35,6 @@ impl Location {
             Self::Redis(_) => "-- Redis has no tables.\n".into(),
         })
     }
-}
-
-/// Recognizes `SCHEME://A,B/DATABASE` and `?host=A,B`.
-fn has_several_hosts(url: &str) -> bool {
-    let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    let authority = address.split('/').nth(2).unwrap_or_default();
-    let hosts = authority.rsplit('@').take(1);
-    let parameters = query.split('&').filter_map(|parameter| parameter.strip_prefix("host="));
-    hosts.chain(parameters).any(|hosts| hosts.contains(','))
 }
 
 pub(crate) async fn open_postgres(options: PgConnectOptions, table: Option<&str>) -> Result<PostgresInbox> {
@@ -199,30 +130,4 @@ fn unreachable(what: &str, address: &str, cause: &dyn Display) -> Failure {
         code::FAILED,
         format!("could not connect to {what} at {address}: {cause}; check the URL, and that the server is running"),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn several_hosts_are_accepted_or_explained() {
-        for url in [
-            "postgres://127.0.0.1:1,127.0.0.1:2/db",
-            "postgresql:///db?host=a,b",
-            "mysql://u:p@a,b/db",
-        ] {
-            assert!(
-                Location::parse(Some(url)).is_err_and(|failure| failure.message.contains("proxy")),
-                "{url}"
-            );
-        }
-        for url in [
-            "postgres://u:p,q@a/db,1",
-            "redis+cluster://a:1,b:2",
-            "valkey+sentinel://a,b/main",
-        ] {
-            assert!(Location::parse(Some(url)).is_ok(), "{url}");
-        }
-    }
 }

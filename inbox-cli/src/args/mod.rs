@@ -2,16 +2,22 @@
 
 #![allow(clippy::doc_markdown, reason = "the comments are the help, which is plain text")]
 
+mod pending;
+mod values;
+
 use std::env;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
-use inbox::{ConsumerGroup, MessageId};
+use inbox::ConsumerGroup;
+
+pub(crate) use self::pending::{Choice, Discard, Export, Filter, List, Pending, Repair, Retry};
+pub(crate) use self::values::Id;
+use self::values::{address, age, seconds};
 
 /// See what happened to your messages, and retry those that failed.
 #[derive(Parser)]
@@ -31,6 +37,7 @@ What you need most:
   inbox stats                      Is anything stuck? A dead letter needs your help
   inbox show order-17              Was order 17 processed? If not, why?
   inbox pending list --by-error    Why did messages fail?
+  inbox pending list --text 1042   Which failed message contains this order number?
   inbox pending retry --all        After you have fixed the cause: process them again
   inbox ui                         The same in a browser
 
@@ -39,7 +46,7 @@ Words:
   waiting      The message failed, or waits for an earlier one. The consumer will try it by itself
   running      The consumer is processing a message that it has stored, such as a retry
   dead letter  The message failed too often. Nobody tries again until you retry it
-  discarded    Somebody decided not to process the message. `inbox pending retry ID` undoes this
+  discarded    Somebody decided not to process the message. `inbox pending restore` undoes this
   leased       `inbox exec`, or a consumer that uses leases, is working or was interrupted
   ID           The id that the producer gave the message, or the UUID that this program
                prints. Write an ID that begins with a hyphen after `--`
@@ -76,6 +83,14 @@ pub(crate) struct Global {
     /// Print JSON, one object per line
     #[arg(long, global = true)]
     pub(crate) json: bool,
+
+    /// How long to wait for each answer of the store
+    #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = seconds)]
+    pub(crate) timeout: Duration,
+
+    /// Append a line for each change to this file, or `-` for standard error [default: INBOX_LOG]
+    #[arg(long, global = true, value_name = "PATH")]
+    log: Option<PathBuf>,
 }
 
 // The parser could read these variables too, but would then show `--store` as a required option in its messages.
@@ -86,6 +101,11 @@ impl Global {
 
     pub(crate) fn table(&self) -> Option<String> {
         self.table.clone().or_else(|| env::var("INBOX_TABLE").ok())
+    }
+
+    pub(crate) fn log(&self) -> Option<PathBuf> {
+        let variable = env::var_os("INBOX_LOG").filter(|path| !path.is_empty());
+        self.log.clone().or(variable.map(PathBuf::from))
     }
 }
 
@@ -99,7 +119,7 @@ pub(crate) enum Command {
     #[command(after_help = SHOW)]
     Show(Show),
 
-    /// List, retry or discard messages that failed
+    /// Find, export, retry, repair or discard messages that failed
     #[command(subcommand)]
     Pending(Pending),
 
@@ -157,6 +177,8 @@ const SHOW: &str = "\
 Says for each group whether it has processed the message, will try again, or has given up,
 and why. The payload is only stored until the message is processed.
 
+For an HTTP request, write 'METHOD /PATH KEY' or 'METHOD /PATH KEY CALLER' as the ID.
+
 Exit codes: 0 if a group knows the message, 3 if none does.";
 
 const PURGE: &str = "\
@@ -200,120 +222,16 @@ pub(crate) struct Show {
     /// Print only the payload, unchanged
     #[arg(long, conflicts_with = "json")]
     pub(crate) payload: bool,
+
+    /// Print only the payload that the message had before `inbox pending repair`
+    #[arg(long, conflicts_with_all = ["json", "payload"])]
+    pub(crate) original_payload: bool,
 }
 
 #[derive(Args)]
 pub(crate) struct OneMessage {
     /// The message's id
     pub(crate) id: Id,
-}
-
-#[derive(Subcommand)]
-pub(crate) enum Pending {
-    /// List the messages that still need work, oldest first
-    List(List),
-
-    /// Process failed messages again, now
-    Retry(Retry),
-
-    /// Discard failed messages, so that they are no longer processed
-    Discard(Discard),
-}
-
-const LIST: &str = "\
-`inbox --help` explains the states.
-
-JSON: id, message_id (the producer's own text), group, state, attempts, error, subject,
-available_at, created_at. With --by-error: group, error, count, oldest";
-
-const RETRY: &str = "\
-The running consumers process the messages, and count their attempts from 1 again. This command
-waits for the results, for at most 5 seconds.
-
-JSON: group, result, count, and without --no-wait: processed, running, waiting, discarded, failed,
-error
-
-Exit codes: 0 if the messages will be processed, 1 if some have failed again, 3 if there is no
-such message.";
-
-const DISCARD: &str = "\
-If the messages are delivered again, they are skipped. `inbox pending retry ID` undoes this, until
-a purge deletes the messages.";
-
-#[derive(Args)]
-#[command(after_help = LIST)]
-#[allow(clippy::struct_excessive_bools, reason = "they are independent options")]
-pub(crate) struct List {
-    /// Only dead letters
-    #[arg(long, group = "state")]
-    pub(crate) dead: bool,
-
-    /// Only messages that wait for their next attempt
-    #[arg(long, group = "state")]
-    pub(crate) waiting: bool,
-
-    /// Only messages that are being processed
-    #[arg(long, group = "state")]
-    pub(crate) running: bool,
-
-    /// Only discarded messages
-    #[arg(long, group = "state")]
-    pub(crate) discarded: bool,
-
-    /// Count the dead letters by error. A `*` replaces ids and numbers
-    #[arg(long, conflicts_with_all = ["waiting", "running", "discarded"])]
-    pub(crate) by_error: bool,
-
-    /// Show at most N messages (or errors) of each group
-    #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) limit: u32,
-}
-
-#[derive(Args)]
-pub(crate) struct Selection {
-    /// The messages' ids
-    #[arg(value_name = "ID", required_unless_present_any = ["all", "error"], conflicts_with_all = ["all", "error"])]
-    pub(crate) ids: Vec<Id>,
-
-    /// All dead letters
-    #[arg(long)]
-    pub(crate) all: bool,
-
-    /// All dead letters whose error contains TEXT. You can copy it from `pending list --by-error`
-    #[arg(long, value_name = "TEXT", value_parser = not_blank)]
-    pub(crate) error: Option<String>,
-
-    /// With --all or --error: messages that wait for their next attempt, instead of dead letters
-    #[arg(long, conflicts_with = "ids")]
-    pub(crate) waiting: bool,
-}
-
-#[derive(Args)]
-#[command(after_help = RETRY, override_usage = "\
-inbox pending retry [OPTIONS] ID...
-       inbox pending retry [OPTIONS] --all
-       inbox pending retry [OPTIONS] --error TEXT")]
-pub(crate) struct Retry {
-    #[command(flatten)]
-    pub(crate) selection: Selection,
-
-    /// Do not wait for the results
-    #[arg(long)]
-    pub(crate) no_wait: bool,
-}
-
-#[derive(Args)]
-#[command(after_help = DISCARD, override_usage = "\
-inbox pending discard [OPTIONS] ID...
-       inbox pending discard [OPTIONS] --all
-       inbox pending discard [OPTIONS] --error TEXT")]
-pub(crate) struct Discard {
-    #[command(flatten)]
-    pub(crate) selection: Selection,
-
-    /// Do not ask for confirmation of --all and --error
-    #[arg(long)]
-    pub(crate) yes: bool,
 }
 
 #[cfg(unix)]
@@ -361,19 +279,23 @@ pub(crate) struct Exec {
     pub(crate) no_wait: bool,
 
     /// How long other machines wait if this one crashes. The command itself can take longer
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = lease)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = seconds)]
     pub(crate) lease: Duration,
 }
 
 #[derive(Args)]
 pub(crate) struct Purge {
-    /// The minimum age, such as `30d` or `12h`
+    /// The minimum age, such as `30d`, `12h` or `6months`. `6m` means minutes
     #[arg(long, value_name = "AGE", value_parser = age)]
     pub(crate) older_than: Duration,
 
     /// Only count the records, and delete nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
+
+    /// On a terminal, do not ask for confirmation of an age below 7 days
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Args)]
@@ -392,55 +314,4 @@ pub(crate) struct Ui {
     /// A file with the page's password. You can also set INBOX_UI_PASSWORD
     #[arg(long, value_name = "PATH")]
     pub(crate) password_file: Option<PathBuf>,
-}
-
-/// A message id, and the text that the user wrote.
-#[derive(Clone)]
-pub(crate) struct Id {
-    pub(crate) id: MessageId,
-    pub(crate) text: String,
-}
-
-impl FromStr for Id {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let id = MessageId::new(text).map_err(|_| "it is blank, or contains only zeros")?;
-        let text = text.to_owned();
-        Ok(Self { id, text })
-    }
-}
-
-fn not_blank(text: &str) -> Result<String, &'static str> {
-    // Every error contains the empty text.
-    let text = text.trim();
-    if text.is_empty() {
-        Err("it is blank")
-    } else {
-        Ok(text.to_owned())
-    }
-}
-
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
-    text.parse()
-        .map_err(|_| "write an IP address and a port, such as 127.0.0.1:8080")
-}
-
-fn age(text: &str) -> Result<Duration, String> {
-    let age = humantime::parse_duration(text).map_err(|error| format!("{error}; write an age such as 30d"))?;
-    if age.is_zero() {
-        return Err(
-            "this would delete all records, and messages that are delivered again would be processed again".into(),
-        );
-    }
-    Ok(age)
-}
-
-#[cfg(unix)]
-fn lease(text: &str) -> Result<Duration, String> {
-    let lease = humantime::parse_duration(text).map_err(|error| format!("{error}; write a duration such as 30s"))?;
-    if lease < Duration::from_secs(1) {
-        return Err("it must be at least 1s".into());
-    }
-    Ok(lease)
 }

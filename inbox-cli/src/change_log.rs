@@ -1,0 +1,41 @@
+//! Writes the log lines of changes, which are the events with the field `change`.
+
+use std::env;
+use std::fs::File;
+use std::path::Path;
+
+use tracing::span::EnteredSpan;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use tracing_subscriber::prelude::*;
+
+use crate::failure::{Failure, Result};
+
+/// The path that means standard error.
+pub(crate) const STDERR: &str = "-";
+
+/// Opens the log. Until the result is dropped, its lines name the user who runs this program.
+pub(crate) fn open(path: &Path) -> Result<EnteredSpan> {
+    let writer = if path == Path::new(STDERR) {
+        BoxMakeWriter::new(std::io::stderr)
+    } else {
+        let file = File::options().create(true).append(true).open(path);
+        let unusable = |error| Failure::usage(format!("could not open the log {}: {error}", path.display()));
+        BoxMakeWriter::new(file.map_err(unusable)?)
+    };
+    let is_change = filter_fn(|entry| {
+        entry.target().starts_with("inbox") && (entry.is_span() || entry.fields().field("change").is_some())
+    });
+    let lines = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_target(false)
+        .log_internal_errors(true);
+    tracing_subscriber::registry()
+        .with(is_change)
+        .with(lines.with_writer(writer))
+        .init();
+    let user = ["SUDO_USER", "USER", "USERNAME"]
+        .into_iter()
+        .find_map(|name| env::var(name).ok());
+    Ok(tracing::info_span!("inbox", user).entered())
+}

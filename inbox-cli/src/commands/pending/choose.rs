@@ -1,0 +1,168 @@
+//! Finds the messages that the arguments name. Changes nothing.
+
+use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, Selection, Snapshot};
+
+use crate::args::{Choice, Id};
+use crate::failure::{Failure, Result, code};
+use crate::session::{Session, Store, print};
+use crate::text::{clean, time};
+
+/// The messages to change in each group.
+pub(super) type Chosen<S> = Vec<(Inbox<S>, Selection)>;
+
+pub(super) fn total<S>(chosen: &Chosen<S>) -> u64 {
+    chosen.iter().map(|(_, selection)| selection.len() as u64).sum()
+}
+
+pub(super) fn snapshot<S>(chosen: &Chosen<S>) -> Snapshot {
+    let snapshots = chosen.iter().map(|(_, selection)| selection.snapshot());
+    snapshots.fold(Snapshot::default(), Snapshot::merge)
+}
+
+pub(super) async fn choose<S: Store>(
+    session: &Session<S>,
+    choice: &Choice,
+    change: PendingChange,
+) -> Result<Chosen<S>> {
+    let chosen = match &choice.ids[..] {
+        [] => by_filter(session, choice, change).await?,
+        ids => by_ids(session, ids, change).await?,
+    };
+    let Some(shown) = choice.shown else { return Ok(chosen) };
+    let chosen = chosen
+        .into_iter()
+        .map(|(inbox, selection)| (inbox, selection.up_to(shown)));
+    let chosen = chosen.filter(|(_, selection)| !selection.is_empty()).collect();
+    if snapshot(&chosen) != shown {
+        return Err(Failure::new(
+            code::FAILED,
+            "nothing was changed, because these are no longer the messages that were shown; replace --shown by \
+             --dry-run to see them, or leave it out to change all that match",
+        ));
+    }
+    Ok(chosen)
+}
+
+async fn by_ids<S: Store>(session: &Session<S>, ids: &[Id], change: PendingChange) -> Result<Chosen<S>> {
+    let mut messages = Vec::new();
+    for id in ids {
+        messages.push(find_for(session, id, change).await?.1);
+    }
+    // The oldest first, so that retried messages of an ordering key do not overtake each other.
+    messages.sort_by_key(|pending| (pending.group.clone(), pending.created_at, pending.message.id));
+    messages.dedup_by_key(|pending| pending.key());
+    let groups = messages.chunk_by(|a, b| a.group == b.group);
+    groups
+        .map(|messages| {
+            Ok((
+                session.inbox.for_group(messages[0].group.clone())?,
+                messages.iter().collect(),
+            ))
+        })
+        .collect()
+}
+
+async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: PendingChange) -> Result<Chosen<S>> {
+    let filter = choice.filter.or_states(match change {
+        PendingChange::Retry | PendingChange::Discard => &[PendingState::Dead],
+        PendingChange::Restore => &[PendingState::Discarded],
+    });
+    let state = filter.states[0];
+    if !change.starts_from(state) {
+        return Err(Failure::usage(format!(
+            "a {} cannot be {}",
+            noun(state),
+            change.past_tense()
+        )));
+    }
+    let mut chosen = Chosen::new();
+    for inbox in session.inboxes().await? {
+        let selection = inbox.select(&filter).await?;
+        if !selection.is_empty() {
+            chosen.push((inbox, selection));
+        }
+    }
+    if chosen.is_empty() {
+        explain_nothing(session, filter, state).await?;
+    }
+    Ok(chosen)
+}
+
+/// Says that no message matches. With a condition, this is a failure, because it may be misspelled.
+async fn explain_nothing<S: Store>(session: &Session<S>, mut filter: PendingFilter, state: PendingState) -> Result<()> {
+    let (what, all) = (noun(state), PendingFilter::new().state(state));
+    if filter == all {
+        return if session.json {
+            Ok(())
+        } else {
+            print(format!("There are no {what}s.\n"))
+        };
+    }
+    let problem = match &filter.error {
+        Some(error) if filter == all.error(error) => format!("no {what} has this error"),
+        _ => format!("no {what} meets this condition"),
+    };
+    let mut waiting = 0;
+    if state == PendingState::Dead {
+        filter.states = vec![PendingState::Waiting];
+        for inbox in session.inboxes().await? {
+            waiting += inbox.count_matching(&filter).await?;
+        }
+    }
+    let hint = "the consumer tries again by itself, or use --waiting";
+    Err(Failure::not_found(match waiting {
+        0 => format!(
+            "{problem}; `inbox pending list --{}` shows the messages",
+            state.as_str()
+        ),
+        1 => format!("{problem}, but 1 message waits with it; {hint}"),
+        count => format!("{problem}, but {count} messages wait with it; {hint}"),
+    }))
+}
+
+fn noun(state: PendingState) -> String {
+    match state {
+        PendingState::Dead => "dead letter".into(),
+        state => format!("{} message", state.as_str()),
+    }
+}
+
+/// Finds a message to which `change` applies, or which already has the state after it.
+pub(super) async fn find_for<S: Store>(
+    session: &Session<S>,
+    id: &Id,
+    change: PendingChange,
+) -> Result<(Inbox<S>, PendingMessage)> {
+    let (inbox, pending) = find(session, id, "changed").await?;
+    let reason = match pending.state {
+        state if change.starts_from(state) || state == change.result() => return Ok((inbox, pending)),
+        PendingState::Running | PendingState::Leased => {
+            "a consumer is processing it, or the broker still has it".into()
+        }
+        state => format!("it is a {}", noun(state)),
+    };
+    let problem = format!("the message {} was not changed, because {reason}", clean(&id.text));
+    Err(Failure::new(code::FAILED, problem))
+}
+
+/// Finds the only group in which a message is pending. `done` completes the sentence "nothing was ..".
+pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, done: &str) -> Result<(Inbox<S>, PendingMessage)> {
+    let (id, name) = (&session.resolve(id).await?, clean(&id.text));
+    let is_pending = async |inbox: &Inbox<S>| Ok(inbox.find_pending(id.id).await?.is_some());
+    if let Some(inbox) = session.inbox_with(id, is_pending).await?
+        && let Some(pending) = inbox.find_pending(id.id).await?
+    {
+        return Ok((inbox, pending));
+    }
+    for inbox in session.inboxes().await? {
+        if let Some(record) = inbox.find(id.id).await? {
+            let at = record.processed_at.map(|at| format!(" at {}", time(at)));
+            return Err(Failure::not_found(format!(
+                "nothing was {done}, because {} has already processed the message {name}{}",
+                clean(inbox.group().as_str()),
+                at.unwrap_or_default()
+            )));
+        }
+    }
+    Err(session.unknown(id).await?)
+}

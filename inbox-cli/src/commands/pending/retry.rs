@@ -1,0 +1,144 @@
+//! `inbox pending retry` and `repair`
+
+use std::fs::File;
+use std::io::{self, Read, stdin};
+use std::path::Path;
+use std::time::Duration;
+
+use inbox::{PendingChange, RetryOutcome, Selection, input};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::change::{apply, dry_run, report};
+use super::choose::{Chosen, choose, find_for};
+use crate::args::{Repair, Retry};
+use crate::failure::{Failure, Result, code};
+use crate::interrupts::Interrupts;
+use crate::session::{Session, Store, note};
+use crate::text::{clean, count};
+
+/// How long to wait for the results of a retry. Consumers look for due messages twice a second.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+pub(crate) async fn retry<S: Store>(session: &Session<S>, options: &Retry) -> Result<()> {
+    let change = PendingChange::Retry;
+    let mut chosen = choose(session, &options.choice, change).await?;
+    if options.effects_checked {
+        chosen = chosen
+            .into_iter()
+            .map(|(inbox, selection)| (inbox, selection.effects_checked()))
+            .collect();
+    }
+    let held_back = chosen
+        .iter()
+        .map(|(_, selection)| selection.may_have_effects() as u64)
+        .sum();
+    if held_back > 0 {
+        note(&held_back_text(held_back));
+    }
+    if options.choice.dry_run {
+        return dry_run(session, &chosen, change).await;
+    }
+    let retried = apply(&chosen, change).await?;
+    report_outcome(session, &retried, change.past_tense(), options.no_wait).await?;
+    if held_back > 0 {
+        return Err(Failure::silent(code::FAILED));
+    }
+    Ok(())
+}
+
+fn held_back_text(messages: u64) -> String {
+    format!(
+        "holding back {} whose effects may be stored, and would be repeated; ask the developers to complete them by \
+         hand, or, if none is stored, retry with --effects-checked",
+        count(messages, "message")
+    )
+}
+
+pub(super) async fn repair<S: Store>(session: &Session<S>, options: &Repair) -> Result<()> {
+    let path = &options.payload;
+    let payload = read_payload(path)
+        .map_err(|error| Failure::usage(format!("could not read the payload in {}: {error}", path.display())))?;
+    let (inbox, pending) = find_for(session, &options.id, PendingChange::Retry).await?;
+    if pending.may_have_effects() {
+        return Err(Failure::new(code::FAILED, held_back_text(1)));
+    }
+    // Compared with the original, so that a wrong repair can always be taken back.
+    input::check_payload(&payload, pending.original_payload().unwrap_or(&pending.message.payload))?;
+    let chosen = vec![(inbox.clone(), Selection::from_iter([&pending]))];
+    if options.dry_run {
+        return report(session, &chosen, "would be repaired");
+    }
+    if !inbox.repair(&pending, payload).await? {
+        let problem = "nothing was changed, because the message has just run or changed; look at it with `inbox show`";
+        return Err(Failure::new(code::FAILED, problem));
+    }
+    report_outcome(session, &chosen, "repaired", options.no_wait).await
+}
+
+/// Reads at most one byte more than a payload can have.
+fn read_payload(path: &Path) -> io::Result<Vec<u8>> {
+    let source: Box<dyn Read> = if path == Path::new("-") {
+        Box::new(stdin())
+    } else {
+        Box::new(File::open(path)?)
+    };
+    let mut payload = Vec::new();
+    source.take(input::MAX_PAYLOAD as u64 + 1).read_to_end(&mut payload)?;
+    Ok(payload)
+}
+
+async fn report_outcome<S: Store>(
+    session: &Session<S>,
+    retried: &Chosen<S>,
+    result: &str,
+    no_wait: bool,
+) -> Result<()> {
+    if no_wait {
+        return report(session, retried, result);
+    }
+    // Before the first line, so that no Ctrl-C after it is missed.
+    let interrupts = Interrupts::new()?;
+    if !session.json {
+        report(session, retried, result)?;
+    }
+    let outcomes = follow(retried, interrupts).await?;
+    for ((inbox, selection), outcome) in retried.iter().zip(&outcomes) {
+        if selection.is_empty() && !session.json {
+            continue;
+        }
+        let group = inbox.group().as_str();
+        let mut text = format!("{}: {}", clean(group), clean(&outcome.to_string()));
+        if outcome.waiting > 0 && outcome.processed + outcome.running + outcome.failed == 0 {
+            text += "; is a consumer of this group running?";
+        }
+        let json = json!({
+            "group": group, "result": result, "count": selection.len(), "processed": outcome.processed,
+            "running": outcome.running, "waiting": outcome.waiting, "discarded": outcome.discarded,
+            "failed": outcome.failed, "error": outcome.error,
+        });
+        session.print(&json, &text)?;
+    }
+    if outcomes.iter().any(|outcome| outcome.failed > 0) {
+        return Err(Failure::silent(code::FAILED));
+    }
+    Ok(())
+}
+
+/// Waits until the retried messages are processed or have failed again. After Ctrl-C, returns what is known.
+async fn follow<S: Store>(retried: &Chosen<S>, mut interrupts: Interrupts) -> Result<Vec<RetryOutcome>> {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let mut outcomes = Vec::new();
+        for (inbox, selection) in retried {
+            outcomes.push(inbox.retry_outcome(&selection.ids()).await?);
+        }
+        if !outcomes.iter().any(RetryOutcome::is_open) || Instant::now() >= end {
+            return Ok(outcomes);
+        }
+        tokio::select! {
+            () = sleep(PATIENCE / 20) => {}
+            _ = interrupts.next() => return Ok(outcomes),
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Pending messages as rows of a table, and as JSON.
+
+use std::time::SystemTime;
+
+use inbox::{PendingMessage, PendingState};
+use serde::Serialize;
+
+use crate::session::name;
+use crate::text::{age, clean, duration, fit, hide_if_empty, table, time};
+
+pub(super) const HEADINGS: [&str; 6] = ["ID", "GROUP", "STATE", "AGE", "NEXT", "ERROR"];
+
+/// A pending message in JSON.
+#[derive(Serialize)]
+pub(crate) struct Json<'a> {
+    id: String,
+    /// The producer's own text, if it is known.
+    message_id: Option<&'a str>,
+    group: &'a str,
+    state: &'a str,
+    attempts: u32,
+    error: &'a str,
+    subject: &'a str,
+    available_at: Option<String>,
+    created_at: String,
+}
+
+impl<'a> From<&'a PendingMessage> for Json<'a> {
+    fn from(pending: &'a PendingMessage) -> Self {
+        let message = &pending.message;
+        Self {
+            id: message.id.to_string(),
+            message_id: Some(message.original_id.as_str()).filter(|id| !id.is_empty()),
+            group: pending.group.as_str(),
+            state: pending.state.as_str(),
+            attempts: message.attempt,
+            error: &pending.error,
+            subject: &message.subject,
+            available_at: pending.available_at.map(time),
+            created_at: time(pending.created_at),
+        }
+    }
+}
+
+pub(super) fn table_of(messages: &[PendingMessage]) -> String {
+    let mut rows = vec![HEADINGS.map(str::to_owned).to_vec()];
+    rows.extend(messages.iter().map(row));
+    // Only waiting messages have a next attempt.
+    hide_if_empty(&mut rows, 4, "-");
+    fit(&table(&rows))
+}
+
+pub(super) fn row(message: &PendingMessage) -> Vec<String> {
+    let next = match message.available_at {
+        Some(at) if message.state == PendingState::Waiting => at
+            .duration_since(SystemTime::now())
+            .map_or_else(|_| "now".into(), duration),
+        _ => "-".into(),
+    };
+    vec![
+        name(message),
+        clean(message.group.as_str()),
+        message.state.as_str().into(),
+        age(message.created_at),
+        next,
+        clean(message.error.lines().next().unwrap_or_default()),
+    ]
+}

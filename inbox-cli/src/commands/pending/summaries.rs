@@ -1,0 +1,100 @@
+//! `inbox pending list --by-error` and `--blocked`
+
+use inbox::{ConsumerGroup, ErrorCount, PendingFilter, PendingState};
+use serde_json::json;
+
+use super::rows::{HEADINGS, Json, row};
+use crate::args::List;
+use crate::failure::Result;
+use crate::session::{Session, Store, flag, note, print, print_json};
+use crate::text::{age, clean, count, exact_time, fit, table, time};
+
+pub(super) async fn by_error<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
+    let filter = options.filter.or_states(&[PendingState::Dead]);
+    let mut rows = vec![["COUNT", "OLDEST", "GROUP", "ERROR"].map(str::to_owned).to_vec()];
+    let (mut hint, mut left_out) = (None, 0);
+    for inbox in session.inboxes().await? {
+        let (group, errors) = (
+            inbox.group().as_str(),
+            inbox.group_errors(&filter, options.limit as usize).await?,
+        );
+        left_out += errors.left_out;
+        for error in &errors.groups {
+            let (pattern, count, oldest) = (&error.pattern, error.count, error.oldest);
+            if session.json {
+                let shown = error.snapshot.to_string();
+                print_json(
+                    &json!({"group": group, "error": pattern, "count": count, "oldest": time(oldest), "shown": shown}),
+                )?;
+            }
+            rows.push(vec![count.to_string(), age(oldest), clean(group), clean(pattern)]);
+            hint = hint.or_else(|| retry_hint(inbox.group(), &filter, error));
+        }
+    }
+    match (rows.len(), &filter.states[..]) {
+        _ if session.json => {}
+        (1, [PendingState::Dead]) => print("No dead letters.\n")?,
+        (1, _) => print("No messages.\n")?,
+        _ => print(table(&rows) + &hint.unwrap_or_default())?,
+    }
+    if left_out > 0 {
+        note(&format!(
+            "not shown: {} with other errors; use --limit",
+            count(left_out, "message")
+        ));
+    }
+    Ok(())
+}
+
+/// Suggests the command that retries exactly the dead letters of one row, if that can help.
+fn retry_hint(group: &ConsumerGroup, filter: &PendingFilter, error: &ErrorCount) -> Option<String> {
+    if error.is_poison() || error.pattern.trim().is_empty() || filter.states != [PendingState::Dead] {
+        return None;
+    }
+    let options = [
+        ("group", Some(group.as_str().into())),
+        ("error-group", Some(error.pattern.clone())),
+        ("error", filter.error.clone()),
+        ("text", filter.text.clone()),
+        ("subject", filter.subject.clone()),
+        ("ordering-key", filter.ordering_key.clone()),
+        ("since", filter.since.map(exact_time)),
+        ("shown", Some(error.snapshot.to_string())),
+    ];
+    let options: Vec<String> = options
+        .into_iter()
+        .filter_map(|(name, value)| Some(flag(name, &value?)))
+        .collect();
+    Some(format!(
+        "To process one kind again: inbox pending retry {}\n",
+        options.join(" ")
+    ))
+}
+
+pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
+    let key = options.filter.conditions.ordering_key.as_deref();
+    let headings = ["ORDERING KEY", "BEHIND", "BLOCKED BY"].iter().chain(&HEADINGS[1..]);
+    let (mut rows, mut is_cut) = (vec![headings.map(ToString::to_string).collect()], false);
+    for inbox in session.inboxes().await? {
+        let keys = inbox.blocked(key, options.limit.saturating_add(1)).await?;
+        is_cut |= keys.len() > options.limit as usize;
+        for key in keys.iter().take(options.limit as usize) {
+            if session.json {
+                let mut json = json!(Json::from(&key.first));
+                json["ordering_key"] = json!(key.ordering_key);
+                json["behind"] = json!(key.behind);
+                print_json(&json)?;
+            }
+            rows.push([vec![clean(&key.ordering_key), key.behind.to_string()], row(&key.first)].concat());
+        }
+    }
+    match rows.len() {
+        _ if session.json => {}
+        1 => print("No ordering key is blocked.\n")?,
+        _ => print(fit(&table(&rows)))?,
+    }
+    if is_cut {
+        note("there are more blocked keys; use --limit");
+    }
+    Ok(())
+}

@@ -1,0 +1,20 @@
+//! Asks before a change that may be a mistake.
+
+use std::io::{IsTerminal, stderr, stdin};
+
+use crate::failure::{Failure, Result, code};
+
+pub(crate) fn can_ask() -> bool {
+    stdin().is_terminal() && stderr().is_terminal()
+}
+
+/// Fails with the message `otherwise` unless the answer is yes.
+pub(crate) fn ask(question: &str, otherwise: &str) -> Result<()> {
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    stdin().read_line(&mut answer)?;
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::new(code::FAILED, otherwise)),
+    }
+}

@@ -1,0 +1,118 @@
+//! Changes of many messages.
+
+use inbox::{MessageId, PendingMessage, PendingState};
+
+use crate::on_each_store;
+use crate::store::{Store, dead, failed};
+
+on_each_store! { discard_is_undone_exactly }
+
+/// Returns what follows `start` in the last line.
+fn suggestion<'a>(output: &'a str, start: &str) -> &'a str {
+    output.lines().last().unwrap().split_once(start).unwrap().1
+}
+
+#[test]
+fn suggested_command_retries_exactly_its_row() {
+    let store = Store::sqlite();
+    let product = |id, number| dead(id, &format!("-ERR no such product {number}"));
+    store.park("billing", vec![product("a", 1), product("b", 10), product("c", 11)]);
+    store.park("mail", vec![product("d", 1)]);
+    let list = store
+        .shell("pending list --by-error --since 1h --text product")
+        .success();
+    store.park("billing", vec![product("later", 1)]);
+    store
+        .shell(&format!("{} --no-wait", suggestion(&list, "inbox ")))
+        .success();
+    assert_eq!(store.listed("--waiting"), "a");
+}
+
+#[test]
+fn dry_run_names_exactly_its_messages() {
+    let store = Store::sqlite();
+    store.park(
+        "billing",
+        vec![failed("older", PendingState::Waiting, "x"), dead("a", "x")],
+    );
+    store.park("mail", vec![dead("b", "x")]);
+    let dry_run = || {
+        let text = store.shell("discard --all --dry-run").success();
+        assert!(text.contains("mail: 1 message would be discarded"), "{text}");
+        format!("discard --all {}", suggestion(&text, "--dry-run by "))
+    };
+    let outdated = dry_run();
+    store.let_waiting_die();
+    store
+        .shell(&outdated)
+        .fails(1, "no longer the messages that were shown");
+    let current = dry_run();
+    assert_eq!(store.listed("--discarded"), "");
+    store.park("billing", vec![dead("later", "x")]);
+    store.shell(&current).success();
+    assert_eq!(store.listed("--dead"), "later");
+}
+
+fn discard_is_undone_exactly(store: &Store) {
+    store.park("billing", vec![dead("before", "x"), dead("after", "y")]);
+    // Enough for a batch that is longer than the lists of MySQL.
+    let ids: Vec<String> = (0..220).map(|number| format!("order-{number}")).collect();
+    store.park("billing", ids.iter().map(|id| dead(id, "x")).collect());
+    store.shell("discard before").success();
+    let text = store.shell("discard --error x --yes --log changes.log").success();
+    store.shell("discard after").success();
+    assert_eq!(
+        store.shell(suggestion(&text, "inbox ")).success(),
+        "billing: 220 messages restored\n"
+    );
+    assert_eq!(store.listed("--discarded"), "before after");
+    assert_eq!(store.shell("pending count --dead").success(), "billing: 220 messages\n");
+
+    let log = std::fs::read_to_string(store.path("changes.log")).unwrap();
+    assert!(
+        log.lines()
+            .all(|line| line.contains(r#"group=billing change="discard""#)),
+        "{log}"
+    );
+    for id in ids {
+        assert_eq!(log.matches(&MessageId::new(id).unwrap().to_string()).count(), 1);
+    }
+}
+
+#[test]
+fn messages_that_may_have_effects_are_held_back() {
+    let store = Store::sqlite();
+    store.park(
+        "billing",
+        vec![dead("a", "x"), dead("partial", PendingMessage::CHECK_EFFECTS)],
+    );
+    for command in [
+        "retry --all --no-wait",
+        "retry partial",
+        "pending repair partial --payload -",
+    ] {
+        store
+            .shell(command)
+            .fails(1, "holding back 1 message whose effects may be stored");
+    }
+    assert_eq!(store.listed("--dead"), "partial");
+    store.shell("retry partial --effects-checked --no-wait").success();
+    assert_eq!(store.listed("--dead"), "");
+}
+
+#[test]
+fn unclear_changes_are_refused() {
+    let store = Store::sqlite();
+    store.park("billing", vec![dead("a", "x")]);
+    for (command, problem) in [
+        ("retry", "required"),
+        ("retry --dead", "required"),
+        ("retry a --text b", "cannot be used with"),
+        ("retry --text ''", "it is blank"),
+        ("retry --all --running", "a running message cannot be retried"),
+        ("retry --all --log missing/changes.log", "could not open the log"),
+    ] {
+        store.shell(command).fails(2, problem);
+    }
+    assert_eq!(store.listed("--dead"), "a");
+}

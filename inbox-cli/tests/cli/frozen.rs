@@ -1,0 +1,99 @@
+//! Servers that stop answering in the middle of a command.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use url::Url;
+
+use crate::store::{Store, dead};
+
+/// Returns the URL of a proxy that passes on no more requests, on any connection, once one contains `text`.
+fn freezing_at(text: &str, url: &str) -> String {
+    let (mut url, text) = (Url::parse(url).unwrap(), text.to_owned());
+    let server = url.socket_addrs(|| None).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    url.set_host(Some("127.0.0.1")).unwrap();
+    url.set_port(Some(listener.local_addr().unwrap().port())).unwrap();
+    // The proxy cannot read encrypted requests.
+    if !url.scheme().starts_with("redis") {
+        url.set_query(Some(if url.scheme() == "mysql" {
+            "ssl-mode=disabled"
+        } else {
+            "sslmode=disable"
+        }));
+    }
+    let is_frozen = Arc::new(AtomicBool::new(false));
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let mut server = TcpStream::connect(&server[..]).unwrap();
+            let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            thread::spawn(move || io::copy(&mut from, &mut to));
+            let (is_frozen, text) = (is_frozen.clone(), text.clone());
+            thread::spawn(move || {
+                let mut request = vec![0; 65_536];
+                while let Ok(length @ 1..) = client.read(&mut request) {
+                    is_frozen.fetch_or(
+                        String::from_utf8_lossy(&request[..length]).contains(&text),
+                        Ordering::SeqCst,
+                    );
+                    if !is_frozen.load(Ordering::SeqCst) {
+                        server.write_all(&request[..length])?;
+                    }
+                }
+                server.shutdown(Shutdown::Both)
+            });
+        }
+    });
+    url.into()
+}
+
+/// Runs commands at the same time. Each has a text at which the server freezes, and an exit code.
+fn expect_ends(store: &Store, commands: &[(&str, &str, i32)]) {
+    thread::scope(|scope| {
+        for &(command, text, code) in commands {
+            scope.spawn(move || {
+                let ran = store.shell(&format!(
+                    "--timeout 1s --store '{}' {command}",
+                    freezing_at(text, &store.url)
+                ));
+                assert_eq!(ran.code, Some(code), "{command}: {ran:?}");
+                // Redis has a time limit of its own, which can end first on a busy machine.
+                assert!(
+                    ran.stderr.contains("no answer within") || store.is_redis(),
+                    "{command}: {ran:?}"
+                );
+            });
+        }
+    });
+}
+
+#[test]
+fn every_command_ends_if_the_server_freezes() {
+    let store = Store::postgres();
+    store.park("billing", vec![dead("a", "x")]);
+    let table = store.table.as_str();
+    let commands = [
+        ("stats", "billing", 1),
+        ("show a", "billing", 1),
+        ("pending export", "billing", 1),
+        ("retry --all", "UPDATE", 1),
+        ("forget a", "DELETE", 1),
+        ("purge --older-than 30d", "DELETE", 1),
+        ("exec job true", table, 125),
+        ("check", table, 1),
+        ("setup --table frozen", "pg_advisory", 1),
+    ];
+    expect_ends(&store, &commands);
+}
+
+#[test]
+fn a_change_ends_if_mysql_or_redis_freezes() {
+    for (store, text) in [(Store::mysql(), "UPDATE"), (Store::redis(), "created-dead")] {
+        store.park("billing", vec![dead("a", "x")]);
+        expect_ends(&store, &[("retry --all", text, 1)]);
+        assert_eq!(store.listed("--dead"), "a");
+    }
+}

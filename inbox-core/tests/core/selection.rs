@@ -1,0 +1,156 @@
+//! Searching, grouping, changing and repairing pending messages.
+
+use std::time::Duration;
+
+use inbox_core::PendingChange::{Discard, Restore, Retry};
+use inbox_core::PendingState::{Dead, Waiting};
+use inbox_core::{
+    Error, Inbox, MemoryInbox, Message, Outcome, Pending, PendingFilter, PendingMessage, PendingState, Transactions,
+};
+
+use crate::store::id;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn inbox() -> Inbox<MemoryInbox> {
+    Inbox::new(MemoryInbox::new(), "billing").unwrap()
+}
+
+fn dead() -> PendingFilter {
+    PendingFilter::new().state(Dead)
+}
+
+/// Parks a message for each error, which is also its id.
+async fn park(inbox: &Inbox<MemoryInbox>, state: PendingState, errors: impl IntoIterator<Item = impl Into<String>>) {
+    let mut tx = inbox.store().begin().await.unwrap();
+    for error in errors.into_iter().map(Into::into) {
+        assert!(inbox.try_claim(&mut tx, id(&error)).await.unwrap().is_new());
+        let mut pending = PendingMessage::new(inbox.group().clone(), Message::new(id(&error), "original"), state);
+        pending.error = error;
+        inbox.store().park(&mut tx, &pending, Duration::ZERO).await.unwrap();
+    }
+    inbox.store().commit(tx).await.unwrap();
+    inbox.store().advance_clock(MINUTE);
+}
+
+async fn take(inbox: &Inbox<MemoryInbox>) -> PendingMessage {
+    inbox.store().take(inbox.group(), 1, MINUTE).await.unwrap().remove(0)
+}
+
+async fn let_one_die(inbox: &Inbox<MemoryInbox>, error: &str) {
+    let taken = take(inbox).await;
+    assert!(
+        inbox
+            .store()
+            .fail(&taken.key(), taken.message.token, error, None)
+            .await
+            .unwrap()
+    );
+}
+
+#[tokio::test]
+async fn change_applies_only_to_what_was_shown() {
+    let inbox = inbox();
+    park(&inbox, Waiting, ["older"]).await;
+    park(&inbox, Dead, ["a", "b", "c"]).await;
+    let shown = inbox.select(&dead()).await.unwrap();
+    let snapshot = shown.snapshot().to_string().parse().unwrap();
+    let again = async || inbox.select(&dead()).await.unwrap().as_shown(snapshot);
+    park(&inbox, Dead, (0..25).map(|number| number.to_string())).await;
+    assert_eq!(again().await.as_ref(), Some(&shown));
+    let_one_die(&inbox, "x").await;
+    assert_eq!(again().await, None);
+
+    let mut progress = Vec::new();
+    let discarded = inbox
+        .apply(Discard, &shown, |ids| progress.extend_from_slice(ids))
+        .await
+        .unwrap();
+    assert_eq!(progress, ["a", "b", "c"].map(id));
+    assert_eq!(inbox.count_matching(&dead()).await.unwrap(), 26);
+    assert_eq!(inbox.apply(Restore, &discarded, |_| {}).await.unwrap(), shown);
+}
+
+#[tokio::test]
+async fn message_that_may_have_effects_is_not_retried() {
+    let inbox = inbox();
+    park(&inbox, Dead, ["a"]).await;
+    let before = inbox.select(&dead()).await.unwrap();
+    assert_eq!(inbox.apply(Retry, &before, |_| {}).await.unwrap().len(), 1);
+    let_one_die(&inbox, PendingMessage::CHECK_EFFECTS).await;
+    let after = inbox.select(&dead()).await.unwrap();
+    for selection in [&before, &after] {
+        assert!(inbox.apply(Retry, selection, |_| {}).await.unwrap().is_empty());
+    }
+    let pending = inbox.find_pending(id("a")).await.unwrap().unwrap();
+    assert!(inbox.repair(&pending, "new".into()).await.is_err());
+    assert_eq!(
+        inbox
+            .apply(Retry, &after.effects_checked(), |_| {})
+            .await
+            .unwrap()
+            .len(),
+        1
+    );
+}
+
+#[tokio::test]
+async fn repaired_message_runs_once() {
+    let (inbox, id) = (inbox(), id("a"));
+    park(&inbox, Dead, ["a"]).await;
+    let listed = inbox.search(&dead(), None, 1).await.unwrap().remove(0);
+    assert!(inbox.repair(&listed, "new".into()).await.unwrap());
+    let taken = take(&inbox).await;
+    assert_eq!(
+        (&taken.message.payload[..], taken.original_payload()),
+        (&b"new"[..], Some(&b"original"[..]))
+    );
+    let running = inbox.find_pending(id).await.unwrap().unwrap();
+    assert!(!inbox.repair(&running, "again".into()).await.unwrap());
+
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox
+        .store()
+        .settle(&mut tx, &taken.key(), taken.message.token)
+        .await
+        .unwrap();
+    inbox.store().commit(tx).await.unwrap();
+    assert!(!inbox.repair(&listed, "again".into()).await.unwrap());
+    let redelivery = inbox.process(id, async |_| Ok::<_, Error>(())).await;
+    assert!(matches!(redelivery, Ok(Outcome::Duplicate(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_a_search_continue_each_other() {
+    let inbox = inbox();
+    park(&inbox, Dead, (0..1_100).map(|number| format!("error {number}"))).await;
+    let mut expected = inbox.list_pending(Dead, None, u32::MAX).await.unwrap();
+    expected.retain(|pending| pending.error.starts_with("error 10"));
+    for filter in [dead().text("ERROR 10"), dead().error("error 10")] {
+        let mut found = Vec::new();
+        for _ in 0..6 {
+            found.extend(inbox.search(&filter, found.last(), 20).await.unwrap());
+        }
+        assert_eq!(found, expected);
+    }
+}
+
+#[tokio::test]
+async fn frequent_error_is_found_among_more_groups_than_are_kept() {
+    let inbox = inbox();
+    let mailbox = |number| format!("mailbox {number}@example.com: service unavailable");
+    park(&inbox, Dead, (0..1).map(mailbox)).await;
+    park(
+        &inbox,
+        Dead,
+        (0..5_100).map(|number| format!("row {} seat {}", number / 100, number % 100)),
+    )
+    .await;
+    park(&inbox, Dead, (1..10).map(mailbox)).await;
+    let errors = inbox.group_errors(&dead(), 1).await.unwrap();
+    let largest = &errors.groups[0];
+    assert_eq!(
+        (&*largest.pattern, largest.count, errors.left_out),
+        ("mailbox *: service unavailable", 10, 5_100)
+    );
+}
