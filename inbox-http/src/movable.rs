@@ -63,6 +63,12 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().enqueue(tx, message, delay).await
     }
 
+    fn limit_statements(&self, tx: &mut Self::Tx, limit: Duration) {
+        if let Some(tx) = tx {
+            self.0.store().limit_statements(tx, limit);
+        }
+    }
+
     async fn ready(&self) -> Result<()> {
         self.0.store().ready().await
     }

@@ -205,6 +205,7 @@ pub(super) async fn handle<S: Transactions, T, A: Application<S::Tx, Prepared = 
         };
         let messages: Vec<&Message> = call.iter().map(|job| job.message()).collect();
         let prepared: Vec<&T> = call.iter().filter_map(|job| job.prepared.as_ref()).collect();
+        inbox.store().limit_statements(tx, options.handler_timeout);
         let _time = meter::time(inbox.group(), "handle");
         if let Err(error) = guarded(
             options.handler_timeout,

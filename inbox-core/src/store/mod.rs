@@ -208,6 +208,14 @@ pub trait Transactions: InboxStore {
     /// - Driver errors. The database then rolls back when the connection is closed.
     async fn rollback(&self, tx: Self::Tx) -> Result<()>;
 
+    /// Makes the statements of a handler in `tx` fail if they are still running after `limit` from now.
+    ///
+    /// The inbox calls this before a handler. Only a store whose statements block their thread needs it, because a
+    /// timeout cannot cancel those. The default implementation does nothing.
+    fn limit_statements(&self, tx: &mut Self::Tx, limit: Duration) {
+        let _ = (tx, limit);
+    }
+
     /// Checks what a claim that is rolled back does not show: that the data has the current
     /// [schema version](crate::SchemaVersion), and that the database accepts writes.
     ///

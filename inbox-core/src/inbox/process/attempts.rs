@@ -43,6 +43,10 @@ impl Deadline {
         self.limit(call, "the store did not answer", advice).await
     }
 
+    pub(crate) fn time_left(self) -> Duration {
+        self.at.saturating_duration_since(Instant::now())
+    }
+
     pub(crate) fn has_passed(self) -> bool {
         self.at <= Instant::now()
     }
@@ -106,7 +110,7 @@ impl<'g> Attempts<'g> {
         if error.kind() == ErrorKind::OutcomeUnknown {
             self.unknown = Some(error.clone());
         }
-        let time_left = self.deadline.at.saturating_duration_since(Instant::now());
+        let time_left = self.deadline.time_left();
         let pause = if error.is_retryable() { self.pauses.next() } else { None };
         let Some(pause) = pause.filter(|pause| *pause < time_left) else {
             failure.error = self.explain(failure.error);

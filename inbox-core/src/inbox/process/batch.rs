@@ -219,6 +219,7 @@ impl<S: Transactions> Inbox<S> {
         } else {
             let new_messages: Vec<&M> = new.iter().map(|position| &messages[*position]).collect();
             let mut failed = Vec::new();
+            self.store.limit_statements(&mut tx, deadline.time_left());
             let run = async {
                 let _time = meter::time(self.group(), "handle");
                 handler(&mut tx, &new_messages).await.map_err(|error| {

@@ -86,6 +86,7 @@ impl<S: Transactions> Inbox<S> {
         let (mut tx, mut claims) = self.begin(&[delivery], deadline).await?;
         match claims.remove(0) {
             Ok(Claim::New) => {
+                self.store.limit_statements(&mut tx, deadline.time_left());
                 let run = async {
                     let _time = meter::time(self.group(), "handle");
                     handler(&mut tx).await.map_err(|error| self.handler_error(error))

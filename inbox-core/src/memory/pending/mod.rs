@@ -45,6 +45,11 @@ impl Row {
         self.locked_by.is_none() && self.message.available_at.is_some_and(|at| at <= now)
     }
 
+    /// Returns `true` if the message has a lease that lasts, or is being settled. No holder has the token 0.
+    fn is_in_use(&self, now: SystemTime) -> bool {
+        self.is_held() && self.message.message.token != 0 && !self.is_due(now)
+    }
+
     /// Returns `true` if later messages with this ordering key must wait for this one.
     fn blocks(&self, group: &ConsumerGroup, key: &str) -> bool {
         self.is_active() && self.message.group == *group && self.message.ordering_key.as_deref() == Some(key)
@@ -154,7 +159,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         let mut state = self.shared.lock();
         let now = state.now();
         let mut queues = state.queues(group);
-        queues.retain(|queue| queue[0].is_due(now));
+        queues.retain(|queue| queue[0].is_due(now) && !queue.iter().any(|row| row.is_in_use(now)));
         queues.sort_by_key(|queue| (queue[0].message.available_at, queue[0].position));
         // An interrupted message may have crashed its process, so it runs alone.
         let due: Vec<Key> = if let Some(interrupted) = queues.iter().find(|queue| queue[0].is_held()) {
@@ -166,6 +171,13 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             });
             runs.take(take.limit as usize).map(|row| row.message.key()).collect()
         };
+        let chosen = queues
+            .iter()
+            .filter(|queue| queue.len() > 1 && due.contains(&queue[0].message.key()));
+        let expired = chosen.flatten().filter(|row| row.is_held());
+        for key in expired.map(|row| row.message.key()).collect::<Vec<_>>() {
+            state.pending.entry(key).and_modify(|row| row.message.message.token = 0);
+        }
         Ok(due.iter().filter_map(|key| state.lease(key, take.lease)).collect())
     }
 

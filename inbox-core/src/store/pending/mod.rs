@@ -38,7 +38,8 @@ use crate::{
 ///    greater.
 /// 3. **Only the holder.** [`settle`](Self::settle), [`renew`](Self::renew), [`fail`](Self::fail) and
 ///    [`release`](Self::release) change nothing if their token is not the message's current one. An expired lease stays
-///    valid until someone else leases the message. `fail` and `release` invalidate the lease.
+///    valid until someone else leases the message, or another one with its ordering key. `fail` and `release`
+///    invalidate the lease.
 /// 4. **The record stays.** [`Upkeep::purge`](crate::Upkeep::purge) and [`Upkeep::forget`](crate::Upkeep::forget) skip
 ///    the records of pending messages. Otherwise, a redelivery would be new, and the message would be processed twice.
 ///    They delete [discarded](PendingState::Discarded) messages with their records.
@@ -73,6 +74,9 @@ pub trait Pending: InboxStore {
     ///
     /// Of the messages with the same ordering key, only the one that was parked first can be returned. Dead letters and
     /// discarded messages do not block their key.
+    ///
+    /// A late commit or a retry can put a message in front of running ones. It is not returned while one of them has an
+    /// unexpired lease or is being [settled](Self::settle). When it is returned, their expired leases become invalid.
     ///
     /// # Errors
     ///
