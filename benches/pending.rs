@@ -33,6 +33,9 @@ struct Arguments {
     /// The size of the large backlog.
     #[arg(long, default_value_t = 100_000)]
     large: u32,
+    /// Statements for each connection to SQLite, to try other settings.
+    #[arg(long, default_value = "")]
+    pragmas: String,
     /// `cargo bench` passes this.
     #[arg(long, hide = true)]
     bench: bool,
@@ -56,12 +59,22 @@ enum Shape {
 
 #[tokio::main]
 async fn main() -> Result {
-    let Arguments { stores, large, .. } = Arguments::parse();
+    let Arguments {
+        stores, large, pragmas, ..
+    } = Arguments::parse();
     let folder = tempfile::tempdir()?;
     for store in stores {
         println!("{store:?}: time to take, settle and park a message, in batches of {BATCH}");
         match store {
-            Store::Sqlite => compare(large, async |name| SqliteInbox::open(folder.path().join(name)).await).await?,
+            Store::Sqlite => {
+                compare(large, async |name| {
+                    let pragmas = pragmas.clone();
+                    let builder =
+                        SqliteInbox::builder().on_connect(move |connection| connection.execute_batch(&pragmas));
+                    builder.open(folder.path().join(name)).await
+                })
+                .await?;
+            }
             Store::Postgres => {
                 let pool = sqlx::PgPool::connect(&postgres_url()).await?;
                 compare(large, async |name| {

@@ -3,7 +3,6 @@
 use inbox_core::{Claim, ConsumerGroup, Delivery, InboxStore, Key, Result, async_trait};
 
 use crate::error;
-use crate::tx::Write;
 use crate::{SqliteInbox, SqliteTx};
 
 #[async_trait]
@@ -21,9 +20,6 @@ impl InboxStore for SqliteInbox {
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
         let claims = self.table.claim(tx, group, deliveries)?;
-        if let Some(new) = claims.iter().position(Claim::is_new) {
-            tx.note(|| Write::Claimed(Key::new(group.clone(), deliveries[new].id())));
-        }
         // A commit also checks this, but a duplicate is acknowledged without a commit.
         if claims.iter().any(Claim::is_duplicate) {
             self.files.ensure_in_place()?;

@@ -8,6 +8,7 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Key, Record, 
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OptionalExtension, Transaction};
 
+use crate::hooks::Hooks;
 use crate::{Builder, SqliteInbox, SqliteTable, error, table};
 
 impl Builder {
@@ -29,7 +30,7 @@ impl Builder {
                 return Err(Error::new(ErrorKind::InvalidInput, message));
             }
             let _ = connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0);
-            Ok(self.build(table, self.make_durable(connection, WHAT)?, None))
+            Ok(self.build(table, self.make_durable(connection, WHAT)?, Hooks::default(), None))
         })
         .await
     }

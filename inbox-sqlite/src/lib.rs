@@ -47,6 +47,8 @@ mod claim;
 mod deprecated;
 mod error;
 mod files;
+mod hooks;
+mod park;
 mod pending;
 mod renewals;
 mod row;

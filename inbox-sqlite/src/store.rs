@@ -6,13 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Error, ErrorKind, Pending, Result, Transactions, async_trait, blocking};
+use inbox_core::{Enqueued, Error, ErrorKind, Pending, PendingMessage, Result, Transactions, async_trait, blocking};
 use rusqlite::Connection;
 use rusqlite::limits::Limit;
 use tokio::sync::Mutex;
 
 use crate::error;
 use crate::files::Files;
+use crate::hooks::Hooks;
 use crate::renewals::Renewals;
 use crate::table::{DEFAULT_NAME, SqliteTable};
 use crate::tx::{Session, SqliteTx};
@@ -153,11 +154,15 @@ impl Transactions for SqliteInbox {
 
     async fn commit(&self, tx: SqliteTx) -> Result<()> {
         self.files.ensure_in_place()?;
-        tx.commit(&self.table).await
+        tx.commit().await
     }
 
     async fn rollback(&self, tx: SqliteTx) -> Result<()> {
-        tx.rollback(&self.table)
+        tx.rollback()
+    }
+
+    fn limit_statements(&self, tx: &mut SqliteTx, limit: Duration) {
+        tx.limit_statements(limit);
     }
 
     async fn ready(&self) -> Result<()> {
@@ -177,6 +182,10 @@ impl Transactions for SqliteInbox {
 
     fn pending(&self) -> Option<&dyn Pending<Tx = SqliteTx>> {
         Some(self)
+    }
+
+    async fn enqueue(&self, tx: &mut SqliteTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        self.table.enqueue(tx, message, delay)
     }
 }
 
@@ -238,26 +247,33 @@ impl Builder {
         let path = path.as_ref().to_owned();
         blocking(move || {
             let table = SqliteTable::new(self.table.clone())?;
-            let writer = self.connect(&path)?;
+            let hooks = Hooks::default();
+            let writer = self.connect(&path, &hooks)?;
             let reader = if Files::of(&writer).is_in_memory() {
                 None
             } else {
-                Some(self.connect(&path)?)
+                Some(self.connect(&path, &Hooks::default())?)
             };
-            Ok(self.build(table, writer, reader))
+            Ok(self.build(table, writer, hooks, reader))
         })
         .await
     }
 
     /// Creates the store. Without a `reader`, it reads on the connection for writing.
-    pub(crate) fn build(&self, table: SqliteTable, writer: Connection, reader: Option<Connection>) -> SqliteInbox {
+    pub(crate) fn build(
+        &self,
+        table: SqliteTable,
+        writer: Connection,
+        hooks: Hooks,
+        reader: Option<Connection>,
+    ) -> SqliteInbox {
         let files = Arc::new(Files::of(&writer));
         let renewals = Arc::new(Renewals::new(table.sql.pending.renew.clone()));
-        let session = |connection| Arc::new(Mutex::new(Session::new(connection, Arc::clone(&renewals))));
-        let writer = session(writer);
+        let session = |connection, hooks| Arc::new(Mutex::new(Session::new(connection, hooks, Arc::clone(&renewals))));
+        let writer = session(writer, hooks);
         SqliteInbox {
             table: Arc::new(table),
-            reader: reader.map_or_else(|| Arc::clone(&writer), session),
+            reader: reader.map_or_else(|| Arc::clone(&writer), |reader| session(reader, Hooks::default())),
             writer,
             renewals,
             files,
@@ -265,11 +281,12 @@ impl Builder {
         }
     }
 
-    fn connect(&self, path: &Path) -> Result<Connection> {
+    fn connect(&self, path: &Path, hooks: &Hooks) -> Result<Connection> {
         let what = format!("open the database {}", path.display());
-        let connection = Connection::open(path).map_err(|error| error::of_statement(&what, error))?;
+        let mut connection = Connection::open(path).map_err(|error| error::of_statement(&what, error))?;
         let _ = connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0);
         connection.set_prepared_statement_cache_capacity(64); // also for the handlers' statements
+        hooks.watch_deadline(&mut connection); // first, so that the application's own progress handler stays
         (self.on_connect)(&connection)
             .map_err(|error| Error::new(ErrorKind::Store, format!("on_connect failed: {error}")).with_source(error))?;
         self.make_durable(connection, &what)

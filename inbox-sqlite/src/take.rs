@@ -1,7 +1,9 @@
 //! Chooses due messages and leases them, without reading those that have to wait.
 
+use std::collections::HashMap;
+
 use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Take};
-use rusqlite::{Connection, Result, params};
+use rusqlite::{Connection, Result, Row, params};
 
 use crate::SqliteTable;
 use crate::row::{millis, new_token, query, read_with_content};
@@ -10,6 +12,13 @@ use crate::row::{millis, new_token, query, read_with_content};
 struct Head {
     position: i64,
     ordering_key: Option<String>,
+}
+
+/// A running message with a valid lease.
+struct Leased {
+    position: i64,
+    /// Whether the lease has not expired.
+    lasts: bool,
 }
 
 impl SqliteTable {
@@ -41,18 +50,40 @@ impl SqliteTable {
         Ok(taken)
     }
 
+    fn leases_by_key(&self, tx: &Connection, group: &ConsumerGroup) -> Result<HashMap<String, Vec<Leased>>> {
+        let mut leases: HashMap<_, Vec<_>> = HashMap::new();
+        let read = |row: &Row<'_>| row.try_into();
+        for (key, position, lasts) in query(tx, &self.sql.take.leases, [group.as_str()], read)? {
+            leases.entry(key).or_default().push(Leased { position, lasts });
+        }
+        Ok(leases)
+    }
+
+    /// Returns due heads whose key nobody has, and revokes the expired leases of these keys. A retry can put a head in
+    /// front of running messages.
     fn due_heads(&self, tx: &Connection, group: &ConsumerGroup, state: PendingState, limit: u32) -> Result<Vec<Head>> {
-        query(
-            tx,
-            &self.sql.take.due_heads,
-            (group.as_str(), state.as_str(), limit),
-            |row| {
-                Ok(Head {
-                    position: row.get(0)?,
-                    ordering_key: row.get(1)?,
-                })
-            },
-        )
+        let mut leases = self.leases_by_key(tx, group)?;
+        let mut statement = tx.prepare_cached(&self.sql.take.due_heads)?;
+        let mut rows = statement.query([group.as_str(), state.as_str()])?;
+        let mut heads = Vec::new();
+        while heads.len() < limit as usize {
+            let Some(row) = rows.next()? else { break };
+            let head = Head {
+                position: row.get(0)?,
+                ordering_key: row.get(1)?,
+            };
+            let rivals = head.ordering_key.as_ref().and_then(|key| leases.remove(key));
+            let mut rivals = rivals.unwrap_or_default();
+            rivals.retain(|rival| rival.position != head.position);
+            if rivals.iter().any(|rival| rival.lasts) {
+                continue;
+            }
+            for rival in rivals {
+                tx.prepare_cached(&self.sql.take.revoke)?.execute([rival.position])?;
+            }
+            heads.push(head);
+        }
+        Ok(heads)
     }
 
     /// Returns the positions of waiting messages. Heads are preferred, because different keys can run in parallel.

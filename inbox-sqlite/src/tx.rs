@@ -1,92 +1,36 @@
-//! [`SqliteTx`], an open transaction, and the hooks that notice if a handler ends it.
+//! [`SqliteTx`], an open transaction.
 
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{EarlyEnd, Key, Result, blocking};
+use inbox_core::{EarlyEnd, Result, blocking};
 use rusqlite::Connection;
 use tokio::sync::OwnedMutexGuard;
 
+use crate::error;
+use crate::hooks::{Hooks, State};
 use crate::renewals::{Deferred, Renewals};
-use crate::{SqliteTable, error};
 
 /// A connection, and what SQLite's hooks have reported since the current transaction began.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) connection: Connection,
-    hooks: Arc<Hooks>,
+    hooks: Hooks,
     renewals: Arc<Renewals>,
     /// The renewals of the transaction that is ending, until they are committed.
     unwritten: Deferred,
-    first_write: Option<Write>,
     last_commit: Duration,
 }
 
-/// A change that shows whether a handler's `COMMIT` succeeded. SQLite calls its hook before it writes to the disk.
-#[derive(Debug)]
-pub(crate) enum Write {
-    Claimed(Key),
-    Settled(Key, i64),
-}
-
-/// What has happened to the current transaction.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum State {
-    #[default]
-    Open,
-    RolledBack,
-    /// After a rollback, the handler tried to commit more. That would have stored effects without their record.
-    CommitRefused,
-    Committed,
-}
-
-#[derive(Debug, Default)]
-struct Hooks(Mutex<State>);
-
-impl Hooks {
-    fn update(&self, next: impl FnOnce(State) -> State) -> State {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *state = next(*state);
-        *state
-    }
-
-    fn state(&self) -> State {
-        self.update(|state| state)
-    }
-
-    /// Returns whether SQLite must roll back instead.
-    fn on_commit(&self) -> bool {
-        let state = self.update(|state| match state {
-            State::Open => State::Committed,
-            State::RolledBack => State::CommitRefused,
-            other => other,
-        });
-        state == State::CommitRefused
-    }
-
-    fn on_rollback(&self) {
-        self.update(|state| match state {
-            State::Open => State::RolledBack,
-            other => other,
-        });
-    }
-}
-
 impl Session {
-    pub(crate) fn new(mut connection: Connection, renewals: Arc<Renewals>) -> Self {
-        let hooks = Arc::new(Hooks::default());
-        let (commits, rollbacks) = (Arc::clone(&hooks), Arc::clone(&hooks));
-        // Some versions of rusqlite need `&mut`. The calls only fail on connections that rusqlite did not open.
-        let hooked = &mut connection;
-        let _ = hooked.commit_hook(Some(move || commits.on_commit()));
-        let _ = hooked.rollback_hook(Some(move || rollbacks.on_rollback()));
+    pub(crate) fn new(mut connection: Connection, hooks: Hooks, renewals: Arc<Renewals>) -> Self {
+        hooks.watch_ends(&mut connection);
         Self {
             connection,
             hooks,
             renewals,
             unwritten: Deferred::new(),
-            first_write: None,
             last_commit: Duration::MAX,
         }
     }
@@ -95,8 +39,8 @@ impl Session {
 /// An open transaction of a [`SqliteInbox`](crate::SqliteInbox). Dropping it rolls it back.
 ///
 /// The transaction dereferences to a [`rusqlite::Connection`], through which handlers write their changes. Handlers may
-/// run `SAVEPOINT` statements, but not `COMMIT` or `ROLLBACK`. If a handler runs one of these, the inbox returns an
-/// error.
+/// run `SAVEPOINT` statements, but not `COMMIT` or `ROLLBACK`. If a handler runs one of these, nothing is stored,
+/// and the inbox returns an error.
 ///
 /// The transaction holds the database's only write lock, so do slow work, such as calling another service, before it
 /// begins.
@@ -122,16 +66,15 @@ impl SqliteTx {
         self.busy_timeout(Duration::ZERO)?;
         // In a deferred transaction, writing fails if another connection has written in the meantime.
         self.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
-        self.0.hooks.update(|_| State::Open);
+        self.0.hooks.open();
         Ok(())
     }
 
     /// Commits the transaction. Does this on the current thread if the disk is fast, because switching threads takes up
     /// to half a millisecond.
-    pub(crate) async fn commit(self, table: &SqliteTable) -> Result<()> {
-        if let Some(end) = self.early_end(table) {
-            return Err(error::ended().with_early_end(end));
-        }
+    pub(crate) async fn commit(self) -> Result<()> {
+        self.ensure_not_ended()?;
+        self.0.hooks.close();
         if self.0.last_commit < Duration::from_millis(5) {
             self.commit_here()
         } else {
@@ -152,39 +95,25 @@ impl SqliteTx {
         Ok(())
     }
 
-    /// Rolls back the transaction. Fails if the handler has already committed, because those changes can no longer be
-    /// rolled back.
-    pub(crate) fn rollback(self, table: &SqliteTable) -> Result<()> {
-        // Dropping `self` rolls back the rest.
-        match self.early_end(table) {
-            // After some errors, SQLite rolls back by itself. That is an ordinary failure.
-            Some(end) if self.0.hooks.state() != State::RolledBack => Err(error::ended().with_early_end(end)),
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns what is stored if the transaction has already ended.
-    fn early_end(&self, table: &SqliteTable) -> Option<EarlyEnd> {
+    /// Rolls back the transaction by dropping it. Fails if the handler tried to commit, because SQLite's error does not
+    /// explain the refusal.
+    pub(crate) fn rollback(self) -> Result<()> {
         match self.0.hooks.state() {
-            State::Open if !self.is_autocommit() => None,
-            State::Open | State::RolledBack | State::CommitRefused => Some(EarlyEnd::RolledBack),
-            State::Committed if !self.has_first_write(table) => Some(EarlyEnd::RolledBack),
-            State::Committed if self.is_autocommit() => Some(EarlyEnd::Committed),
-            State::Committed => Some(EarlyEnd::PartlyCommitted),
+            // After some errors, SQLite rolls back by itself. That is an ordinary failure.
+            State::RolledBack => Ok(()),
+            _ => self.ensure_not_ended(),
         }
     }
 
-    /// Remembers a change, unless this transaction has already made one.
-    pub(crate) fn note(&mut self, write: impl FnOnce() -> Write) {
-        self.0.first_write.get_or_insert_with(write);
+    fn ensure_not_ended(&self) -> Result<()> {
+        if self.0.hooks.state() == State::Open && !self.is_autocommit() {
+            return Ok(());
+        }
+        Err(error::ended().with_early_end(EarlyEnd::RolledBack))
     }
 
-    fn has_first_write(&self, table: &SqliteTable) -> bool {
-        match &self.0.first_write {
-            None => true,
-            Some(Write::Claimed(key)) => table.record(self, key.group(), key.id()).is_ok(),
-            Some(Write::Settled(key, token)) => matches!(table.is_held(self, key, *token), Ok(false)),
-        }
+    pub(crate) fn limit_statements(&self, limit: Duration) {
+        self.0.hooks.set_deadline(Instant::now().checked_add(limit));
     }
 
     fn write_renewals(&self) -> rusqlite::Result<()> {
@@ -197,6 +126,7 @@ impl SqliteTx {
     /// Rolls back, and then commits only the renewals.
     fn commit_renewals(&self) -> rusqlite::Result<()> {
         self.begin()?;
+        self.0.hooks.close();
         self.write_renewals()?;
         self.execute_batch("COMMIT")
     }
@@ -212,7 +142,7 @@ impl Deref for SqliteTx {
 
 impl Drop for SqliteTx {
     fn drop(&mut self) {
-        self.0.first_write = None;
+        self.0.hooks.close();
         let deferred = self.0.renewals.close();
         self.0.unwritten.extend(deferred);
         if !self.0.unwritten.is_empty() {

@@ -15,7 +15,6 @@ use crate::error;
 use crate::renewals::Held;
 use crate::row::{millis, new_token, query, read, read_state, read_with_content};
 use crate::sql::{MILLISECOND, Statements};
-use crate::tx::Write;
 use crate::{SqliteInbox, SqliteTable, SqliteTx};
 
 /// Completes the message "could not .." if a renewal fails.
@@ -24,29 +23,7 @@ const RENEW: &str = "renew the lease";
 #[async_trait]
 impl Pending for SqliteInbox {
     async fn park(&self, tx: &mut SqliteTx, parked: &PendingMessage, delay: Duration) -> Result<bool> {
-        error::ensure_open(tx)?;
-        let message = &parked.message;
-        let parked = execute(
-            tx,
-            &self.table.sql.pending.park,
-            params![
-                message.id.as_bytes(),
-                parked.group.as_str(),
-                message.token,
-                parked.state.as_str(),
-                message.attempt,
-                (parked.state != PendingState::Dead).then(|| millis(delay)),
-                message.original_id,
-                parked.error,
-                message.published_at.map(|time| to_ticks(time, MILLISECOND)),
-                message.subject,
-                message.origin,
-                parked.ordering_key,
-                message.headers.to_json(),
-                message.payload,
-            ],
-        );
-        parked.map_err(|error| error::of_statement("park the message", error))
+        self.table.park(tx, parked, delay)
     }
 
     async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
@@ -110,7 +87,6 @@ impl Pending for SqliteInbox {
         };
         let state = settle().map_err(|error| error::of_statement("settle the message", error))?;
         if state.is_some() {
-            tx.note(|| Write::Settled(key.clone(), token));
             self.renewals.settled((key.clone(), token));
         }
         Ok(state)

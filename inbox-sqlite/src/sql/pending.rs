@@ -102,6 +102,8 @@ impl Pending {
 pub(crate) struct Take {
     pub(crate) is_due: String,
     pub(crate) due_heads: String,
+    pub(crate) leases: String,
+    pub(crate) revoke: String,
     pub(crate) followers: String,
     pub(crate) lease: String,
 }
@@ -118,8 +120,14 @@ impl Take {
             ),
             due_heads: format!(
                 "SELECT position, ordering_key FROM {heads}
-                 WHERE consumer_group = ?1 AND state = ?2 AND available_at <= {NOW} ORDER BY available_at LIMIT ?3"
+                 WHERE consumer_group = ?1 AND state = ?2 AND available_at <= {NOW} ORDER BY available_at"
             ),
+            leases: format!(
+                "SELECT ordering_key, position, available_at > {NOW} FROM {pending} INDEXED BY {due}
+                 WHERE consumer_group = ?1 AND state = 'running' AND ordering_key IS NOT NULL AND token <> 0",
+                due = names.of_pending("due"),
+            ),
+            revoke: format!("UPDATE {pending} SET token = 0 WHERE position = ?1"),
             followers: format!(
                 "SELECT position, state = 'waiting' AND available_at <= {NOW} FROM {pending} INDEXED BY {by_key}
                  WHERE consumer_group = ?1 AND ordering_key = ?2 AND state IN ('waiting', 'running') AND position > ?3

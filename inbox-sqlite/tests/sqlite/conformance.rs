@@ -62,7 +62,7 @@ impl Fixture for SqliteFixture {
     }
 
     async fn end_in_handler(&self, _store: &SqliteInbox, tx: &mut SqliteTx) -> Result<bool> {
-        tx.execute_batch("COMMIT").unwrap();
+        tx.execute_batch("COMMIT").unwrap_err();
         Ok(true)
     }
 

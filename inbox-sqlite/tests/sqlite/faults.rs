@@ -71,7 +71,6 @@ async fn handler_that_ends_the_transaction_itself_is_reported() {
     }
 }
 
-/// The redelivery is then a duplicate, although the handler has not finished its work.
 #[tokio::test]
 async fn handler_that_commits_and_then_fails_is_reported() {
     for sql in ["COMMIT", "COMMIT; BEGIN", "ROLLBACK; INSERT INTO effects VALUES ('a')"] {
@@ -88,37 +87,29 @@ async fn handler_that_commits_and_then_fails_is_reported() {
 }
 
 #[tokio::test]
-async fn early_end_says_what_is_stored() {
-    for (sql, expected, effects) in [
-        ("COMMIT", EarlyEnd::Committed, 0),
-        ("COMMIT; INSERT INTO effects VALUES ('a')", EarlyEnd::Committed, 1),
-        (
-            "COMMIT; BEGIN; INSERT INTO effects VALUES ('a')",
-            EarlyEnd::PartlyCommitted,
-            0,
-        ),
-        ("COMMIT; INSERT INTO effects VALUES (NULL)", EarlyEnd::Committed, 0),
-        // This effect would have no record, so the redelivery would repeat it.
-        ("ROLLBACK; INSERT INTO effects VALUES ('a')", EarlyEnd::RolledBack, 0),
-    ] {
+async fn handler_that_ends_the_transaction_stores_nothing() {
+    const EFFECT: &str = "INSERT INTO effects VALUES ('a')";
+    for sql in ["COMMIT", "END", "COMMIT; BEGIN", "COMMIT; BEGIN; ROLLBACK", "ROLLBACK"] {
         for commit in [true, false] {
             let database = Database::new();
             let inbox = database.inbox().await;
             let mut tx = inbox.store().begin().await.unwrap();
             assert!(inbox.try_claim(&mut tx, id("a")).await.unwrap().is_new());
-            let _ = tx.execute_batch(sql);
+            for statement in format!("{EFFECT}; {sql}; {EFFECT}").split(';') {
+                let _ = tx.execute_batch(statement);
+            }
             let ended = if commit {
                 inbox.store().commit(tx)
             } else {
                 inbox.store().rollback(tx)
             };
-            assert_eq!(ended.await.unwrap_err().early_end(), Some(expected), "{sql}");
             assert_eq!(
-                inbox.find(id("a")).await.unwrap().is_none(),
-                expected == EarlyEnd::RolledBack,
+                ended.await.unwrap_err().early_end(),
+                Some(EarlyEnd::RolledBack),
                 "{sql}"
             );
-            assert_eq!(database.effects("a"), effects, "{sql}");
+            assert_eq!(process(&inbox, "a").await.unwrap(), Outcome::Processed(()), "{sql}");
+            assert_eq!(database.effects("a"), 1, "{sql}");
         }
     }
 }

@@ -3,10 +3,12 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod conformance;
+mod enqueue;
 mod faults;
 mod locks;
 mod pending;
 mod schema;
+mod timeouts;
 mod upgrade;
 
 use std::path::PathBuf;

@@ -1,0 +1,64 @@
+//! Inserts pending messages: those that are taken over from a broker, and those that are enqueued.
+
+use std::time::Duration;
+
+use inbox_core::{ConsumerGroup, Enqueued, Error, NewMessage, PendingMessage, PendingState, Result, to_ticks};
+use rusqlite::{Connection, OptionalExtension, Transaction, params};
+
+use crate::row::millis;
+use crate::sql::MILLISECOND;
+use crate::{SqliteTable, error};
+
+impl SqliteTable {
+    /// Enqueues a message for `group` in `tx`, like [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
+    pub fn enqueue_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, message: NewMessage) -> Result<Enqueued> {
+        let (pending, delay) = message.into_pending(group.clone());
+        self.enqueue(tx, &pending, delay)
+    }
+
+    pub(crate) fn enqueue(&self, tx: &Connection, pending: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        error::ensure_open(tx)?;
+        let (group, id) = (&pending.group, pending.message.id);
+        // Looking first is safe, because a transaction cannot write if another one has written since it read.
+        let record = self.record(tx, group, id).optional();
+        if record
+            .map_err(|error| error::of_statement("look up the record", error))?
+            .is_some()
+        {
+            return Ok(Enqueued::Duplicate);
+        }
+        // The record comes last, so that a message that is refused leaves none.
+        if !self.park(tx, pending, delay)? {
+            return Err(Error::not_enqueued(&pending.key()));
+        }
+        self.claim(tx, group, &[id.into()]).map(|_| Enqueued::New)
+    }
+
+    pub(crate) fn park(&self, tx: &Connection, pending: &PendingMessage, delay: Duration) -> Result<bool> {
+        error::ensure_open(tx)?;
+        let message = &pending.message;
+        let insert = || {
+            tx.prepare_cached(&self.sql.pending.park)?.execute(params![
+                message.id.as_bytes(),
+                pending.group.as_str(),
+                message.token,
+                pending.state.as_str(),
+                message.attempt,
+                (pending.state != PendingState::Dead).then(|| millis(delay)),
+                message.original_id,
+                pending.error,
+                message.published_at.map(|time| to_ticks(time, MILLISECOND)),
+                message.subject,
+                message.origin,
+                pending.ordering_key,
+                message.headers.to_json(),
+                message.payload,
+            ])
+        };
+        Ok(insert().map_err(|error| error::of_statement("store the message", error))? == 1)
+    }
+}
