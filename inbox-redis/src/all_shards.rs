@@ -5,9 +5,9 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, Pending, PendingChange,
-    PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, Revision, ScanPage,
-    Scanned, SchemaVersion, SetupProgress, Severity, Transactions, Upkeep, async_trait,
+    Acquired, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key, Pending,
+    PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, Revision,
+    ScanPage, Scanned, SchemaVersion, SetupProgress, Severity, Transactions, Upkeep, async_trait,
 };
 
 use crate::pending::operators;
@@ -90,6 +90,13 @@ impl Transactions for Shards {
 
     fn pending(&self) -> Option<&dyn Pending<Tx = RedisTx>> {
         Some(self)
+    }
+
+    /// Enqueues the message in the shard of `tx`.
+    async fn enqueue(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        let shard = self.stores().iter().find(|store| store.shares_slot_with(tx));
+        // Any shard can explain why it refuses the transaction of another inbox.
+        shard.unwrap_or(&self.stores()[0]).enqueue(tx, message, delay).await
     }
 }
 

@@ -18,14 +18,23 @@ pub(crate) const MAX_CLAIMS: usize = 1_000;
 
 impl RedisInbox {
     async fn claim(&self, tx: &mut RedisTx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
-        let earlier = tx.records.len();
-        if earlier + deliveries.len() > MAX_CLAIMS {
+        if tx.records.len() + deliveries.len() > MAX_CLAIMS {
             let message = format!(
                 "a Redis transaction can claim at most {MAX_CLAIMS} messages, because more would block the server; \
                  claim fewer, or use `Inbox::process_batch`, which splits the batch"
             );
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
+        self.claim_without_limit(tx, group, deliveries).await
+    }
+
+    pub(crate) async fn claim_without_limit(
+        &self,
+        tx: &mut RedisTx,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        let earlier = tx.records.len();
         if deliveries.is_empty() {
             return Ok(Vec::new());
         }

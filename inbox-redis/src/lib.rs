@@ -76,6 +76,7 @@ mod commit;
 mod connection;
 mod deprecated;
 mod durability;
+mod enqueue;
 mod error;
 mod keys;
 mod message;

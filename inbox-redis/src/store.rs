@@ -6,7 +6,9 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Error, ErrorKind, MessageId, Pending, Result, Transactions, async_trait};
+use inbox_core::{
+    ConsumerGroup, Enqueued, Error, ErrorKind, MessageId, Pending, PendingMessage, Result, Transactions, async_trait,
+};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -126,6 +128,11 @@ impl Transactions for RedisInbox {
 
     fn pending(&self) -> Option<&dyn Pending<Tx = RedisTx>> {
         Some(self)
+    }
+
+    /// Takes two round trips for a new message, and one for a duplicate.
+    async fn enqueue(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        self.claim_and_park(tx, message, delay).await
     }
 }
 

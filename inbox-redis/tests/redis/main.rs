@@ -6,6 +6,7 @@ mod commit;
 mod conformance;
 mod connection;
 mod consumer;
+mod enqueue;
 mod outages;
 mod pending;
 mod proxy;
