@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, InFlight, InboxStore, Key, Result, Transactions,
-    async_trait,
+    Claim, ClaimIn, ConsumerGroup, Delivery, InFlight, InboxStore, Key, Result, Transactions, async_trait,
 };
 
 use crate::connection::{one, rows};
@@ -18,7 +17,7 @@ use crate::tx::PostgresTx;
 
 /// The maximum number of attempts per claim. An attempt fails if a purge deletes the existing record before the claim
 /// can read it.
-const ATTEMPTS: usize = 3;
+pub(crate) const ATTEMPTS: usize = 3;
 
 /// Who began the transaction in which messages are claimed.
 enum Owner<'a> {
@@ -67,7 +66,7 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
                 return Ok(Claim::Duplicate(found.processed));
             }
         }
-        Err(self.record_missing())
+        Err(error::record_missing(&self.store.sql.names.table))
     }
 
     /// Inserts a record, and returns `false` if it exists already.
@@ -122,7 +121,7 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
             }
         }
         let claims: Option<Vec<Claim>> = claims.into_iter().collect();
-        claims.ok_or_else(|| self.record_missing())
+        claims.ok_or_else(|| error::record_missing(&self.store.sql.names.table))
     }
 
     /// Inserts the records that do not exist yet, and returns their ids.
@@ -143,16 +142,6 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
             Identity::remember(identity, &mut row)?;
         }
         row.take(3)
-    }
-
-    /// Creates the error for a claim that neither inserted a record nor found one in several attempts.
-    fn record_missing(&self) -> Error {
-        let message = format!(
-            "could not claim the message: {} neither accepts its record nor contains one; remove triggers, rules and \
-             row security policies that redirect or hide rows of this table",
-            self.store.sql.names.table
-        );
-        Error::new(ErrorKind::Schema, message)
     }
 
     /// Sets a savepoint and a lock timeout for the next claim.
@@ -227,10 +216,13 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
     /// Takes one round trip for a new message, and two for a duplicate.
     async fn try_claim(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         let claim = Claimer::of_store(self, tx, group).claim_by_policy(delivery).await;
-        tx.close_if_broken(claim)
+        let claim = tx.close_if_broken(claim)?;
+        tx.add_messages(claim.is_new().into()).await?;
+        Ok(claim)
     }
 
-    /// Takes one round trip if all messages are new, and two otherwise.
+    /// Takes one round trip if all messages are new, and two otherwise. One more guards the batch against a handler's
+    /// `COMMIT`.
     async fn try_claim_batch(
         &self,
         tx: &mut PostgresTx<P>,
@@ -240,7 +232,10 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         let claims = Claimer::of_store(self, tx, group)
             .claim_batch_by_policy(deliveries)
             .await;
-        tx.close_if_broken(claims)
+        let claims = tx.close_if_broken(claims)?;
+        tx.add_messages(claims.iter().filter(|claim| claim.is_new()).count())
+            .await?;
+        Ok(claims)
     }
 
     async fn write_answer(&self, tx: &mut PostgresTx<P>, key: &Key, answer: &[u8]) -> Result<()> {

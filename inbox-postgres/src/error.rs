@@ -225,6 +225,16 @@ pub(crate) fn of_early_end<C: Connection>(error: Error, was_committed: bool) -> 
     }
 }
 
+/// Completes the error of a batch's commit or rollback. The guard's work looks like any other broken connection.
+pub(crate) fn of_guarded_end(error: Error) -> Error {
+    if !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown) {
+        return error;
+    }
+    let message =
+        format!("{error}; if the server is up, check that no handler sends COMMIT, which ends a batch's connection");
+    Error::new(error.kind(), message).with_source(error)
+}
+
 /// Returns whether the error of a rollback belongs to an earlier statement whose future was dropped. sqlx returns such
 /// an error instead of sending the next statement.
 pub(crate) fn is_left_over<C: Connection>(error: &(dyn StdError + 'static)) -> bool {
@@ -238,6 +248,15 @@ pub(crate) fn of_rollback<C: Connection>(error: BoxError) -> Error {
         (ErrorKind::TransactionEnded, ..) => handler_ended_it(error),
         (kind, _, text) => Error::new(kind, format!("the rollback failed: {text}")).with_source(error),
     }
+}
+
+/// Creates the error for a claim that neither inserted a record nor found one in several attempts.
+pub(crate) fn record_missing(table: &str) -> Error {
+    let message = format!(
+        "could not claim the message: {table} neither accepts its record nor contains one; remove triggers, rules and \
+         row security policies that redirect or hide rows of this table"
+    );
+    Error::new(ErrorKind::Schema, message)
 }
 
 pub(crate) fn outcome_unknown(cause: &str) -> Error {

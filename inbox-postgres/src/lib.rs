@@ -136,6 +136,7 @@ mod claim;
 mod connection;
 pub mod driver;
 mod error;
+mod guard;
 mod identity;
 mod interrupt;
 mod pending;

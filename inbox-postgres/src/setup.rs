@@ -38,20 +38,26 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     pub(crate) async fn version(&self, tx: &mut PostgresTx<P>) -> Result<Option<SchemaVersion>> {
+        // Programs read the version at their start, before `enqueue` may need a spare connection.
+        self.remember_session(tx).await?;
         let number: Option<i64> = one(tx.rows(self.query(&self.sql.schema.version)).await?)?.take(0)?;
         Ok(number.map(|number| SchemaVersion::new(number.try_into().unwrap_or(u32::MAX))))
     }
 
     pub(crate) async fn require_current_version(&self, tx: &mut PostgresTx<P>) -> Result<()> {
-        let missing = || {
-            let names = &self.sql.names;
-            let message = format!(
-                "the table {} or {} does not exist; call `setup`",
-                names.table, names.pending
-            );
-            Error::new(ErrorKind::Schema, message)
-        };
-        self.version(tx).await?.ok_or_else(missing)?.require_current()
+        self.version(tx)
+            .await?
+            .ok_or_else(|| self.tables_missing())?
+            .require_current()
+    }
+
+    pub(crate) fn tables_missing(&self) -> Error {
+        let names = &self.sql.names;
+        let message = format!(
+            "the table {} or {} does not exist; call `setup`",
+            names.table, names.pending
+        );
+        Error::new(ErrorKind::Schema, message)
     }
 
     /// Runs the steps that this database needs.

@@ -6,7 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use inbox_core::{
-    ConsumerGroup, Delivery, Error, ErrorKind, Key, Pending, Result, Transactions, WaitPolicy, async_trait,
+    ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Pending, PendingMessage, Result, Transactions,
+    WaitPolicy, async_trait,
 };
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
@@ -80,6 +81,8 @@ pub(crate) struct Shared {
     pub(crate) with_indexes: String,
     /// A statement that repeats the settings of the pool's connections.
     pub(crate) session: OnceLock<String>,
+    /// The statements with the schemas in which the pool's connections find the tables.
+    pub(crate) qualified: OnceLock<Arc<Statements>>,
     pub(crate) renewals: Spare,
     interruptions: Spare,
     pub(crate) standbys: Standbys,
@@ -216,6 +219,14 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     fn pending(&self) -> Option<&dyn Pending<Tx = PostgresTx<P>>> {
         Some(self)
     }
+
+    /// Takes one round trip for a new message, and two for a duplicate. Waits for another open transaction with the
+    /// same message, whatever the wait policy is.
+    async fn enqueue(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        let (conn, identity) = tx.parts();
+        let enqueued = self.enqueue_on(conn, identity, message, delay).await;
+        tx.close_if_broken(enqueued)
+    }
 }
 
 impl<P> fmt::Debug for PostgresInbox<P> {
@@ -320,6 +331,7 @@ impl<P> Builder<P> {
                 read_committed,
                 setup,
                 session: OnceLock::new(),
+                qualified: OnceLock::new(),
                 renewals: Spare::default(),
                 interruptions: Spare::default(),
                 standbys: Standbys::new(),

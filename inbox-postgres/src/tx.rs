@@ -10,14 +10,16 @@ use sqlx::PgPool;
 
 use crate::connection::{Borrowed, one, rows};
 use crate::driver::{Connection, Pool, Query, Row};
+use crate::guard::{self, Guard};
 use crate::identity::Identity;
 use crate::interrupt::Interrupter;
 use crate::{error, standby};
 
-// Both first use the savepoint that `begin` set. That fails if the handler ended the transaction, and `RELEASE` also
+// These first use the savepoint that `begin` set. That fails if the handler ended the transaction, and `RELEASE` also
 // fails after a failed statement. Without this check, `COMMIT` of a failed transaction would roll back without an
 // error.
 const COMMIT: &str = "RELEASE SAVEPOINT inbox; COMMIT";
+const GUARDED_COMMIT: &str = "RELEASE SAVEPOINT inbox; CLOSE ALL; COMMIT";
 const ROLLBACK: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK";
 
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
@@ -36,7 +38,8 @@ const ROLLBACK: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK";
 ///
 /// The transaction dereferences to a type of your database driver, such as sqlx's `PgConnection`. To set a savepoint
 /// with sqlx, call `begin` on it. **Do not send `COMMIT` or `ROLLBACK`**, because the store does that. If a handler
-/// sends one of them, the store returns [`ErrorKind::TransactionEnded`].
+/// sends one of them, the store returns [`ErrorKind::TransactionEnded`]. In a batch, a `COMMIT` stores nothing and ends
+/// the connection.
 ///
 /// Dropping the transaction closes the connection, and the server then rolls back. If a message was claimed, this and a
 /// rollback also stop a statement that is still running.
@@ -44,6 +47,7 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     conn: Borrowed<P>,
     /// Known from the first claim until the transaction ends.
     identity: Option<Identity>,
+    guard: Guard,
     /// Wrapped so that the auto traits of the transaction depend only on those of the connection.
     interrupter: AssertUnwindSafe<Box<Interrupter<P>>>,
     /// Whether to close the connection after the transaction.
@@ -70,6 +74,7 @@ impl<P: Pool> PostgresTx<P> {
             return Ok((tx, false));
         };
         Identity::remember(&mut tx.identity, &mut row)?;
+        tx.guard = Guard::OneMessage;
         Ok((tx, true))
     }
 
@@ -77,19 +82,38 @@ impl<P: Pool> PostgresTx<P> {
         Ok(Self {
             conn: Borrowed::acquire(&interrupter.pool).await?,
             identity: None,
+            guard: Guard::NoMessage,
             interrupter: AssertUnwindSafe(Box::new(interrupter)),
             broken: false,
         })
     }
 
+    /// Notes that the transaction has claimed or settled this many more messages, and [guards](guard) a batch.
+    pub(crate) async fn add_messages(&mut self, count: usize) -> Result<()> {
+        self.guard = match (self.guard, count) {
+            (Guard::Declared, _) | (_, 0) => return Ok(()),
+            (Guard::NoMessage, 1) => Guard::OneMessage,
+            _ => {
+                let declared = self.conn().run(guard::DECLARE).await;
+                self.close_if_broken(declared.map_err(error::of_statement::<P::Connection>))?;
+                Guard::Declared
+            }
+        };
+        Ok(())
+    }
+
     pub(crate) async fn commit(mut self) -> Result<()> {
         // A commit is never interrupted, because that would make it visible before the standbys have it.
         let identity = self.identity.take();
+        let commit = match self.guard {
+            Guard::Declared => GUARDED_COMMIT,
+            Guard::NoMessage | Guard::OneMessage => COMMIT,
+        };
         let ended = if identity.is_some_and(|identity| identity.has_standbys) {
-            let ended = P::end(self.conn(), &standby::confirmed(COMMIT)).await;
+            let ended = P::end(self.conn(), &standby::confirmed(commit)).await;
             ended.map_err(error::of_confirmed_commit::<P::Connection>)
         } else {
-            P::end(self.conn(), COMMIT)
+            P::end(self.conn(), commit)
                 .await
                 .map_err(error::of_commit::<P::Connection>)
         };
@@ -128,6 +152,7 @@ impl<P: Pool> PostgresTx<P> {
                     Err(Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause))
                 }
             },
+            Err(error) if self.guard == Guard::Declared => Err(error::of_guarded_end(error)),
             ended => ended,
         }
     }

@@ -1,5 +1,6 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
+mod enqueue;
 mod operators;
 mod park;
 mod renew;
@@ -97,6 +98,9 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         for (column, state) in [(3, PendingState::Running), (4, PendingState::Leased)] {
             states.extend(row.take::<Vec<Uuid>>(column)?.into_iter().map(|id| (id, state)));
         }
+        // A leased message is counted when it is claimed.
+        let running = states.values().filter(|state| **state == PendingState::Running).count();
+        tx.add_messages(running).await?;
         Ok(leases.iter().map(|lease| states.remove(&lease.id.as_uuid())).collect())
     }
 

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Error, ErrorKind, PendingMessage, PendingState, Result, duration_to_micros};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Message, PendingMessage, PendingState, Result, duration_to_micros};
 use serde_json::{Value, json};
 
 use super::row::{stored_key, text, ticks};
@@ -50,6 +50,18 @@ impl<P: Pool> PostgresInbox<P> {
     }
 }
 
+pub(super) fn check_size(message: &Message) -> Result<()> {
+    if message.payload.len() <= MAX_PAYLOAD_BYTES {
+        return Ok(());
+    }
+    let why = format!(
+        "message {} cannot be stored, because its payload has more than {MAX_PAYLOAD_BYTES} bytes; send a reference to \
+         the data instead",
+        message.id
+    );
+    Err(Error::new(ErrorKind::InvalidInput, why))
+}
+
 /// The arguments of one statement.
 #[derive(Default)]
 struct Portion {
@@ -62,14 +74,7 @@ struct Portion {
 impl Portion {
     fn push(&mut self, pending: &PendingMessage, delay: Duration) -> Result<()> {
         let message = &pending.message;
-        if message.payload.len() > MAX_PAYLOAD_BYTES {
-            let why = format!(
-                "message {} cannot be stored, because its payload has more than {MAX_PAYLOAD_BYTES} bytes; send a \
-                 reference to the data instead",
-                message.id
-            );
-            return Err(Error::new(ErrorKind::InvalidInput, why));
-        }
+        check_size(message)?;
         let is_dead = pending.state == PendingState::Dead;
         let key = pending.ordering_key.as_deref().map(stored_key);
         let previous_state = match &key {

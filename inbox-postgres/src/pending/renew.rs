@@ -21,7 +21,7 @@ SELECT format('SELECT set_config(''search_path'', %L, true), set_config(''role''
 impl<P: Pool> PostgresInbox<P> {
     /// Notes the settings of a connection from the pool before the first lease. Hooks of the pool may have set them,
     /// and not all of those can run on a spare connection.
-    pub(super) async fn remember_session(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+    pub(crate) async fn remember_session(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.shared.session.get().is_none() {
             let statement = one(tx.rows(Query::unprepared(COPY_SESSION)).await?)?.take(0)?;
             self.shared.session.get_or_init(|| statement);

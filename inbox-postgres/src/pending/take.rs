@@ -1,6 +1,6 @@
 //! Leases due messages. The module `sql::take` explains how they are found.
 
-use inbox_core::{ConsumerGroup, PendingMessage, Result, Take, Transactions, duration_to_micros};
+use inbox_core::{ConsumerGroup, Lease, PendingMessage, Result, Take, Transactions, duration_to_micros};
 
 use super::row::{read, state};
 use crate::backlog::Sweep;
@@ -11,14 +11,48 @@ use crate::tx::PostgresTx;
 
 impl<P: Pool> PostgresInbox<P> {
     pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        let mut busy = Vec::new();
+        loop {
+            let mut taken = self.commit_leases(group, take, &busy).await?;
+            if taken.is_empty() {
+                return Ok(taken);
+            }
+            busy.extend(self.give_way(group, &taken).await?);
+            taken.retain(|pending| pending.ordering_key.as_ref().is_none_or(|key| !busy.contains(key)));
+            if !taken.is_empty() {
+                return Ok(taken);
+            }
+        }
+    }
+
+    /// Gives back the messages of keys that another consumer has, and returns these keys.
+    ///
+    /// A late commit or a retry can put a message in front of one that is being taken. Both consumers look only after
+    /// they have committed their leases, so at least one of them sees the other.
+    async fn give_way(&self, group: &ConsumerGroup, taken: &[PendingMessage]) -> Result<Vec<String>> {
+        let (leases, keys): (Vec<Lease>, Vec<String>) = taken
+            .iter()
+            .filter_map(|pending| Some((pending.message.lease(), pending.ordering_key.clone()?)))
+            .unzip();
+        if keys.is_empty() {
+            return Ok(keys);
+        }
+        let query = self.on_leases(&self.sql.take.give_way, group, &leases);
+        let busy = self
+            .run_urgently(query.bind(keys).bind(taken[0].state.as_str()))
+            .await?;
+        busy.into_iter().map(|mut row| row.take(0)).collect()
+    }
+
+    async fn commit_leases(&self, group: &ConsumerGroup, take: Take, busy: &[String]) -> Result<Vec<PendingMessage>> {
         let mut tx = self.begin_with(&self.shared.with_indexes).await?;
         self.remember_session(&mut tx).await?;
-        let mut taken = self.lease_due(&mut tx, group, take).await?;
+        let mut taken = self.lease_due(&mut tx, group, take, busy).await?;
         let sweep = self.shared.backlog.sweep(group);
         if taken.is_empty() || sweep.is_overdue() {
             let has_repaired = self.sweep(&mut tx, group, &sweep).await?;
             if has_repaired && taken.is_empty() {
-                taken = self.lease_due(&mut tx, group, take).await?;
+                taken = self.lease_due(&mut tx, group, take, busy).await?;
             }
         }
         self.commit(tx).await?;
@@ -30,12 +64,14 @@ impl<P: Pool> PostgresInbox<P> {
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
         take: Take,
+        busy: &[String],
     ) -> Result<Vec<PendingMessage>> {
         let query = self
             .on_pending(&self.sql.take.take, group)
             .bind(i64::from(take.limit))
             .bind(i64::from(take.per_key.min(take.limit).max(1)))
-            .bind(duration_to_micros(take.lease));
+            .bind(duration_to_micros(take.lease))
+            .bind(busy.to_vec());
         let mut taken = Vec::new();
         for mut row in tx.rows(query).await? {
             let previous_state = state(&mut row, 14)?;

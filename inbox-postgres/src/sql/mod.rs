@@ -1,6 +1,7 @@
 //! The statements on the inbox's tables. Each store builds them once, with the names of its tables.
 
 mod claim;
+mod enqueue;
 mod fragments;
 mod names;
 mod operators;
@@ -23,6 +24,7 @@ SET LOCAL plan_cache_mode = force_generic_plan";
 pub(crate) struct Statements {
     pub(crate) names: Names,
     pub(crate) claim: claim::ClaimSql,
+    pub(crate) enqueue: enqueue::EnqueueSql,
     pub(crate) pending: pending::PendingSql,
     pub(crate) operators: operators::OperatorsSql,
     pub(crate) take: take::TakeSql,
@@ -34,6 +36,7 @@ impl Statements {
     pub(crate) fn new(names: Names, partitions: u16) -> Self {
         Self {
             claim: claim::ClaimSql::new(&names),
+            enqueue: enqueue::EnqueueSql::new(&names),
             pending: pending::PendingSql::new(&names),
             operators: operators::OperatorsSql::new(&names),
             take: take::TakeSql::new(&names),

@@ -3,6 +3,7 @@
 use inbox_core::{Result, check_name};
 
 /// Names as they appear in SQL: quoted, and for tables with their schema.
+#[derive(Clone)]
 pub(crate) struct Names {
     pub(crate) schema: Option<String>,
     /// The table of records.

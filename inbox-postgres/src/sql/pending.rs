@@ -7,9 +7,19 @@ use crate::identity::IDENTITY;
 /// The leases with the ids `$2` and the tokens `$3`. The subqueries hide their number, so that one plan serves all
 /// calls. With the unknown limit, the planner expects a single lease, and looks it up even if the table has no
 /// statistics.
-const LEASES: &str = "\
+pub(super) const LEASES: &str = "\
 (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) \
 AS lease (event_id, token)";
+
+/// Lets a new pending message replace the row `p`, unless someone else holds a lease on it.
+pub(super) const REPLACE_UNLESS_LEASED: &str = "\
+ON CONFLICT (event_id, consumer_group) DO UPDATE SET
+    state = excluded.state, attempts = excluded.attempts, available_at = excluded.available_at,
+    token = excluded.token, message_id = excluded.message_id, error = excluded.error,
+    published_at = excluded.published_at, subject = excluded.subject, origin = excluded.origin,
+    ordering_key = excluded.ordering_key, headers = excluded.headers, payload = excluded.payload,
+    created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind
+WHERE p.state IN ('waiting', 'dead') OR p.token = excluded.token OR p.available_at <= clock_timestamp()";
 
 pub(crate) struct PendingSql {
     /// Returns the transaction's identity, the bytes of all stored ids, and the size of the table.
@@ -134,13 +144,7 @@ fn park(pending: &str) -> String {
                  event_id uuid, state text, attempts bigint, token bigint, message_id text, error text, subject text,
                  origin text, ordering_key text, headers text, payload_start int, payload_length int, delay bigint,
                  published_at bigint, previous_state text)
-             ON CONFLICT (event_id, consumer_group) DO UPDATE SET
-                 state = excluded.state, attempts = excluded.attempts, available_at = excluded.available_at,
-                 token = excluded.token, message_id = excluded.message_id, error = excluded.error,
-                 published_at = excluded.published_at, subject = excluded.subject, origin = excluded.origin,
-                 ordering_key = excluded.ordering_key, headers = excluded.headers, payload = excluded.payload,
-                 created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind
-             WHERE p.state IN ('waiting', 'dead') OR p.token = excluded.token OR p.available_at <= clock_timestamp()
+             {REPLACE_UNLESS_LEASED}
              RETURNING p.event_id
          )
          SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), pg_relation_size({relation}) FROM parked",

@@ -11,10 +11,14 @@
 
 use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, POSIX, queue, set_behind};
 use super::names::{Names, regclass};
+use super::pending::LEASES;
 
 pub(crate) struct TakeSql {
-    /// Takes the group, the limit, the limit per key, and the lease. Returns whole messages and their previous state.
+    /// Takes the group, the limit, the limit per key, the lease, and keys to skip. Returns whole messages and their
+    /// previous state.
     pub(crate) take: String,
+    /// Takes the group, the ids and tokens of new leases, their keys, and their previous state. Returns the busy keys.
+    pub(crate) give_way: String,
     /// Takes the group, the key to start with, and the number of keys to visit. Returns the key to continue with (NULL
     /// at the end), the number of cleared hints, and the size of the table.
     pub(crate) sweep: String,
@@ -24,6 +28,7 @@ impl TakeSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
         Self {
             take: take(pending),
+            give_way: give_way(pending),
             sweep: sweep(pending),
         }
     }
@@ -37,7 +42,9 @@ fn take(pending: &str) -> String {
     let same_key = queue(pending, "= p.ordering_key");
     let previous_state =
         format!("(SELECT q.state FROM {same_key} AND q.position < p.position ORDER BY q.position DESC LIMIT 1)");
-    let can_run = format!("p.available_at <= now() AND (p.ordering_key IS NULL OR {previous_state} IS NULL)");
+    let can_run = format!(
+        "p.available_at <= now() AND (p.ordering_key IS NULL OR p.ordering_key <> ALL ($5) AND {previous_state} IS NULL)"
+    );
     let unblock = set_behind(pending, false, "SELECT event_id FROM next_in_line");
     let block = set_behind(pending, true, "SELECT event_id FROM passed_over");
     format!(
@@ -80,6 +87,32 @@ fn take(pending: &str) -> String {
          )
          SELECT {COLUMNS}, p.headers, p.payload, coalesce((SELECT 'running' FROM interrupted), 'waiting')
          FROM taken p ORDER BY p.position"
+    )
+}
+
+/// Undoes new leases whose key is *busy*: another of its messages has a lease that lasts, or is being settled. Revokes
+/// the other leases of these keys, which have expired, by setting their token to 0.
+fn give_way(pending: &str) -> String {
+    format!(
+        "WITH rivals AS MATERIALIZED (
+             SELECT p.event_id, p.ordering_key FROM {pending} p
+             WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = 'running' AND NOT p.is_behind AND p.token <> 0
+                 AND p.event_id NOT IN (SELECT unnest($2::uuid[])) AND (p.ordering_key IN (SELECT unnest($4))) IS TRUE
+         ), revoked AS (
+             UPDATE {pending} p SET token = 0 WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(
+                 SELECT p.event_id FROM {pending} p
+                 WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(SELECT event_id FROM rivals))
+                     AND (p.state = 'running' AND p.available_at <= now()) IS TRUE
+                 FOR UPDATE SKIP LOCKED))
+             RETURNING p.event_id
+         ), busy AS MATERIALIZED (
+             SELECT DISTINCT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
+         ), undone AS (
+             UPDATE {pending} p SET state = $5, attempts = p.attempts - 1, token = 0, available_at = now() FROM {LEASES}
+             WHERE EXISTS (SELECT FROM busy) AND p.event_id = lease.event_id AND {IN_GROUP}
+                 AND (p.token = lease.token AND p.ordering_key IN (SELECT ordering_key FROM busy)) IS TRUE
+         )
+         SELECT ordering_key FROM busy"
     )
 }
 

@@ -10,6 +10,8 @@ pub(crate) use crate::sql::{eventually, id, ids, pool, process, proxy};
 
 pub(crate) type Store = inbox_postgres::PostgresInbox;
 
+pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 1;
+
 pub(crate) struct Database {
     pub(crate) schema: String,
     pub(crate) pool: Pool,
@@ -31,6 +33,11 @@ impl Database {
         let create = format!("CREATE SCHEMA {}; CREATE TABLE effects (id text)", database.schema);
         database.run(&create).await;
         database
+    }
+
+    /// Returns the statement after which a transaction uses the tables of this database.
+    pub(crate) fn switch_sql(&self) -> String {
+        format!("SET LOCAL search_path = {}", self.schema)
     }
 
     /// Opens another connection to this database.

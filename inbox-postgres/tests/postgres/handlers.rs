@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, BoxError, EarlyEnd, ErrorKind, Inbox, Outcome, Pending, PendingState, RetryPolicy, Transactions,
+    Acquired, BoxError, Delivery, EarlyEnd, Enqueued, ErrorKind, Inbox, NewMessage, Outcome, Pending, PendingState,
+    RetryPolicy, Transactions, for_consumers,
 };
 use inbox_postgres::{PostgresInbox, PostgresTx};
 use inbox_test_servers::{PgBouncer, postgres_url};
@@ -105,7 +106,8 @@ async fn early_end_says_what_is_stored<D: Driver>(scene: Scene<D>) {
                 .database
                 .run("DELETE FROM effects; DELETE FROM inbox_events")
                 .await;
-            let mut tx = scene.claim("a").await;
+            let mut tx = store.begin().await.unwrap();
+            assert!(scene.inbox.try_claim(&mut tx, id("a")).await.unwrap().is_new());
             for statement in [EFFECT, sql, EFFECT] {
                 let _ = D::run(&mut tx, statement).await;
             }
@@ -116,6 +118,37 @@ async fn early_end_says_what_is_stored<D: Driver>(scene: Scene<D>) {
             assert_eq!(scene.database.counts().await.1, effects, "{sql}, {commits}");
         }
     }
+}
+
+/// Nothing is stored before the store ends the transaction, so a crash at that moment loses nothing.
+async fn commit_in_a_batch_stores_nothing<D: Driver>(scene: Scene<D>) {
+    let (store, other) = (scene.inbox.store(), scene.database.inbox().await);
+    let mut retries = Vec::new();
+    for id in [id("x"), id("y")] {
+        retries.push(Delivery::new(id).with_lease(lease(&other, id).await));
+    }
+    for batch in [ids("a", 2), vec![retries[0], id("a").into()], retries] {
+        let (mut tx, _) = for_consumers::begin(&scene.inbox, &batch).await.unwrap();
+        D::run(&mut tx, EFFECT).await.unwrap();
+        D::run(&mut tx, "COMMIT").await.unwrap_err();
+        D::run(&mut tx, EFFECT).await.unwrap_err();
+        assert_eq!(scene.database.counts().await, (2, 0));
+        assert_eq!(other.count_pending().await.unwrap().running, 2);
+        let error = store.commit(tx).await.unwrap_err();
+        assert!(
+            error.is_retryable() && error.to_string().contains("sends COMMIT"),
+            "{error}"
+        );
+    }
+}
+
+async fn handler_enqueues_after_it_has_changed_the_search_path<D: Driver>(scene: Scene<D>) {
+    let outcome = scene.inbox.process(id("a"), async |tx| {
+        D::run(tx, "SET LOCAL search_path = pg_catalog").await?;
+        Ok::<_, BoxError>(scene.inbox.enqueue(tx, NewMessage::new("b", "")?).await?)
+    });
+    assert_eq!(outcome.await.unwrap(), Outcome::Processed(Enqueued::New));
+    assert_eq!(scene.inbox.count_pending().await.unwrap().waiting, 1);
 }
 
 async fn early_commit_is_proven_for_single_messages_and_retries<D: Driver>(scene: Scene<D>) {
@@ -189,6 +222,8 @@ macro_rules! tests {
             $module, $driver, $route:
             record_of_another_consumer_is_no_proof_of_a_commit,
             early_end_says_what_is_stored,
+            commit_in_a_batch_stores_nothing,
+            handler_enqueues_after_it_has_changed_the_search_path,
             early_commit_is_proven_for_single_messages_and_retries,
             rollback_and_drop_stop_a_running_statement,
             renewal_does_not_wait_for_the_pool

@@ -7,6 +7,7 @@ mod conformance;
 mod consumer;
 mod database;
 mod drivers;
+mod enqueue;
 mod handlers;
 mod migration;
 mod outages;
