@@ -46,6 +46,12 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
             "limit the duration of statements on the server",
         );
     }
+    if !features.uses_xa {
+        health.warning(
+            "this server cannot refuse a handler's own COMMIT: a crash right after one loses the rest of its batch",
+            "keep COMMIT, BEGIN and statements such as CREATE TABLE out of handlers",
+        );
+    }
     if !others.is_empty() {
         health.warning(
             format!(
@@ -94,7 +100,7 @@ fn check_galera(health: &mut Health, settings: &Variables, status: &Variables) {
     }
     if !settings.is_on("wsrep_auto_increment_control") {
         health.warning(
-            "wsrep_auto_increment_control is off: the store may take another Galera node's record for its own",
+            "wsrep_auto_increment_control is off: pending messages on different Galera nodes conflict",
             "turn it on, or write to one node only",
         );
     }

@@ -13,15 +13,12 @@ use sqlx::{MySql, MySqlConnection, Transaction};
 use crate::error;
 use crate::replicas::Primary;
 use crate::script::{self, get};
-use crate::sql::{ClaimTime, ReadLock, bind_key, keyed, query};
+use crate::sql::{ReadLock, Records, bind_key, keyed, query};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
 
 /// The maximum number of messages in a batch. Its statements are then far below the default `max_allowed_packet`.
 const MAX_BATCH: usize = 10_000;
-
-/// The size in bytes from which an answer is compared with `max_allowed_packet`, which takes a round trip.
-const LARGE_ANSWER: usize = 256 * 1024;
 
 /// More than the bytes that are sent along with an answer.
 const ANSWER_OVERHEAD: usize = 512;
@@ -34,38 +31,38 @@ pub(crate) struct Found {
 }
 
 /// The transaction of a claim.
-struct Target<'t> {
+pub(crate) struct Target<'t> {
     conn: &'t mut MySqlConnection,
-    time: ClaimTime,
+    sql: &'t Records,
     /// The records of the group that the transaction is known to have written.
     written: &'t [Uuid],
 }
 
 impl<'t> Target<'t> {
-    fn of_store(tx: &'t mut MySqlTx, group: &ConsumerGroup) -> Self {
+    fn of_store(tx: &'t mut MySqlTx, sql: &'t Records, group: &ConsumerGroup) -> Self {
         Self {
             conn: &mut tx.conn,
-            time: ClaimTime::Stamp,
+            sql,
             written: tx.written.get(group).map_or(&[], Vec::as_slice),
         }
     }
 
-    const fn of_caller(conn: &'t mut MySqlConnection) -> Self {
+    pub(crate) const fn of_caller(conn: &'t mut MySqlConnection, sql: &'t Records) -> Self {
         Self {
             conn,
-            time: ClaimTime::Plain,
+            sql,
             written: &[],
         }
     }
 }
 
 impl MySqlInbox {
-    async fn claim(&self, tx: Target<'_>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+    pub(crate) async fn claim(&self, tx: Target<'_>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         // Error 1062 says that there is a record. The server then keeps a shared lock on this record, so that nobody can
         // delete it before the claim has read it. The transaction stays usable. The alternatives are worse: INSERT IGNORE
         // hides other errors, and with ON DUPLICATE KEY UPDATE, the driver cannot distinguish a new record from an
         // existing one.
-        let insert = self.sql.records.claim(group, delivery, tx.time);
+        let insert = tx.sql.claim(group, delivery);
         let error = match insert.execute(&mut *tx.conn).await {
             Ok(_) => return Ok(Claim::New),
             Err(error) if error::is_duplicate(&error) => error,
@@ -89,14 +86,14 @@ impl MySqlInbox {
         }
         // Keep the prepared statement only for round sizes, because a server allows a limited number of them.
         let is_round = deliveries.len().is_multiple_of(10) || deliveries.len().is_power_of_two();
-        let mut insert = self.sql.records.claim_all(group, deliveries, tx.time);
+        let mut insert = tx.sql.claim_all(group, deliveries);
         let error = match insert.build().persistent(is_round).execute(&mut *tx.conn).await {
             Ok(_) => return Ok(vec![Claim::New; deliveries.len()]),
             Err(error) if error::is_duplicate(&error) => error,
             Err(error) => return Err(error::of_statement(error)),
         };
         // At least one message is a duplicate, so the statement has inserted nothing. Insert them one by one.
-        let insert = |delivery: &Delivery| self.sql.records.claim_or_ignore(group, *delivery, tx.time);
+        let insert = |delivery: &Delivery| tx.sql.claim_or_ignore(group, *delivery);
         let replies = script::run(tx.conn, deliveries.iter().map(insert).collect()).await;
         let mut ignored = Vec::new();
         for (delivery, inserted) in deliveries.iter().zip(replies.map_err(error::of_statement)?.changed) {
@@ -124,34 +121,34 @@ impl MySqlInbox {
         group: &ConsumerGroup,
         ids: &[Uuid],
     ) -> Result<HashMap<Uuid, Processed>> {
-        let found = self.find_records(tx.conn, group, ids, ReadLock::Shared).await?;
+        let found = find_records(tx.conn, tx.sql, group, ids, ReadLock::Shared).await?;
         if !ids.iter().all(|id| tx.written.contains(id)) {
             self.replicas.confirm(tx.conn, found.primary).await?;
         }
         Ok(found.records)
     }
+}
 
-    pub(crate) async fn find_records(
-        &self,
-        conn: &mut MySqlConnection,
-        group: &ConsumerGroup,
-        ids: &[Uuid],
-        lock: ReadLock,
-    ) -> Result<Found> {
-        let find = ids.iter().map(|id| self.sql.records.find(group, *id, lock)).collect();
-        let mut found = Found::default();
-        for row in &script::run(conn, find).await.map_err(error::of_statement)?.rows {
-            let time: Option<i64> = get(row, 1)?;
-            let fingerprint: Option<Uuid> = get(row, 2)?;
-            let processed = Processed::new(
-                time.and_then(|time| from_ticks(time, Duration::from_micros(1))),
-                fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
-            );
-            found.records.insert(get(row, 0)?, processed);
-            found.primary = get::<Option<i64>>(row, 3)?.map(Primary);
-        }
-        Ok(found)
+pub(crate) async fn find_records(
+    conn: &mut MySqlConnection,
+    sql: &Records,
+    group: &ConsumerGroup,
+    ids: &[Uuid],
+    lock: ReadLock,
+) -> Result<Found> {
+    let find = ids.iter().map(|id| sql.find(group, *id, lock)).collect();
+    let mut found = Found::default();
+    for row in &script::run(conn, find).await.map_err(error::of_statement)?.rows {
+        let time: Option<i64> = get(row, 1)?;
+        let fingerprint: Option<Uuid> = get(row, 2)?;
+        let processed = Processed::new(
+            time.and_then(|time| from_ticks(time, Duration::from_micros(1))),
+            fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
+        );
+        found.records.insert(get(row, 0)?, processed);
+        found.primary = get::<Option<i64>>(row, 3)?.map(Primary);
     }
+    Ok(found)
 }
 
 #[async_trait]
@@ -161,9 +158,11 @@ impl InboxStore for MySqlInbox {
     /// Takes one round trip for a new message, and two for a duplicate. With semi-synchronous replication, a duplicate
     /// also waits for a replica.
     async fn try_claim(&self, tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let claim = self.claim(Target::of_store(tx, group), group, delivery).await;
+        let claim = self
+            .claim(Target::of_store(tx, &self.sql.records, group), group, delivery)
+            .await;
         if let Ok(Claim::New) = claim {
-            tx.remember(group, [delivery.id().as_uuid()]);
+            tx.remember(group, vec![delivery.id().as_uuid()]).await?;
         }
         tx.close_if_broken(claim)
     }
@@ -176,21 +175,19 @@ impl InboxStore for MySqlInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let claims = self.claim_batch(Target::of_store(tx, group), group, deliveries).await;
+        let claims = self
+            .claim_batch(Target::of_store(tx, &self.sql.records, group), group, deliveries)
+            .await;
         let claims = tx.close_if_broken(claims)?;
         let new = deliveries.iter().zip(&claims).filter(|(_, claim)| claim.is_new());
-        tx.remember(group, new.map(|(delivery, _)| delivery.id().as_uuid()));
+        let new = new.map(|(delivery, _)| delivery.id().as_uuid()).collect();
+        tx.remember(group, new).await?;
         Ok(claims)
     }
 
     async fn write_answer(&self, tx: &mut MySqlTx, key: &Key, answer: &[u8]) -> Result<()> {
-        let size = answer.len() + ANSWER_OVERHEAD;
-        if size > LARGE_ANSWER {
-            let limit = tx.max_allowed_packet().await?;
-            if size > limit {
-                return Err(error::too_large("the answer", size, limit));
-            }
-        }
+        let checked = script::check_size(&mut tx.conn, "the answer", answer.len() + ANSWER_OVERHEAD).await;
+        tx.close_if_broken(checked)?;
         let write = bind_key(query(&self.sql.records.write_answer).bind(answer), key);
         let written = write.execute(&mut *tx.conn).await;
         let written = written.map_err(|error| error::of_answer(error, &self.sql.schema.table));
@@ -225,7 +222,8 @@ impl<'c> ClaimIn<Transaction<'c, MySql>> for MySqlInbox {
         group: &ConsumerGroup,
         delivery: Delivery,
     ) -> Result<Claim> {
-        self.claim(Target::of_caller(tx), group, delivery).await
+        self.claim(Target::of_caller(tx, &self.sql.records), group, delivery)
+            .await
     }
 
     async fn claim_batch_in(
@@ -234,6 +232,7 @@ impl<'c> ClaimIn<Transaction<'c, MySql>> for MySqlInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        self.claim_batch(Target::of_caller(tx), group, deliveries).await
+        self.claim_batch(Target::of_caller(tx, &self.sql.records), group, deliveries)
+            .await
     }
 }

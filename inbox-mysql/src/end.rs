@@ -4,18 +4,19 @@
 //! transaction, this fails, and the server skips the following statements.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{EarlyEnd, Error, ErrorKind, Result};
-use sqlx::{Connection, MySqlConnection, raw_sql};
+use sqlx::{Connection, MySqlConnection};
 use tokio::time::timeout;
 
-use crate::error::{self, DOES_NOT_EXIST, IN_TRANSACTION, may_have_rolled_back, number};
-use crate::script::{self, Replies, parse};
+use crate::error::{self, DOES_NOT_EXIST, REFUSED_IN_XA, may_have_rolled_back, number};
+use crate::script::{Replies, parse};
 use crate::server::Replication;
-use crate::session::Kill;
-use crate::sql::{Statements, literal};
+use crate::session::{Kill, Sessions};
 use crate::tx::{MySqlTx, State};
+use crate::witness::{ROLLBACKS, Witness};
 
 /// How long a rollback waits for a running statement before it stops it.
 const GRACE: Duration = Duration::from_millis(200);
@@ -24,24 +25,36 @@ const GRACE: Duration = Duration::from_millis(200);
 const RESTORE_TIME: Duration = Duration::from_secs(10);
 
 /// How long a look-up through another connection may take. The inbox waits five seconds for a rollback.
-const LOOKUP_TIME: Duration = Duration::from_secs(4);
+const LOOKUP_TIME: Duration = Duration::from_secs(3);
+
+/// How long to wait for the deletion of a witness that a handler has committed.
+const CLEANUP_TIME: Duration = Duration::from_secs(1);
 
 /// If somebody kills a commit that waits for a replica, MariaDB reports success. Only a counter shows it.
 const COMMIT_WITH_REPLICA: &str = "\
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
-pub(crate) async fn commit(mut tx: MySqlTx, sql: &Statements) -> Result<()> {
+pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
     // Never kill a commit: it would stop waiting for the replicas.
     tx.state = State::Open;
     let mut replies = Replies::default();
-    let (commit, awaited) = match tx.session.features.replication {
-        // The caller need not wait for the statement after COMMIT.
-        Replication::None | Replication::Async => ("COMMIT", 2),
-        Replication::SemiSync => (COMMIT_WITH_REPLICA, usize::MAX),
-        Replication::Galera => ("COMMIT", usize::MAX),
+    let mut statements = vec!["RELEASE SAVEPOINT inbox".to_owned()];
+    if let Some(witness) = tx.witness {
+        statements.push(witness.delete(&tx.session.shared.qualified()?.records));
+    }
+    let replication = tx.session.features.replication;
+    statements.extend(match replication {
+        Replication::SemiSync => vec![COMMIT_WITH_REPLICA.to_owned()],
+        _ => tx.session.commit(),
+    });
+    let awaited = match replication {
+        // The caller need not wait for the statements after COMMIT.
+        Replication::None | Replication::Async => statements.len(),
+        Replication::SemiSync | Replication::Galera => usize::MAX,
     };
-    let commit = format!("RELEASE SAVEPOINT inbox; {commit}; {}", tx.session.restore());
+    statements.push(tx.session.restore());
+    let commit = statements.join("; ");
     let error = match replies.collect_until(&mut tx.conn, commit, awaited).await {
         Ok(()) => {
             tokio::spawn(return_connection(tx));
@@ -51,8 +64,7 @@ pub(crate) async fn commit(mut tx: MySqlTx, sql: &Statements) -> Result<()> {
         Err(error) => return Err(error::of_commit(error)),
     };
     let is_conflict = number(&error) != DOES_NOT_EXIST;
-    let rest = if is_conflict { Rest::MayBeLost } else { Rest::Keep };
-    match examine(&mut tx, sql, rest).await {
+    match examine(&mut tx).await {
         Ok(EarlyEnd::RolledBack) if is_conflict => Err(error::of_commit(error)),
         Ok(end) => Err(error::ended_early(end).with_source(error)),
         Err(error) => Err(error::outcome_unknown(error)),
@@ -79,14 +91,24 @@ fn require_replica(replies: &Replies) -> Result<()> {
     }
 }
 
-pub(crate) async fn rollback(mut tx: MySqlTx, sql: &Statements) -> Result<()> {
+pub(crate) async fn rollback(mut tx: MySqlTx) -> Result<()> {
     let was_lent = tx.state == State::Lent;
     let mut last_errors = stop_statement(&mut tx).await.map_err(error::of_rollback)?;
     tx.state = State::Open;
     let mut replies = Replies::default();
     let show = if was_lent { "SHOW ERRORS; " } else { "" };
-    let rollback = format!("{show}RELEASE SAVEPOINT inbox; ROLLBACK; {}", tx.session.restore());
-    let error = match replies.collect(&mut tx.conn, rollback).await {
+    let rollback = format!(
+        "{show}RELEASE SAVEPOINT inbox; {}; {}",
+        tx.session.rollback(),
+        tx.session.restore()
+    );
+    let rolled_back = replies.collect(&mut tx.conn, rollback).await;
+    for row in &replies.rows {
+        last_errors.push(parse(row, 1)?);
+    }
+    let was_refused = last_errors.contains(&REFUSED_IN_XA);
+    let error = match rolled_back {
+        Ok(()) if was_refused => return Err(error::refused_end()),
         Ok(()) => {
             tx.set_ended().await;
             return Ok(());
@@ -98,78 +120,55 @@ pub(crate) async fn rollback(mut tx: MySqlTx, sql: &Statements) -> Result<()> {
         // Only a handler can have committed.
         return Ok(());
     }
-    for row in &replies.rows {
-        last_errors.push(parse(row, 1)?);
-    }
-    let is_conflict = number(&error) != DOES_NOT_EXIST || last_errors.iter().copied().any(may_have_rolled_back);
-    let rest = match tx.written.values().map(Vec::len).sum() {
-        _ if is_conflict => Rest::MayBeLost,
-        0_usize | 1 => Rest::Undo,
-        _ => Rest::Keep,
-    };
-    match examine(&mut tx, sql, rest).await.map_err(error::of_rollback)? {
+    match examine(&mut tx).await? {
         // The handler's error does not show the conflict, because a missing procedure has the same number.
         EarlyEnd::RolledBack if last_errors.contains(&DOES_NOT_EXIST) => Err(Error::new(
             ErrorKind::Conflict,
             "the server has rolled back the transaction with its savepoints, because of a conflict; run it again",
         )),
-        EarlyEnd::RolledBack => Ok(()),
+        EarlyEnd::RolledBack if !was_refused => Ok(()),
         end => Err(error::ended_early(end).with_source(error)),
     }
 }
 
-/// What happens to the changes that follow a handler's own commit.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Rest {
-    /// They may belong to handlers that have succeeded, and whose records are committed.
-    Keep,
-    /// They belong to the handler that has failed.
-    Undo,
-    /// The server may have undone some of them.
-    MayBeLost,
-}
-
 /// Finds out what is stored of a transaction that has ended too early, and ends the one that has followed it.
-async fn examine(tx: &mut MySqlTx, sql: &Statements, mut rest: Rest) -> sqlx::Result<EarlyEnd> {
-    if !drain(&mut tx.conn).await?.is_empty() {
-        rest = Rest::MayBeLost;
-    }
-    // This fails if later statements have begun another transaction. MySQL has no variable that tells.
-    let has_continued = match raw_sql("SET TRANSACTION READ ONLY").execute(&mut *tx.conn).await {
-        Ok(_) => false,
-        Err(error) if number(&error) == IN_TRANSACTION => true,
-        Err(error) if may_have_rolled_back(number(&error)) => {
-            rest = Rest::MayBeLost;
-            true
-        }
-        Err(error) => return Err(error),
+async fn examine(tx: &mut MySqlTx) -> Result<EarlyEnd> {
+    // Without a witness, the server refuses a handler's commit, or nothing was claimed.
+    let Some(witness) = tx.witness else {
+        return Ok(EarlyEnd::RolledBack);
     };
-    if has_continued && rest == Rest::Keep && matches!(is_visible_to_others(tx, sql).await, Ok(true)) {
-        let committed = raw_sql("COMMIT").execute(&mut *tx.conn).await;
-        return Ok(committed.map_or(EarlyEnd::PartlyCommitted, |_| EarlyEnd::Committed));
+    let sessions = Arc::clone(&tx.session.shared);
+    let sql = &sessions.qualified()?.records;
+    drain(&mut tx.conn).await.map_err(error::of_statement)?;
+    // What followed a handler's commit may belong to other handlers that have succeeded, and whose records are stored.
+    let is_complete = matches!(has_undone_nothing(tx, witness).await, Ok(true))
+        && matches!(is_found_by_others(&sessions, witness.find(sql)).await, Ok(true))
+        && tx.script(vec!["COMMIT".into()]).await.is_ok();
+    let find = vec!["ROLLBACK".into(), "UNLOCK TABLES".into(), witness.find(sql)];
+    if tx.script(find).await?.rows.is_empty() {
+        return Ok(EarlyEnd::RolledBack);
     }
-    // That a record exists proves nothing: after a rollback, another consumer may have processed the message.
-    let mut statements = vec!["ROLLBACK".to_owned(), "UNLOCK TABLES".to_owned()];
-    statements.extend(tx.written.iter().map(|(group, ids)| sql.records.find_own(group, ids)));
-    let own_records = script::run(&mut tx.conn, statements).await?.rows;
-    Ok(if own_records.is_empty() {
-        EarlyEnd::RolledBack
-    } else if has_continued || rest == Rest::MayBeLost {
-        EarlyEnd::PartlyCommitted
-    } else {
+    // A witness that stays does no harm.
+    let _ = timeout(CLEANUP_TIME, tx.script(vec![witness.delete(sql), "COMMIT".into()])).await;
+    Ok(if is_complete {
         EarlyEnd::Committed
+    } else {
+        EarlyEnd::PartlyCommitted
     })
 }
 
-/// Returns whether another connection finds records of `tx` in time. Its own would also find uncommitted ones.
-async fn is_visible_to_others(tx: &mut MySqlTx, sql: &Statements) -> Result<bool> {
-    let stamp: String = parse(&tx.script(vec!["SELECT @inbox_stamp".into()]).await?.rows[0], 0)?;
-    let mut statements = vec![format!("SET @inbox_stamp = _ascii {}", literal(stamp))];
-    statements.extend(tx.written.iter().map(|(group, ids)| sql.records.find_own(group, ids)));
-    let sessions = &tx.session.shared;
+/// Returns `true` if it is certain that neither a handler nor the server has rolled anything back.
+async fn has_undone_nothing(tx: &mut MySqlTx, witness: Witness) -> Result<bool> {
+    let counter = tx.script(vec![ROLLBACKS.into()]).await?.rows.pop();
+    let rollbacks = counter.map(|row| parse(&row, 1)).transpose()?;
+    Ok(rollbacks.is_some() && rollbacks == witness.rollbacks)
+}
+
+/// Returns whether another connection finds a row in time. The transaction's own would also find an uncommitted one.
+async fn is_found_by_others(sessions: &Arc<Sessions>, query: String) -> Result<bool> {
     let find = async {
         let mut other = MySqlTx::open_urgently(sessions).await?;
-        Ok(!other.script(statements).await?.rows.is_empty())
+        Ok(!other.script(vec![query]).await?.rows.is_empty())
     };
     timeout(LOOKUP_TIME, Box::pin(find)).await.unwrap_or(Ok(false))
 }

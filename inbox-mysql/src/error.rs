@@ -9,6 +9,9 @@ pub(crate) const DOES_NOT_EXIST: u16 = 1305;
 /// `ER_CANT_CHANGE_TX_CHARACTERISTICS`: a transaction is open.
 pub(crate) const IN_TRANSACTION: u16 = 1568;
 
+/// `ER_XAER_RMFAIL`: the statement would end an XA transaction, or the server has already rolled that back.
+pub(crate) const REFUSED_IN_XA: u16 = 1399;
+
 /// Too many connections (of all users, of this user, per hour), threads, transactions or prepared statements (closing
 /// the connection deletes its own); no memory; a full disk or table.
 const OVERLOADED: &[u16] = &[1040, 1203, 1226, 1135, 1637, 1461, 1037, 1041, 1021, 1114];
@@ -33,6 +36,12 @@ pub(crate) fn number(error: &sqlx::Error) -> u16 {
 /// Returns whether a unique key rejected a row.
 pub(crate) fn is_duplicate(error: &sqlx::Error) -> bool {
     number(error) == 1062
+}
+
+/// Returns whether a transaction could not begin because the server no longer suits XA.
+pub(crate) fn has_other_features(error: &sqlx::Error) -> bool {
+    // ER_WRONG_VALUE_FOR_VAR (from the test for a binary log), ER_NOT_SUPPORTED_YET (Galera)
+    matches!(number(error), 1231 | 1235)
 }
 
 /// Returns whether the whole transaction may be undone after the error with this number.
@@ -154,6 +163,10 @@ pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
 
 /// Converts the error of a statement that begins a transaction.
 pub(crate) fn of_begin(error: sqlx::Error) -> Error {
+    if has_other_features(&error) {
+        let message = "the server's replication has changed; run the transaction again";
+        return Error::new(ErrorKind::Unavailable, message).with_source(error);
+    }
     if number(&error) == IN_TRANSACTION {
         let message = "the connection pool returned a connection that is still in a transaction; find out which part of \
                        the application does not end its transaction";
@@ -166,13 +179,13 @@ pub(crate) fn of_begin(error: sqlx::Error) -> Error {
 pub(crate) fn of_commit(error: sqlx::Error) -> Error {
     match (kind_of(&error), number(&error)) {
         // The server may have committed before the connection broke, or before somebody interrupted the statement. 1180
-        // is ER_ERROR_DURING_COMMIT, which a node returns if it loses its cluster.
-        (ErrorKind::Unavailable | ErrorKind::Busy, _) | (_, 1180) => outcome_unknown(error),
+        // is ER_ERROR_DURING_COMMIT, which a node returns if it loses its cluster. 1401 and 1402 are the same for XA.
+        (ErrorKind::Unavailable | ErrorKind::Busy, _) | (_, 1180 | 1401 | 1402) => outcome_unknown(error),
         (kind, _) => Error::new(kind, format!("the commit failed: {error}")).with_source(error),
     }
 }
 
-pub(crate) fn outcome_unknown(error: sqlx::Error) -> Error {
+pub(crate) fn outcome_unknown(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     let message = format!(
         "the commit was interrupted, so the message may or may not be processed: {error}; \
          process it again, and do not undo anything: if the commit succeeded, it is a duplicate"
@@ -198,6 +211,12 @@ pub(crate) fn ended_early(end: EarlyEnd) -> Error {
         }
     };
     Error::new(ErrorKind::TransactionEnded, message).with_early_end(end)
+}
+
+pub(crate) fn refused_end() -> Error {
+    let message = "the server has refused a statement that would end the transaction, such as COMMIT, ROLLBACK or CREATE \
+                   TABLE, and nothing is stored; remove this statement from the handler";
+    Error::new(ErrorKind::TransactionEnded, message).with_early_end(EarlyEnd::RolledBack)
 }
 
 /// Returns the error for a message or an answer whose request would have `size` bytes.

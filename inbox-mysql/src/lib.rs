@@ -41,8 +41,9 @@
 //! transaction that you began yourself, the claim returns [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict): run
 //! the transaction again.
 //!
-//! Statements such as `CREATE TABLE` and `TRUNCATE` commit the open transaction. If a handler runs one of them, the
-//! store returns [`ErrorKind::TransactionEnded`](inbox_core::ErrorKind::TransactionEnded).
+//! Statements such as `CREATE TABLE` and `TRUNCATE` commit the open transaction, unless the server refuses them. If a
+//! handler runs one of them, the store returns
+//! [`ErrorKind::TransactionEnded`](inbox_core::ErrorKind::TransactionEnded).
 //!
 //! # Durability
 //!
@@ -78,6 +79,7 @@ mod store;
 mod sweep;
 mod tx;
 mod upkeep;
+mod witness;
 
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]

@@ -111,7 +111,7 @@ impl Replicas {
         if Primary(parse(&tx.script(change).await?.rows[0], 0)?) != primary {
             return Err(unconfirmed());
         }
-        end::commit(tx, &self.sql).await
+        end::commit(tx).await
     }
 }
 

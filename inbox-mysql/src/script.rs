@@ -7,6 +7,7 @@ use sqlx::mysql::MySqlRow;
 use sqlx::{AssertSqlSafe, Decode, Either, MySql, MySqlConnection, Row, Type, raw_sql};
 
 use crate::error;
+use crate::sql::MySqlQuery;
 
 /// The size in bytes after which further statements take another round trip. It is far below the default
 /// `max_allowed_packet`.
@@ -66,6 +67,33 @@ pub(crate) async fn run(conn: &mut MySqlConnection, statements: Vec<String>) -> 
         replies.collect(conn, request).await?;
     }
     Ok(replies)
+}
+
+/// Inserts rows. Returns `false` and inserts nothing if one of them exists.
+pub(crate) async fn insert(conn: &mut MySqlConnection, query: MySqlQuery) -> Result<bool> {
+    match query.execute(conn).await {
+        Ok(_) => Ok(true),
+        Err(error) if error::is_duplicate(&error) => Ok(false),
+        Err(error) => Err(error::of_statement(error)),
+    }
+}
+
+/// Returns the size in bytes of the largest request. After a larger one, the server closes the connection, which looks
+/// like an outage.
+pub(crate) async fn max_allowed_packet(conn: &mut MySqlConnection) -> Result<usize> {
+    let replies = run(conn, vec!["SELECT @@max_allowed_packet".into()]).await;
+    Ok(parse::<u32>(&replies.map_err(error::of_statement)?.rows[0], 0)? as usize)
+}
+
+/// Fails if a request with `size` bytes is too large. Takes a round trip only for large ones.
+pub(crate) async fn check_size(conn: &mut MySqlConnection, what: &str, size: usize) -> Result<()> {
+    if size > REQUEST_SIZE {
+        let limit = max_allowed_packet(conn).await?;
+        if size > limit {
+            return Err(error::too_large(what, size, limit));
+        }
+    }
+    Ok(())
 }
 
 /// Reads a column.

@@ -9,7 +9,7 @@ use crate::error;
 /// Unlike `SELECT @@name`, this statement does not fail if the server lacks a variable.
 const SETTINGS: &str = "\
 SHOW VARIABLES WHERE variable_name LIKE 'rpl_semi_sync%' OR variable_name IN (
-    'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'group_replication_group_name',
+    'innodb_flush_log_at_trx_commit', 'version', 'log_bin', 'sync_binlog', 'group_replication_group_name',
     'wsrep_on', 'wsrep_auto_increment_control', 'wsrep_provider_options')";
 
 const STATUS: &str = "\
@@ -94,6 +94,11 @@ pub(crate) struct Features {
     pub(crate) replication: Replication,
     /// Some versions of Galera refuse `GET_LOCK`.
     pub(crate) has_named_locks: bool,
+    /// Whether transactions begin with `XA START`. The server then refuses all statements that would end them early.
+    ///
+    /// This is only harmless on MariaDB without a binary log. With one, a crash leaves such transactions prepared, with
+    /// their locks, until an administrator ends them. MySQL refuses temporary tables in them, and Galera has none.
+    pub(crate) uses_xa: bool,
 }
 
 impl Features {
@@ -108,6 +113,7 @@ impl Features {
         Ok(Self {
             replication: settings.replication(),
             has_named_locks,
+            uses_xa: settings.replication() == Replication::None && settings.get("version").contains("MariaDB"),
         })
     }
 }

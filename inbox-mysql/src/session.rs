@@ -1,23 +1,17 @@
 //! The settings that a connection has during a transaction of the store.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use inbox_core::uuid::Uuid;
+use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use sqlx::{AssertSqlSafe, MySqlConnection, MySqlPool, Row, raw_sql};
 
 use crate::connections::Connections;
 use crate::random;
 use crate::server::{Features, Replication};
-
-/// The *stamp* of a transaction: the current time, with microseconds that tell it from other transactions.
-///
-/// InnoDB does not show which transaction wrote a row, so a transaction writes its stamp to its records. The plain time
-/// would not do, because two consumers can begin in the same microsecond. `UUID_SHORT` counts on each server, and the
-/// nodes of a cluster interleave their counts, as they do for `AUTO_INCREMENT`. Each number of nodes up to 8 divides 840.
-const STAMP: &str = "UTC_TIMESTAMP(3) - INTERVAL \
-    (UUID_SHORT() % 840 * @@auto_increment_increment + @@auto_increment_offset) % 840 + 1 MICROSECOND";
+use crate::sql::{Qualified, Statements};
 
 /// How often a server with a binary log is asked for its features, because its replication can change at any time.
 const FEATURES_LIFETIME: Duration = Duration::from_secs(10);
@@ -28,15 +22,43 @@ pub(crate) struct Sessions {
     /// How long a statement waits for a lock, in seconds.
     pub(crate) longest_wait: u64,
     features: Mutex<Option<(Features, Instant)>>,
+    sql: Arc<Statements>,
+    qualified: OnceLock<Qualified>,
 }
 
 impl Sessions {
-    pub(crate) const fn new(pool: MySqlPool, longest_wait: u64) -> Self {
+    pub(crate) const fn new(pool: MySqlPool, sql: Arc<Statements>, longest_wait: u64) -> Self {
         Self {
             connections: Connections::new(pool),
             longest_wait,
             features: Mutex::new(None),
+            sql,
+            qualified: OnceLock::new(),
         }
+    }
+
+    /// Returns the statements for the pool's database, which is known from the first transaction on.
+    pub(crate) fn qualified(&self) -> Result<&Qualified> {
+        let message = "the pool's connections have no database; name one in the URL";
+        self.qualified
+            .get()
+            .ok_or_else(|| Error::new(ErrorKind::Schema, message))
+    }
+
+    /// Asks a connection from the pool for its database, unless that is known.
+    pub(crate) async fn find_database(&self, conn: &mut MySqlConnection) -> sqlx::Result<()> {
+        if self.qualified.get().is_none() {
+            let rows = raw_sql("SELECT DATABASE()").fetch_all(conn).await?;
+            if let Some(database) = rows[0].try_get_unchecked(0)? {
+                self.qualified
+                    .get_or_init(|| Qualified::new(database, &self.sql.schema));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn forget_features(&self) {
+        *self.features.lock() = None;
     }
 
     /// Asks the server for its features, unless they are known.
@@ -65,8 +87,10 @@ pub(crate) struct Session {
     pub(crate) shared: Arc<Sessions>,
     pub(crate) features: Features,
     /// The name of a lock that the connection holds, by which others can find it. Its id would cost a round trip, and
-    /// means another connection after a restart or on another node.
+    /// means another connection after a restart or on another node. It also names an XA transaction.
     lock: Uuid,
+    /// Whether the connection returns to the pool's database afterwards, in case a handler has sent `USE`.
+    pub(crate) restores_database: bool,
 }
 
 impl Session {
@@ -75,6 +99,7 @@ impl Session {
             shared: Arc::clone(shared),
             features: Features::default(),
             lock: random::uuid(),
+            restores_database: false,
         }
     }
 
@@ -82,12 +107,14 @@ impl Session {
     pub(crate) fn begin(&self, first: Option<&str>) -> String {
         let features = self.features;
         let wait = self.shared.longest_wait;
+        // The value 2 is an error, by which the store notices that the server has been restarted with replication.
+        let off = if features.uses_xa { "IF(@@log_bin, 2, 0)" } else { "0" };
         // The isolation level applies to the next transaction only. The comments are code for one of the servers,
         // because they have different names for it. Without autocommit, nothing is stored if the handler ignores a
         // deadlock: the server then begins another transaction.
         let mut sql = format!(
             "SET /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ = 'READ-COMMITTED', \
-                 @inbox_stamp = {STAMP}, @inbox_autocommit = @@autocommit, autocommit = 0, \
+                 @inbox_autocommit = @@autocommit, autocommit = {off}, \
                  @inbox_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = {wait}, \
                  @inbox_table_wait = @@lock_wait_timeout, lock_wait_timeout = {wait}"
         );
@@ -98,15 +125,38 @@ impl Session {
             // START TRANSACTION then waits until this node has applied what the others have committed.
             sql += ", @inbox_sync = @@wsrep_sync_wait, wsrep_sync_wait = @@wsrep_sync_wait | 1";
         }
-        // Otherwise, the first statement starts the transaction.
-        if features.replication == Replication::Galera || first.is_none() {
+        if features.uses_xa {
+            sql = format!("{sql}; XA START '{}'", self.lock);
+        } else if features.replication == Replication::Galera || first.is_none() {
+            // Otherwise, the first statement starts the transaction.
             sql += "; START TRANSACTION";
         }
         // The savepoint exists as long as the transaction does.
         sql + "; SAVEPOINT inbox; " + first.unwrap_or_default()
     }
 
-    /// Returns the statement that gives the connection its own settings back.
+    /// Returns the statements that commit the transaction.
+    pub(crate) fn commit(&self) -> Vec<String> {
+        if self.features.uses_xa {
+            vec![
+                format!("XA END '{}'", self.lock),
+                format!("XA COMMIT '{}' ONE PHASE", self.lock),
+            ]
+        } else {
+            vec!["COMMIT".into()]
+        }
+    }
+
+    /// Returns the statements that roll back the transaction.
+    pub(crate) fn rollback(&self) -> String {
+        if self.features.uses_xa {
+            format!("XA END '{0}'; XA ROLLBACK '{0}'", self.lock)
+        } else {
+            "ROLLBACK".into()
+        }
+    }
+
+    /// Returns the statements that give the connection its own settings back.
     pub(crate) fn restore(&self) -> String {
         let features = self.features;
         let mut sql = "SET autocommit = @inbox_autocommit, innodb_lock_wait_timeout = @inbox_wait, \
@@ -117,6 +167,11 @@ impl Session {
         }
         if features.replication == Replication::Galera {
             sql += ", wsrep_sync_wait = @inbox_sync";
+        }
+        if self.restores_database
+            && let Ok(qualified) = self.shared.qualified()
+        {
+            sql = format!("{sql}; {}", qualified.use_database);
         }
         sql
     }

@@ -7,6 +7,7 @@ use inbox_core::{
 };
 use sqlx::{AssertSqlSafe, raw_sql};
 
+use crate::claim::find_records;
 use crate::script::{self, parse};
 use crate::sql::{ReadLock, VERSION_COMMENT};
 use crate::store::{MySqlInbox, repeat_after_conflict};
@@ -125,9 +126,14 @@ impl MySqlInbox {
         let mut tx = self.begin_on_current_version().await?;
         let key = random::key()?;
         let _ = self.try_claim(&mut tx, key.group(), key.id().into()).await?;
-        let found = self
-            .find_records(&mut tx.conn, key.group(), &[key.id().as_uuid()], ReadLock::None)
-            .await?;
+        let found = find_records(
+            &mut tx.conn,
+            &self.sql.records,
+            key.group(),
+            &[key.id().as_uuid()],
+            ReadLock::None,
+        )
+        .await?;
         self.replicas.confirm(&mut tx.conn, found.primary).await?;
         self.rollback(tx).await
     }

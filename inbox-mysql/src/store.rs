@@ -5,7 +5,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Delivery, ErrorKind, Pending, Result, Transactions, async_trait, check_name};
+use inbox_core::{
+    ConsumerGroup, Delivery, Enqueued, ErrorKind, Pending, PendingMessage, Result, Transactions, async_trait,
+    check_name,
+};
 use sqlx::MySqlPool;
 use sqlx::mysql::MySqlRow;
 
@@ -128,23 +131,24 @@ impl Transactions for MySqlInbox {
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(MySqlTx, bool)> {
         let claim = self.sql.records.claim_at_begin(group, delivery);
         let conn = self.pool.acquire().await.map_err(error::of_begin)?;
-        match MySqlTx::open_with(&self.sessions, conn, Some(&claim)).await {
+        match MySqlTx::open_with(&self.sessions, conn, Some(claim)).await {
             Ok((mut tx, is_new)) => {
-                tx.remember(group, is_new.then_some(delivery.id().as_uuid()));
+                tx.remember(group, Vec::from_iter(is_new.then_some(delivery.id().as_uuid())))
+                    .await?;
                 Ok((tx, is_new))
             }
             // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
-            Err(sqlx::Error::Database(_)) => Ok((self.begin().await?, false)),
-            Err(error) => Err(error::of_begin(error)),
+            Err(error) if error::is_from_server(&error) => Ok((self.begin().await?, false)),
+            Err(error) => Err(error),
         }
     }
 
     async fn commit(&self, tx: MySqlTx) -> Result<()> {
-        end::commit(tx, &self.sql).await
+        end::commit(tx).await
     }
 
     async fn rollback(&self, tx: MySqlTx) -> Result<()> {
-        end::rollback(tx, &self.sql).await
+        end::rollback(tx).await
     }
 
     async fn ready(&self) -> Result<()> {
@@ -161,6 +165,13 @@ impl Transactions for MySqlInbox {
 
     fn pending(&self) -> Option<&dyn Pending<Tx = MySqlTx>> {
         Some(self)
+    }
+
+    /// Takes two round trips.
+    async fn enqueue(&self, tx: &mut MySqlTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        tx.session.restores_database = true;
+        let enqueued = self.enqueue_on(&mut tx.conn, message, delay).await;
+        tx.close_if_broken(enqueued)
     }
 }
 
@@ -217,7 +228,11 @@ impl Builder {
             .saturating_add(u64::from(self.longest_wait.subsec_nanos() > 0));
         let sql = Arc::new(Statements::new(&self.table));
         // The maximum is a year.
-        let sessions = Arc::new(Sessions::new(self.pool.clone(), seconds.clamp(1, 31_536_000)));
+        let sessions = Arc::new(Sessions::new(
+            self.pool.clone(),
+            Arc::clone(&sql),
+            seconds.clamp(1, 31_536_000),
+        ));
         Ok(MySqlInbox {
             pool: self.pool,
             replicas: Arc::new(Replicas::new(Arc::clone(&sessions), Arc::clone(&sql))?),

@@ -17,6 +17,7 @@ use crate::error;
 use crate::script::{self, Replies, parse};
 use crate::session::{Kill, Session, Sessions};
 use crate::sql::MySqlQuery;
+use crate::witness::{ROLLBACKS, Witness};
 
 /// How long a dropped transaction tries to stop its statement.
 const KILL_TIME: Duration = Duration::from_secs(10);
@@ -46,6 +47,7 @@ pub struct MySqlTx {
     pub(crate) session: Session,
     /// The records that this transaction has written, by claiming or settling their messages.
     pub(crate) written: HashMap<ConsumerGroup, Vec<Uuid>>,
+    pub(crate) witness: Option<Witness>,
     pub(crate) state: State,
 }
 
@@ -64,7 +66,7 @@ pub(crate) enum State {
 impl MySqlTx {
     /// Begins a transaction.
     pub(crate) async fn open(sessions: &Arc<Sessions>, conn: PoolConnection<MySql>) -> Result<Self> {
-        let (tx, _) = Self::open_with(sessions, conn, None).await.map_err(error::of_begin)?;
+        let (tx, _) = Self::open_with(sessions, conn, None).await?;
         Ok(tx)
     }
 
@@ -79,26 +81,43 @@ impl MySqlTx {
     pub(crate) async fn open_with(
         sessions: &Arc<Sessions>,
         conn: PoolConnection<MySql>,
-        claim: Option<&str>,
-    ) -> sqlx::Result<(Self, bool)> {
+        mut claim: Option<String>,
+    ) -> Result<(Self, bool)> {
         let mut tx = Self {
             session: Session::new(sessions),
             conn,
             written: HashMap::new(),
+            witness: None,
             state: State::Open,
         };
         // Only now, so that the connection is closed if this is cancelled.
-        tx.session.features = sessions.features(&mut tx.conn).await?;
-        let mut guard = tx.conn.begin_with(AssertSqlSafe(tx.session.begin(claim))).await;
+        tx.session.features = sessions.features(&mut tx.conn).await.map_err(error::of_begin)?;
+        sessions.find_database(&mut tx.conn).await.map_err(error::of_begin)?;
+        if let Some(claim) = claim.as_mut().filter(|_| tx.needs_witness()) {
+            let witness = tx.witness.insert(Witness::new()?);
+            *claim = format!("{claim}; {}", witness.insert(&sessions.qualified()?.records));
+        }
+        let mut guard = tx
+            .conn
+            .begin_with(AssertSqlSafe(tx.session.begin(claim.as_deref())))
+            .await;
         let is_new = !matches!(&guard, Err(error) if error::is_duplicate(error));
         if !is_new {
             drop(guard);
+            tx.witness = None;
             guard = tx.conn.begin_with("SAVEPOINT inbox").await;
+        }
+        if guard.as_ref().is_err_and(error::has_other_features) {
+            sessions.forget_features();
         }
         // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard
         // would return the connection to the pool in any state, so `MySqlTx` takes over from it.
-        std::mem::forget(guard?);
+        std::mem::forget(guard.map_err(error::of_begin)?);
         Ok((tx, is_new))
+    }
+
+    const fn needs_witness(&self) -> bool {
+        self.witness.is_none() && !self.session.features.uses_xa
     }
 
     /// Lets the connection return to the pool, after the server has ended the transaction.
@@ -111,12 +130,18 @@ impl MySqlTx {
         }
     }
 
-    /// Remembers that the transaction has written its stamp to these records.
-    pub(crate) fn remember(&mut self, group: &ConsumerGroup, ids: impl IntoIterator<Item = Uuid>) {
-        let mut ids = ids.into_iter().peekable();
-        if ids.peek().is_some() {
-            self.written.entry(group.clone()).or_default().extend(ids);
+    /// Remembers that the transaction has written these records. With the first ones, inserts its witness.
+    pub(crate) async fn remember(&mut self, group: &ConsumerGroup, ids: Vec<Uuid>) -> Result<()> {
+        if !ids.is_empty() && self.needs_witness() {
+            let mut witness = Witness::new()?;
+            let mut statements = vec![witness.insert(&self.session.shared.qualified()?.records)];
+            statements.extend((ids.len() > 1).then(|| ROLLBACKS.to_owned()));
+            let counter = self.script(statements).await?.rows.pop();
+            witness.rollbacks = counter.map(|row| parse(&row, 1)).transpose()?;
+            self.witness = Some(witness);
         }
+        self.written.entry(group.clone()).or_default().extend(ids);
+        Ok(())
     }
 
     pub(crate) async fn rows(&mut self, query: MySqlQuery) -> Result<Vec<MySqlRow>> {
@@ -132,11 +157,8 @@ impl MySqlTx {
 
     /// Inserts rows. Returns `false` and inserts nothing if one of them exists.
     pub(crate) async fn insert(&mut self, query: MySqlQuery) -> Result<bool> {
-        match query.execute(&mut *self.conn).await {
-            Ok(_) => Ok(true),
-            Err(error) if error::is_duplicate(&error) => Ok(false),
-            Err(error) => self.close_if_broken(Err(error::of_statement(error))),
-        }
+        let inserted = script::insert(&mut self.conn, query).await;
+        self.close_if_broken(inserted)
     }
 
     /// Runs statements in one round trip.
@@ -145,11 +167,9 @@ impl MySqlTx {
         self.close_if_broken(replies.map_err(error::of_statement))
     }
 
-    /// Returns the size in bytes of the largest request. After a larger one, the server closes the connection, which
-    /// looks like an outage.
     pub(crate) async fn max_allowed_packet(&mut self) -> Result<usize> {
-        let replies = self.script(vec!["SELECT @@max_allowed_packet".into()]).await?;
-        Ok(parse::<u32>(&replies.rows[0], 0)? as usize)
+        let limit = script::max_allowed_packet(&mut self.conn).await;
+        self.close_if_broken(limit)
     }
 
     /// Closes the connection after the transaction if `result` says that the server does not answer or is no longer the

@@ -9,6 +9,7 @@ use inbox_core::{
 };
 use sqlx::{Row, SqlStr};
 
+use crate::claim::find_records;
 use crate::script::get;
 use crate::sql::{ReadLock, grouped, keyed, query};
 use crate::store::{MySqlInbox, repeat_after_conflict};
@@ -42,8 +43,7 @@ impl MySqlInbox {
         let (group, id) = (key.group(), key.id().as_uuid());
         let mut tx = self.begin().await?;
         tx.change(keyed(&self.sql.pending.forget_discarded, key)).await?;
-        self.find_records(&mut tx.conn, group, &[id], ReadLock::Exclusive)
-            .await?;
+        find_records(&mut tx.conn, &self.sql.records, group, &[id], ReadLock::Exclusive).await?;
         let deleted = tx.script(vec![self.sql.records.delete(group, id)]).await?.changed;
         self.commit(tx).await?;
         Ok(deleted == [1])
@@ -111,7 +111,7 @@ impl Upkeep for MySqlInbox {
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
         let (group, id) = (key.group(), key.id().as_uuid());
         let mut tx = self.begin().await?;
-        let found = self.find_records(&mut tx.conn, group, &[id], ReadLock::None).await?;
+        let found = find_records(&mut tx.conn, &self.sql.records, group, &[id], ReadLock::None).await?;
         self.rollback(tx).await?;
         Ok(found
             .records

@@ -1,6 +1,8 @@
 //! Tests that are the same for PostgreSQL and MySQL, and their helper functions. The test programs of both stores include
 //! this file. Their module `database` defines the types.
 
+mod enqueue;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

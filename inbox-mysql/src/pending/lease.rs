@@ -6,6 +6,7 @@ use std::time::Duration;
 use inbox_core::uuid::Uuid;
 use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, PendingMessage, PendingState, Result, Transactions};
 
+use crate::claim::find_records;
 use crate::row;
 use crate::script::get;
 use crate::sql::{LIST_SIZE, ReadLock, Statements, keyed};
@@ -48,7 +49,7 @@ pub(super) async fn acquire(store: &MySqlInbox, key: &Key, duration: Duration) -
     };
     let leased = grant(&mut tx, sql, group, is_ours.then_some(id).as_slice(), duration).await?;
     // Look for a record only now, to see one that was committed while the first statements waited.
-    let found = store.find_records(&mut tx.conn, group, &[id], ReadLock::None).await?;
+    let found = find_records(&mut tx.conn, &store.sql.records, group, &[id], ReadLock::None).await?;
     if let Some(processed) = found.records.get(&id) {
         store.replicas.confirm(&mut tx.conn, found.primary).await?;
         store.rollback(tx).await?;
@@ -75,16 +76,18 @@ pub(super) async fn settle(
     let as_running = |lease| sql.pending.settle(group, lease, PendingState::Running);
     let running = tx.script(leases.iter().map(as_running).collect()).await?.changed;
     let mut statements = Vec::with_capacity(leases.len());
+    let mut settled = Vec::new();
     for (lease, deleted) in leases.iter().zip(&running) {
         if *deleted > 0 {
             // The message has a record since it was parked.
-            statements.push(sql.records.stamp(group, lease.id.as_uuid()));
-            tx.remember(group, [lease.id.as_uuid()]);
+            statements.push(sql.records.set_time(group, lease.id.as_uuid()));
+            settled.push(lease.id.as_uuid());
         } else {
             statements.push(sql.pending.settle(group, lease, PendingState::Leased));
         }
     }
     let others = tx.script(statements).await?.changed;
+    tx.remember(group, settled).await?;
     let states = running.into_iter().zip(others).map(|changed| match changed {
         (0, 0) => None,
         (0, _) => Some(PendingState::Leased),

@@ -1,9 +1,11 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
+mod enqueue;
 mod lease;
 mod operators;
 mod ordering;
 mod park;
+mod rivals;
 mod take;
 
 use std::borrow::Cow;

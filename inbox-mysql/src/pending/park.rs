@@ -87,7 +87,7 @@ fn insert(sql: &Statements, rows: &[NewRow]) -> MySqlQuery {
     rows.iter().fold(query, |query, row| row.bind(query))
 }
 
-struct NewRow<'m> {
+pub(super) struct NewRow<'m> {
     pending: &'m PendingMessage,
     /// `None` for a dead letter.
     delay: Option<Duration>,
@@ -97,7 +97,7 @@ struct NewRow<'m> {
 }
 
 impl<'m> NewRow<'m> {
-    fn new(pending: &'m PendingMessage, delay: Duration) -> Self {
+    pub(super) fn new(pending: &'m PendingMessage, delay: Duration) -> Self {
         Self {
             pending,
             delay: (pending.state != PendingState::Dead).then_some(delay),
@@ -125,12 +125,12 @@ impl<'m> NewRow<'m> {
     }
 
     /// Returns an upper limit for the row's bytes in a request.
-    fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         let values = self.contents().into_iter().chain(self.ordering_key());
         ROW_OVERHEAD + values.map(<[u8]>::len).sum::<usize>()
     }
 
-    fn bind(&self, query: MySqlQuery) -> MySqlQuery {
+    pub(super) fn bind(&self, query: MySqlQuery) -> MySqlQuery {
         let message = &self.pending.message;
         let query = bind_key(query, &self.pending.key())
             .bind(self.pending.state.as_str())

@@ -10,9 +10,10 @@ use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result, Take, Tran
 
 use super::lease;
 use super::ordering::{self, Queues};
+use super::rivals::{self, BusyKeys};
 use crate::row::Entry;
 use crate::sql::{Cursor, Statements};
-use crate::store::MySqlInbox;
+use crate::store::{MySqlInbox, repeat_after_conflict};
 use crate::tx::MySqlTx;
 
 const MAX_PAGE: usize = 1_000;
@@ -24,6 +25,26 @@ const GROWTH: usize = 10;
 const MAX_MARKS: usize = 1_000;
 
 pub(super) async fn take(store: &MySqlInbox, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    let mut busy = BusyKeys::new();
+    loop {
+        let mut taken = commit_leases(store, group, take, &busy).await?;
+        if taken.is_empty() {
+            return Ok(taken);
+        }
+        busy.extend(repeat_after_conflict(|| rivals::give_way(store, group, &taken)).await?);
+        taken.retain(|pending| !rivals::is_busy(&busy, pending));
+        if !taken.is_empty() {
+            return Ok(taken);
+        }
+    }
+}
+
+async fn commit_leases(
+    store: &MySqlInbox,
+    group: &ConsumerGroup,
+    take: Take,
+    busy: &BusyKeys,
+) -> Result<Vec<PendingMessage>> {
     let sql = &*store.sql;
     loop {
         let mut tx = store.begin().await?;
@@ -33,9 +54,9 @@ pub(super) async fn take(store: &MySqlInbox, group: &ConsumerGroup, take: Take) 
         }
         // A message whose run was interrupted may have crashed its process, so it is returned alone.
         let alone = Take::new(take.limit.min(1), take.lease);
-        let mut search = Search::run(&mut tx, sql, group, PendingState::Running, alone).await?;
+        let mut search = Search::run(&mut tx, sql, group, PendingState::Running, alone, busy).await?;
         if search.taken.is_empty() {
-            search = Search::run(&mut tx, sql, group, PendingState::Waiting, take).await?;
+            search = Search::run(&mut tx, sql, group, PendingState::Waiting, take, busy).await?;
         }
         let mut may_find_more = search.marks >= MAX_MARKS;
         if search.taken.is_empty() && !sweeps_first {
@@ -54,6 +75,7 @@ struct Search<'s> {
     group: &'s ConsumerGroup,
     state: PendingState,
     take: Take,
+    busy: &'s BusyKeys,
     taken: Vec<PendingMessage>,
     marks: usize,
 }
@@ -71,12 +93,14 @@ impl<'s> Search<'s> {
         group: &'s ConsumerGroup,
         state: PendingState,
         take: Take,
+        busy: &'s BusyKeys,
     ) -> Result<Self> {
         let mut search = Self {
             sql,
             group,
             state,
             take,
+            busy,
             taken: Vec::new(),
             marks: 0,
         };
@@ -157,6 +181,7 @@ impl<'s> Search<'s> {
                 return (turns, position);
             }
             let queue = match &candidate.ordering_key {
+                Some(key) if self.busy.contains(key) => continue,
                 Some(key) => queues.get(key).map_or(&[][..], Vec::as_slice),
                 None => std::slice::from_ref(candidate),
             };

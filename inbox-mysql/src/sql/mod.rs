@@ -9,13 +9,15 @@
 mod fragments;
 mod operators;
 mod pending;
+mod qualified;
 mod queue;
 mod records;
 mod schema;
 
-pub(crate) use fragments::{MySqlQuery, bind_key, grouped, keyed, literal, query};
+pub(crate) use fragments::{MySqlQuery, bind_key, grouped, keyed, query};
+pub(crate) use qualified::Qualified;
 pub(crate) use queue::Cursor;
-pub(crate) use records::{ClaimTime, ReadLock};
+pub(crate) use records::{ReadLock, Records};
 pub(crate) use schema::VERSION_COMMENT;
 
 /// The maximum number of values after `IN`. Servers stop using the index for very long lists.

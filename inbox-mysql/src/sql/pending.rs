@@ -169,6 +169,21 @@ impl Pending {
         )
     }
 
+    /// Takes back a lease that its holder has not used. `state` is the previous one.
+    pub(crate) fn undo_lease(&self, group: &ConsumerGroup, lease: &Lease, state: PendingState) -> String {
+        format!(
+            "UPDATE {} SET attempts = attempts - 1, available_at = {NOW}, token = 0, state = '{}' WHERE {}",
+            self.row,
+            state.as_str(),
+            is_valid(group, lease)
+        )
+    }
+
+    /// Makes a lease invalid. No holder has the token 0.
+    pub(crate) fn revoke(&self, group: &ConsumerGroup, id: Uuid) -> String {
+        format!("UPDATE {} SET token = 0 WHERE {}", self.row, is_message(group, id))
+    }
+
     pub(crate) fn release(&self, group: &ConsumerGroup, lease: &Lease) -> String {
         format!(
             "UPDATE {} SET attempts = attempts - 1, available_at = {NOW}, token = {}, \

@@ -48,6 +48,15 @@ impl Queue {
         )
     }
 
+    /// Selects the running messages that have an ordering key and a valid lease.
+    pub(crate) fn leased(&self, group: &ConsumerGroup) -> String {
+        format!(
+            "{} FORCE INDEX (by_turn) WHERE {} AND state = 'running' AND ordering_key IS NOT NULL AND token <> 0",
+            self.select,
+            is_group(group)
+        )
+    }
+
     /// Selects the first waiting or running messages of an ordering key whose position is greater than `after`.
     pub(crate) fn of_key(&self, group: &ConsumerGroup, key: &[u8], after: i64, limit: usize) -> String {
         let (select, key) = (self.by_ordering_key(group), literal(key));

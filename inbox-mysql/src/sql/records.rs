@@ -4,28 +4,14 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Delivery};
 use sqlx::{MySql, QueryBuilder, SqlStr};
 
-use super::fragments::{BYTES, EPOCH, IS_KEY, MySqlQuery, NOW, is_group, is_message, literal, literals, query, shared};
+use super::fragments::{BYTES, EPOCH, IS_KEY, MySqlQuery, NOW, is_group, is_message, literal, query, shared};
 
 /// The id of the server if it can have replicas, and otherwise NULL.
 const PRIMARY: &str = "CAST(IF(@@log_bin, @@server_id, NULL) AS SIGNED)";
 
-/// The time that a claim writes to its record.
-#[derive(Clone, Copy)]
-pub(crate) enum ClaimTime {
-    /// In a transaction of the store: its stamp, by which it can recognise its own records.
-    Stamp,
-    /// In the caller's transaction: a whole millisecond, which no stamp is.
-    Plain,
-}
-
-impl ClaimTime {
-    const fn as_sql(self) -> &'static str {
-        match self {
-            Self::Stamp => "@inbox_stamp",
-            Self::Plain => "UTC_TIMESTAMP(3)",
-        }
-    }
-}
+/// The time of a record. It is a whole millisecond, because some older programs recognise their own records by the
+/// digits after that.
+const TIME: &str = "UTC_TIMESTAMP(3)";
 
 /// The lock with which a record is read. With a lock, the statement sees what is committed now, and not a snapshot that
 /// the transaction took earlier.
@@ -41,8 +27,7 @@ pub(crate) struct Records {
     into: String,
     /// A record whose message is pending must stay. Otherwise, a redelivery would be new.
     is_not_pending: String,
-    claim_with_stamp: SqlStr,
-    claim_plain: SqlStr,
+    claim: SqlStr,
     pub(crate) write_answer: SqlStr,
     pub(crate) find_answer: SqlStr,
     pub(crate) lock_old: SqlStr,
@@ -57,13 +42,11 @@ pub(crate) struct Records {
 impl Records {
     pub(super) fn new(table: &str, pending: &str) -> Self {
         let into = format!("INTO {table} (event_id, consumer_group, fingerprint, processed_at)");
-        let claim = |time: ClaimTime| shared(format!("INSERT {into} VALUES (?, ?, ?, {})", time.as_sql()));
         let its_row =
             format!("SELECT 1 FROM {pending} p WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group");
         let is_old = format!("r.consumer_group = ? AND r.processed_at < {NOW} - INTERVAL ? MICROSECOND");
         Self {
-            claim_with_stamp: claim(ClaimTime::Stamp),
-            claim_plain: claim(ClaimTime::Plain),
+            claim: shared(format!("INSERT {into} VALUES (?, ?, ?, {TIME})")),
             write_answer: shared(format!("UPDATE {table} SET answer = {BYTES} WHERE {IS_KEY}")),
             find_answer: shared(format!("SELECT answer, {PRIMARY} FROM {table} WHERE {IS_KEY}")),
             lock_old: shared(format!(
@@ -93,18 +76,14 @@ impl Records {
         }
     }
 
-    pub(crate) fn claim(&self, group: &ConsumerGroup, delivery: Delivery, time: ClaimTime) -> MySqlQuery {
-        let claim = match time {
-            ClaimTime::Stamp => &self.claim_with_stamp,
-            ClaimTime::Plain => &self.claim_plain,
-        };
-        query(claim)
+    pub(crate) fn claim(&self, group: &ConsumerGroup, delivery: Delivery) -> MySqlQuery {
+        query(&self.claim)
             .bind(delivery.id().as_uuid())
             .bind(group.as_str().as_bytes())
             .bind(fingerprint(delivery))
     }
 
-    pub(crate) fn claim_all(&self, group: &ConsumerGroup, batch: &[Delivery], time: ClaimTime) -> QueryBuilder<MySql> {
+    pub(crate) fn claim_all(&self, group: &ConsumerGroup, batch: &[Delivery]) -> QueryBuilder<MySql> {
         let group = literal(group.as_str());
         let has_fingerprints = batch.iter().any(|delivery| delivery.fingerprint().is_some());
         let mut insert = QueryBuilder::new(format!("INSERT {} ", self.into));
@@ -115,19 +94,19 @@ impl Records {
             } else {
                 row.push("NULL");
             }
-            row.push(time.as_sql());
+            row.push(TIME);
         });
         insert
     }
 
     /// The claim that shares its round trip with the beginning of a transaction.
     pub(crate) fn claim_at_begin(&self, group: &ConsumerGroup, delivery: Delivery) -> String {
-        format!("INSERT {} {}", self.into, values(group, delivery, ClaimTime::Stamp))
+        format!("INSERT {} {}", self.into, values(group, delivery))
     }
 
     /// A claim after which the server continues with the next statement, even if the message is a duplicate.
-    pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, delivery: Delivery, time: ClaimTime) -> String {
-        format!("INSERT IGNORE {} {}", self.into, values(group, delivery, time))
+    pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, delivery: Delivery) -> String {
+        format!("INSERT IGNORE {} {}", self.into, values(group, delivery))
     }
 
     pub(crate) fn find(&self, group: &ConsumerGroup, id: Uuid, lock: ReadLock) -> String {
@@ -144,22 +123,21 @@ impl Records {
         )
     }
 
-    /// Sets the time of a record to the transaction's stamp.
-    pub(crate) fn stamp(&self, group: &ConsumerGroup, id: Uuid) -> String {
+    /// Sets the time of a record to the current time.
+    pub(crate) fn set_time(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!(
-            "UPDATE {} FORCE INDEX (PRIMARY) SET processed_at = @inbox_stamp WHERE {}",
+            "UPDATE {} FORCE INDEX (PRIMARY) SET processed_at = {TIME} WHERE {}",
             self.table,
             is_message(group, id)
         )
     }
 
-    /// Selects a row if the connection's last transaction has written one of these records.
-    pub(crate) fn find_own(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+    /// Deletes a record that belongs to no message.
+    pub(crate) fn delete_internal(&self, id: Uuid) -> String {
         format!(
-            "SELECT 1 FROM {} WHERE event_id IN ({}) AND {} AND processed_at = @inbox_stamp LIMIT 1",
+            "DELETE FROM {} WHERE {}",
             self.table,
-            literals(ids),
-            is_group(group)
+            is_message(&ConsumerGroup::internal(), id)
         )
     }
 
@@ -183,14 +161,10 @@ impl Records {
     }
 }
 
-fn values(group: &ConsumerGroup, delivery: Delivery, time: ClaimTime) -> String {
+fn values(group: &ConsumerGroup, delivery: Delivery) -> String {
     let id = literal(delivery.id().as_uuid());
     let fingerprint = fingerprint(delivery).map_or("NULL".into(), literal);
-    format!(
-        "VALUES ({id}, {}, {fingerprint}, {})",
-        literal(group.as_str()),
-        time.as_sql()
-    )
+    format!("VALUES ({id}, {}, {fingerprint}, {TIME})", literal(group.as_str()))
 }
 
 fn fingerprint(delivery: Delivery) -> Option<[u8; 16]> {

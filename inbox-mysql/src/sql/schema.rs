@@ -126,7 +126,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
     }
 }
 
-fn quoted(name: &str) -> String {
+pub(super) fn quoted(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 

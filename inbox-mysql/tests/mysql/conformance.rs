@@ -5,3 +5,7 @@ use inbox_test_servers::mysql_url;
 use crate::place::Place;
 
 inbox_conformance::laws!(Place::on(&[mysql_url()]).await);
+
+mod without_xa {
+    inbox_conformance::laws!(super::Place::on(&[crate::database::WITHOUT_XA.url()]).await);
+}

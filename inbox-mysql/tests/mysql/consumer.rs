@@ -41,7 +41,7 @@ async fn dead_letters(inbox: &Inbox<MySqlInbox>) -> Vec<String> {
 
 #[tokio::test]
 async fn lost_deadlock_leaves_no_dead_letter_for_a_processed_message() {
-    let (database, inbox) = with_accounts().await;
+    let (database, inbox) = with_accounts(Database::new(3).await).await;
     let broker = broker(1);
     let consumer = Consumer::new(broker.clone(), inbox.clone()).run(async |tx, _| {
         let deadlock = lose_deadlock(&database, tx).await;
@@ -55,21 +55,22 @@ async fn lost_deadlock_leaves_no_dead_letter_for_a_processed_message() {
 
 #[tokio::test]
 async fn handler_that_commits_and_fails_is_the_only_dead_letter_of_its_batch() {
-    let database = Database::new(3).await;
-    let (inbox, broker) = (database.inbox().await, broker(6));
-    let consumer = Consumer::new(broker.clone(), inbox.clone()).batch(6);
-    let consumer = consumer.run(async |tx, message| {
-        if message.original_id == "2" {
-            raw_sql("COMMIT; SELECT * FROM effects; SELECT * FROM missing")
-                .execute(&mut **tx)
-                .await?;
-        }
-        write_effect(tx, &message.original_id).await
-    });
-    run_until(consumer, &broker, 0, &inbox).await;
-    assert_eq!(dead_letters(&inbox).await, ["2"]);
-    assert_eq!(database.counts().await, (6, 5));
-    assert_eq!(database.number("SELECT COUNT(DISTINCT id) FROM effects").await, 5);
+    for database in [Database::new(3).await, Database::without_xa(3).await] {
+        let (inbox, broker) = (database.inbox().await, broker(6));
+        let consumer = Consumer::new(broker.clone(), inbox.clone()).batch(6).attempts(1);
+        let consumer = consumer.run(async |tx, message| {
+            if message.original_id == "2" {
+                raw_sql("COMMIT; SELECT * FROM effects; SELECT * FROM missing")
+                    .execute(&mut **tx)
+                    .await?;
+            }
+            write_effect(tx, &message.original_id).await
+        });
+        run_until(consumer, &broker, 0, &inbox).await;
+        assert_eq!(dead_letters(&inbox).await, ["2"]);
+        assert_eq!(database.counts().await, (6, 5));
+        assert_eq!(database.number("SELECT COUNT(DISTINCT id) FROM effects").await, 5);
+    }
 }
 
 #[tokio::test]

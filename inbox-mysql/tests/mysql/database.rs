@@ -1,5 +1,8 @@
 //! Gives each test its own database on a shared server.
 
+use std::sync::LazyLock;
+
+use inbox_core::Health;
 pub(crate) use inbox_mysql::sqlx::mysql::{MySqlConnectOptions as Options, MySqlPoolOptions as PoolOptions};
 pub(crate) use inbox_mysql::sqlx::{self, MySqlPool as Pool};
 pub(crate) use inbox_mysql::{Builder, MySqlInbox as Store, MySqlTx};
@@ -10,6 +13,12 @@ use sqlx::{AssertSqlSafe, raw_sql};
 
 pub(crate) use crate::sql::{id, ids, pool, process, proxy};
 
+const BINARY_LOG: &str = "log_bin = binlog\nsync_binlog = 1";
+
+pub(crate) static WITHOUT_XA: LazyLock<Server> = LazyLock::new(|| Server::start_with(BINARY_LOG));
+
+pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 2;
+
 pub(crate) struct Database {
     pub(crate) name: String,
     pub(crate) pool: Pool,
@@ -19,6 +28,11 @@ impl Database {
     /// Creates a database with the table `effects (id VARCHAR(64))`, and a pool of this size.
     pub(crate) async fn new(connections: u32) -> Self {
         Self::on(&mysql_url(), connections).await
+    }
+
+    /// Like [`new`](Self::new), but on a server on which handlers can end their transaction.
+    pub(crate) async fn without_xa(connections: u32) -> Self {
+        Self::on(&WITHOUT_XA.url(), connections).await
     }
 
     pub(crate) async fn on(url: &str, connections: u32) -> Self {
@@ -32,6 +46,11 @@ impl Database {
             pool: pool(options.database(&name), connections).await,
             name,
         }
+    }
+
+    /// Returns the statement after which a transaction uses the tables of this database.
+    pub(crate) fn switch_sql(&self) -> String {
+        format!("USE {}", self.name)
     }
 
     /// Opens another connection to this database.
@@ -52,4 +71,15 @@ impl Database {
 pub(crate) async fn write_effect(tx: &mut MySqlTx, name: &str) -> sqlx::Result<()> {
     let insert = sqlx::query("INSERT INTO effects VALUES (?)").bind(name.to_owned());
     insert.execute(&mut **tx).await.map(drop)
+}
+
+/// Checks that there is no finding, except the one about commits that depends on the kind of server.
+pub(crate) fn assert_nothing_to_fix(health: &Health) {
+    assert!(
+        health
+            .findings()
+            .iter()
+            .all(|finding| finding.problem.contains("cannot refuse")),
+        "{health}"
+    );
 }

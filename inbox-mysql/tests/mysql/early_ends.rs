@@ -6,12 +6,11 @@ use inbox_core::{Delivery, EarlyEnd, ErrorKind, Inbox, Outcome, Pending, Transac
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
 use sqlx::raw_sql;
 
-use crate::database::{Database, Server, id, ids, process, write_effect};
+use crate::database::{Database, id, ids, process, write_effect};
 use crate::messages::work;
 use crate::sql::lease;
 
-pub(crate) async fn with_accounts() -> (Database, Inbox<MySqlInbox>) {
-    let database = Database::new(3).await;
+pub(crate) async fn with_accounts(database: Database) -> (Database, Inbox<MySqlInbox>) {
     let rows: Vec<String> = (1..100).map(|id| format!("({id}, 0)")).collect();
     database
         .run("CREATE TABLE accounts (id INT PRIMARY KEY, cents INT)")
@@ -38,7 +37,7 @@ pub(crate) async fn lose_deadlock(database: &Database, tx: &mut MySqlTx) -> sqlx
 
 #[tokio::test]
 async fn message_that_another_consumer_processes_after_a_deadlock_is_a_duplicate() {
-    let (database, inbox) = with_accounts().await;
+    let (database, inbox) = with_accounts(Database::without_xa(3).await).await;
     let outcome = inbox.process(id("a"), async |tx| {
         write_effect(tx, "a").await?;
         let deadlock = lose_deadlock(&database, tx).await;
@@ -52,7 +51,7 @@ async fn message_that_another_consumer_processes_after_a_deadlock_is_a_duplicate
 
 #[tokio::test]
 async fn retry_that_another_consumer_processes_after_a_deadlock_is_a_duplicate() {
-    let (database, inbox) = with_accounts().await;
+    let (database, inbox) = with_accounts(Database::without_xa(3).await).await;
     let token = lease(&inbox, id("a")).await;
     let outcome = inbox.process(Delivery::new(id("a")).with_lease(token), async |tx| {
         let deadlock = lose_deadlock(&database, tx).await;
@@ -67,9 +66,7 @@ async fn retry_that_another_consumer_processes_after_a_deadlock_is_a_duplicate()
 
 #[tokio::test]
 async fn record_that_another_consumer_wrote_in_the_same_microsecond_is_no_proof() {
-    // Other transactions would advance the server's counter while this clock stands still.
-    let server = Server::start();
-    let database = Database::on(&server.url(), 1).await;
+    let database = Database::without_xa(1).await;
     let other = database.observer().await;
     let (ours, theirs) = (database.inbox().await, other.inbox().await);
     database.run("SET timestamp = 1800000000").await;
@@ -83,7 +80,7 @@ async fn record_that_another_consumer_wrote_in_the_same_microsecond_is_no_proof(
 
 #[tokio::test]
 async fn early_commits_say_whether_later_changes_are_undone() {
-    let database = Database::new(1).await;
+    let database = Database::without_xa(1).await;
     let inbox = database.inbox().await;
     let store = inbox.store();
     for sql in [
@@ -91,6 +88,7 @@ async fn early_commits_say_whether_later_changes_are_undone() {
         "COMMIT; SELECT * FROM missing",
         "CREATE TABLE IF NOT EXISTS others (id INT)",
         "COMMIT; INSERT INTO effects VALUES ('later')",
+        "COMMIT; INSERT INTO effects VALUES ('later'); ROLLBACK",
         "LOCK TABLES effects WRITE; INSERT INTO effects VALUES ('later')",
     ] {
         for (settles, commits) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -104,8 +102,8 @@ async fn early_commits_say_whether_later_changes_are_undone() {
             }
             let _ = raw_sql(sql).execute(&mut *tx).await;
             let end = if commits { store.commit(tx) } else { store.rollback(tx) };
-            // Later changes are undone only if they belong to a single message that has failed.
-            let is_undone = sql.contains("later") && settles && !commits;
+            // Only for a batch does the store know that nothing was rolled back since.
+            let is_undone = settles || sql.contains("ROLLBACK");
             let expected = if is_undone {
                 EarlyEnd::PartlyCommitted
             } else {
@@ -114,12 +112,14 @@ async fn early_commits_say_whether_later_changes_are_undone() {
             assert_eq!(end.await.unwrap_err().early_end(), Some(expected), "{name}");
         }
     }
-    assert_eq!(database.counts().await.1, 6);
+    assert_eq!(database.counts().await.1, 4);
+    let witnesses = "SELECT COUNT(*) FROM inbox_events WHERE consumer_group = 'inbox.internal'";
+    assert_eq!(database.number(witnesses).await, 0);
 }
 
 #[tokio::test]
 async fn own_records_that_are_not_committed_are_no_proof() {
-    let database = Database::new(1).await;
+    let database = Database::without_xa(1).await;
     let inbox = database.inbox().await;
     let outcome = inbox.process(id("a"), async |tx| {
         raw_sql("RELEASE SAVEPOINT inbox").execute(&mut **tx).await
@@ -130,7 +130,7 @@ async fn own_records_that_are_not_committed_are_no_proof() {
 
 #[tokio::test]
 async fn deadlock_after_an_early_commit_has_undone_later_changes() {
-    let (database, inbox) = with_accounts().await;
+    let (database, inbox) = with_accounts(Database::without_xa(3).await).await;
     let outcome = inbox.process(id("a"), async |tx| {
         raw_sql("COMMIT").execute(&mut **tx).await?;
         Err::<(), _>(lose_deadlock(&database, tx).await)
@@ -151,4 +151,80 @@ async fn missing_procedures_functions_and_savepoints_are_not_conflicts() {
         assert_eq!(outcome.await.unwrap_err().kind(), ErrorKind::Handler, "{sql}");
         assert_eq!(runs.into_inner(), 1, "{sql}");
     }
+}
+
+/// An older program can write any time to its record.
+#[tokio::test]
+async fn identical_record_of_an_older_program_is_no_proof() {
+    let database = Database::without_xa(2).await;
+    let inbox = database.inbox().await;
+    let outcome = inbox.process(id("a"), async |tx| {
+        let own = "SELECT event_id, CAST(processed_at AS CHAR) FROM inbox_events WHERE consumer_group = 'billing'";
+        let (id, time): (Vec<u8>, String) = sqlx::query_as(own).fetch_one(&mut **tx).await?;
+        raw_sql("ROLLBACK").execute(&mut **tx).await?;
+        let copy = "INSERT INTO inbox_events (event_id, consumer_group, processed_at) VALUES (?, 'billing', ?)";
+        sqlx::query(copy).bind(id).bind(time).execute(&database.pool).await
+    });
+    assert_eq!(outcome.await.unwrap_err().early_end(), Some(EarlyEnd::RolledBack));
+}
+
+#[tokio::test]
+async fn ignored_deadlock_after_an_early_commit_of_a_batch_is_noticed() {
+    let (database, inbox) = with_accounts(Database::without_xa(3).await).await;
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox.try_claim_batch(&mut tx, &ids("a", 2)).await.unwrap();
+    raw_sql("COMMIT").execute(&mut *tx).await.unwrap();
+    lose_deadlock(&database, &mut tx).await;
+    write_effect(&mut tx, "later").await.unwrap();
+    let error = inbox.store().commit(tx).await.unwrap_err();
+    assert_eq!(error.early_end(), Some(EarlyEnd::PartlyCommitted));
+}
+
+#[tokio::test]
+async fn server_refuses_early_ends_or_check_says_that_it_cannot() {
+    for database in [Database::new(2).await, Database::without_xa(2).await] {
+        let inbox = database.inbox().await;
+        let refuses = database
+            .number("SELECT @@version LIKE '%MariaDB%' AND NOT @@log_bin")
+            .await
+            == 1;
+        assert_eq!(
+            inbox.check().await.unwrap().to_string().contains("cannot refuse"),
+            !refuses
+        );
+        for sql in [
+            "COMMIT",
+            "BEGIN",
+            "CREATE TABLE others (id INT)",
+            "SET autocommit = 1",
+            "ROLLBACK",
+        ] {
+            let outcome = inbox.process(id(sql), async |tx| {
+                write_effect(tx, sql).await?;
+                raw_sql(sql).execute(&mut **tx).await
+            });
+            assert_eq!(outcome.await.unwrap_err().kind(), ErrorKind::TransactionEnded, "{sql}");
+        }
+        assert_eq!(database.counts().await, if refuses { (0, 0) } else { (4, 4) });
+    }
+}
+
+/// With a binary log, a crash would leave XA transactions prepared.
+#[tokio::test]
+async fn store_stops_using_xa_when_its_server_gets_a_binary_log() {
+    let (before, after) = (Database::new(1).await, Database::without_xa(1).await);
+    let inbox = before.inbox().await;
+    after
+        .run(&format!(
+            "CREATE DATABASE {0}; USE {0}; {1}",
+            before.name,
+            inbox.store().setup_sql()
+        ))
+        .await;
+    before.pool.set_connect_options(after.options().database(&before.name));
+    before.pool.acquire().await.unwrap().close().await.unwrap();
+    let outcome = inbox
+        .process(id("a"), async |tx| raw_sql("COMMIT").execute(&mut **tx).await)
+        .await;
+    assert_eq!(outcome.unwrap_err().early_end(), Some(EarlyEnd::PartlyCommitted));
 }

@@ -32,6 +32,12 @@ async fn set_clock(connection: &mut MySqlConnection, ahead: u64) -> sqlx::Result
     raw_sql(AssertSqlSafe(sql)).execute(connection).await.map(drop)
 }
 
+/// Returns whether only the store can end the transaction.
+async fn is_xa(tx: &mut MySqlTx) -> Result<bool> {
+    let ask = raw_sql("SELECT 0 /*M! OR NOT (@@log_bin OR @@wsrep_on) */");
+    Ok(ask.fetch_one(&mut **tx).await.map_err(failed)?.get_unchecked(0))
+}
+
 impl Place {
     pub(crate) async fn on(urls: &[String]) -> Self {
         let name = unique_name();
@@ -108,6 +114,9 @@ impl Fixture for Place {
     }
 
     async fn end_in_handler(&self, _store: &MySqlInbox, tx: &mut MySqlTx) -> Result<bool> {
+        if is_xa(tx).await? {
+            return Ok(false);
+        }
         raw_sql("COMMIT").execute(&mut **tx).await.map(|_| true).map_err(failed)
     }
 
@@ -125,6 +134,10 @@ impl Fixture for Place {
 
     async fn begin_at(&self, store: &MySqlInbox, level: &str) -> Result<MySqlTx> {
         let mut tx = store.begin().await?;
+        // The level of an XA transaction stays. The laws also run on a server without XA.
+        if is_xa(&mut tx).await? {
+            return Ok(tx);
+        }
         let sql = format!("ROLLBACK; SET TRANSACTION ISOLATION LEVEL {level}; START TRANSACTION; SAVEPOINT inbox");
         raw_sql(AssertSqlSafe(sql)).execute(&mut *tx).await.map_err(failed)?;
         Ok(tx)

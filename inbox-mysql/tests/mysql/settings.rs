@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{Acquired, ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
 use inbox_mysql::MySqlInbox;
 
-use crate::database::{Database, PoolOptions, Server, id, process};
+use crate::database::{Database, PoolOptions, Server, assert_nothing_to_fix, id, process};
 use crate::messages::{HOUR, park, take, waiting};
 use crate::migration::VERSION_2;
 
@@ -62,7 +62,7 @@ async fn binary_log_of_statements_is_named_and_the_others_work() {
     assert!(!inbox.store().check().await.unwrap().is_healthy());
     for format in ["MIXED", "ROW"] {
         database.run(&format!("SET GLOBAL binlog_format = '{format}'")).await;
-        assert!(inbox.store().check().await.unwrap().findings().is_empty());
+        assert_nothing_to_fix(&inbox.store().check().await.unwrap());
         assert_eq!(process(&inbox, format).await.unwrap(), Outcome::Processed(()));
         assert!(matches!(process(&inbox, format).await, Ok(Outcome::Duplicate(_))));
     }

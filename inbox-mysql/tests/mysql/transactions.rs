@@ -11,7 +11,7 @@ use crate::sql::{eventually, lease};
 
 #[tokio::test]
 async fn handler_that_ends_the_transaction_is_reported() {
-    let database = Database::new(1).await;
+    let database = Database::without_xa(1).await;
     let inbox = database.inbox().await;
     for (number, sql) in [
         "COMMIT",

@@ -6,7 +6,7 @@ use inbox_core::{Acquired, ErrorKind, Inbox, Pending, PendingState, Purge, Trans
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::MySql;
 
-use crate::database::{Database, id, pool, process};
+use crate::database::{Database, assert_nothing_to_fix, id, pool, process};
 use crate::sql::assert_table_is_unsuitable;
 
 const DAY: Duration = Duration::from_hours(24);
@@ -37,7 +37,7 @@ async fn user_without_privileges_gets_the_sql_to_run() {
         .run(&format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {name}.* TO {user}"))
         .await;
     restricted.setup().await.unwrap();
-    assert!(restricted.check().await.unwrap().findings().is_empty());
+    assert_nothing_to_fix(&restricted.check().await.unwrap());
 }
 
 #[tokio::test]
@@ -67,7 +67,7 @@ async fn check_reports_settings_and_tables_that_lose_changes() {
     let server = MySql::start();
     let database = Database::on(&server.url(), 1).await;
     let inbox = database.inbox().await;
-    assert!(inbox.store().check().await.unwrap().findings().is_empty());
+    assert_nothing_to_fix(&inbox.store().check().await.unwrap());
     database
         .run("SET GLOBAL innodb_flush_log_at_trx_commit = 2; CREATE TABLE old (id INT) ENGINE = MyISAM")
         .await;

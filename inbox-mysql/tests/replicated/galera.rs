@@ -117,7 +117,11 @@ async fn holder_of_an_expired_lease_cannot_commit_after_another_node_has_taken_i
 async fn node_can_crash_and_check_reports_what_is_unsafe() {
     let mut cluster = Galera::start();
     let nodes = nodes(&cluster).await;
-    assert_eq!(nodes[0].store().check().await.unwrap().to_string(), "healthy");
+    let health = nodes[0].store().check().await.unwrap();
+    assert!(
+        matches!(health.findings(), [only] if only.problem.contains("cannot refuse")),
+        "{health}"
+    );
     assert_eq!(process(&nodes[2], "a").await.unwrap(), Outcome::Processed(()));
     cluster.stop(2, Stop::Immediate);
     eventually("the others continue", async || match process(&nodes[0], "b").await {

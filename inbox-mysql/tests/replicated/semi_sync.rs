@@ -143,7 +143,8 @@ async fn commit_whose_wait_is_killed_is_not_acknowledged() {
 async fn check_reports_commits_that_do_not_wait() {
     let pair = Pair::start().await;
     let health = async || pair.primary.store().check().await.unwrap().to_string();
-    assert_eq!(health().await, "healthy");
+    let safe = health().await;
+    assert!(safe.lines().all(|line| line.contains("cannot refuse")), "{safe}");
     for (setting, expected) in [
         ("timeout = 10000", "after 10000 ms"),
         ("wait_point = AFTER_COMMIT", "to AFTER_SYNC"),

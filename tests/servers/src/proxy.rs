@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// How the stores commit.
-const COMMIT: &[u8] = b"SAVEPOINT inbox; COMMIT";
+const COMMIT: [&[u8]; 2] = [b"RELEASE SAVEPOINT inbox;", b" COMMIT"];
 
 /// A proxy in front of a server. It runs until the test process ends.
 #[derive(Debug, Clone)]
@@ -64,7 +64,7 @@ impl Proxy {
             proxy.wait_while_silent();
             let contains = |text: &[u8]| request.windows(text.len()).any(|part| part == text);
             let is_chosen = proxy.faults().drop_answer_to.take_if(|text| contains(text)).is_some();
-            if is_chosen || (proxy.cut_at_commit.load(Ordering::SeqCst) && contains(COMMIT)) {
+            if is_chosen || (proxy.cut_at_commit.load(Ordering::SeqCst) && COMMIT.into_iter().all(contains)) {
                 cut.store(true, Ordering::SeqCst);
             }
             true

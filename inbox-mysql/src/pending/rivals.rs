@@ -1,0 +1,56 @@
+//! Keeps two consumers from having messages with the same ordering key.
+//!
+//! A late commit or a retry can put a message in front of one that is being taken. Both consumers look for *rivals*
+//! only after they have committed their leases, so at least one of them sees the other. Unlike a lock, this also works
+//! between the nodes of a cluster.
+
+use std::collections::HashSet;
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result, Transactions};
+
+use crate::row::Entry;
+use crate::store::MySqlInbox;
+use crate::tx::MySqlTx;
+
+/// Ordering keys of which another message has a lease that lasts, or is being settled.
+pub(super) type BusyKeys = HashSet<Vec<u8>>;
+
+/// Gives back the messages of busy keys, and returns these keys. Revokes the expired leases of rivals.
+pub(super) async fn give_way(store: &MySqlInbox, group: &ConsumerGroup, taken: &[PendingMessage]) -> Result<BusyKeys> {
+    let keys: HashSet<&[u8]> = taken.iter().filter_map(key_of).collect();
+    if keys.is_empty() {
+        return Ok(BusyKeys::new());
+    }
+    let own: HashSet<Uuid> = taken.iter().map(|pending| pending.message.id.as_uuid()).collect();
+    let sql = &store.sql;
+    let mut tx = MySqlTx::open_urgently(&store.sessions).await?;
+    let mut rivals = Entry::select(&mut tx, vec![sql.queue.leased(group)]).await?;
+    rivals.retain(|entry| {
+        !own.contains(&entry.id) && entry.ordering_key.as_deref().is_some_and(|key| keys.contains(key))
+    });
+
+    let expired = rivals.iter().filter(|rival| rival.due_in.is_zero());
+    let locks = expired
+        .map(|rival| sql.pending.lock_due(group, rival.id, PendingState::Running))
+        .collect();
+    let abandoned: HashSet<Uuid> = tx.script(locks).await?.ids()?;
+    rivals.retain(|rival| !abandoned.contains(&rival.id));
+    let busy: BusyKeys = rivals.into_iter().filter_map(|rival| rival.ordering_key).collect();
+
+    let mut statements: Vec<String> = abandoned.iter().map(|id| sql.pending.revoke(group, *id)).collect();
+    for pending in taken.iter().filter(|pending| is_busy(&busy, pending)) {
+        statements.push(sql.pending.undo_lease(group, &pending.message.lease(), pending.state));
+    }
+    tx.script(statements).await?;
+    store.commit(tx).await?;
+    Ok(busy)
+}
+
+pub(super) fn is_busy(busy: &BusyKeys, pending: &PendingMessage) -> bool {
+    key_of(pending).is_some_and(|key| busy.contains(key))
+}
+
+fn key_of(pending: &PendingMessage) -> Option<&[u8]> {
+    pending.ordering_key.as_deref().map(str::as_bytes)
+}

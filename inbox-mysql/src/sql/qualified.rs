@@ -1,0 +1,23 @@
+//! Statements that name the database, because they can run after a handler's `USE`.
+
+use super::pending::Pending;
+use super::records::Records;
+use super::schema::{Schema, quoted};
+
+pub(crate) struct Qualified {
+    pub(crate) use_database: String,
+    pub(crate) records: Records,
+    pub(crate) pending: Pending,
+}
+
+impl Qualified {
+    pub(crate) fn new(database: &str, schema: &Schema) -> Self {
+        let database = quoted(database);
+        let [table, pending] = [&schema.table, &schema.pending].map(|table| format!("{database}.{table}"));
+        Self {
+            use_database: format!("USE {database}"),
+            records: Records::new(&table, &pending),
+            pending: Pending::new(&pending),
+        }
+    }
+}
