@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, KeyQueue, Lease, Pending,
-    PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, Revision,
-    ScanPage, Scanned, SchemaVersion, Take, Transactions, Upkeep,
+    Acquired, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key, KeyQueue, Lease,
+    Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result,
+    Revision, ScanPage, Scanned, SchemaVersion, Take, Transactions, Upkeep,
 };
 
 use crate::{Fixture, Law};
@@ -200,6 +200,10 @@ impl<F: Fixture> Transactions for Erased<F> {
 
     fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {
         self.store.pending().map(|_| self as _)
+    }
+
+    async fn enqueue(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        self.store.enqueue(tx.get::<F>(), message, delay).await
     }
 }
 

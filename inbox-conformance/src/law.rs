@@ -47,6 +47,8 @@ macro_rules! __each_law {
             Scan scan "A scan returns each pending message once, and a queue names the message that blocks its key.";
             Changes changes "An operator changes only messages that are still as they were shown.";
             Repair repair "A repair replaces the content of a message that nobody holds, and keeps its record.";
+            Enqueue enqueue "An id is enqueued once, together with its transaction, and is never dropped silently.";
+            BusyKeys busy_keys "A message that gets in front of a running one with its ordering key waits for it.";
         }
     };
 }

@@ -6,9 +6,11 @@ use crate::context::{Check, Context};
 mod answers;
 mod bad_input;
 mod batches;
+mod busy_keys;
 mod changes;
 mod clock;
 mod dead_letters;
+mod enqueue;
 mod fingerprint;
 mod first;
 mod groups;
@@ -59,6 +61,8 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::Settle => settle::law(cx).await,
         Law::DeadLetters => dead_letters::law(cx).await,
         Law::OrderingKeys => ordering_keys::law(cx).await,
+        Law::Enqueue => enqueue::law(cx).await,
+        Law::BusyKeys => busy_keys::law(cx).await,
         Law::Leases => leases::law(cx).await,
         Law::Retention => retention::law(cx).await,
         Law::TakeBatch => take_batch::law(cx).await,
@@ -81,12 +85,11 @@ pub(crate) async fn not_applicable(law: Law, cx: &Context) -> Option<String> {
     if law == Law::Answers {
         return answers::not_applicable(cx).await;
     }
-    let is_about_batches = matches!(
+    let builds_on_others = matches!(
         law,
-        Law::TakeBatch | Law::PendingBatches | Law::Scan | Law::Changes | Law::Repair
+        Law::TakeBatch | Law::PendingBatches | Law::Scan | Law::Changes | Law::Repair | Law::Enqueue | Law::BusyKeys
     );
-    if is_about_batches {
-        // What a store cannot do for one message, it cannot do for several.
+    if builds_on_others {
         let basics = [
             Law::Park,
             Law::Take,
@@ -104,7 +107,7 @@ pub(crate) async fn not_applicable(law: Law, cx: &Context) -> Option<String> {
             return Some(reason);
         }
     }
-    let needs_pending = is_about_batches
+    let needs_pending = builds_on_others
         || matches!(
             law,
             Law::Park | Law::Take | Law::Settle | Law::DeadLetters | Law::OrderingKeys | Law::Leases | Law::Retention

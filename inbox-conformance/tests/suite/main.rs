@@ -66,6 +66,12 @@ broken_stores! {
     messages_out_of_order: OrderIsIgnored breaks OrderingKeys, "before an earlier one";
     acquire_that_looks_first: AcquireLooksFirst breaks Leases, "before it writes the lease";
     forgotten_pending_messages: ForgetIgnoresPending breaks Retention, "forget deletes the record";
+    enqueue_that_commits_alone: ParkCommitsAlone breaks Enqueue, "outside the transaction";
+    enqueued_twice: SecondClaimIsNew breaks Enqueue, "although its claim is not new";
+    enqueue_dropped_while_in_flight: DuplicateWhileInFlight breaks Enqueue, "an uncommitted message counts";
+    enqueue_over_a_lease: ParkIgnoresLeases breaks Enqueue, "a lease that lasts is ignored";
+    retry_beside_a_running_message: RetryIgnoresRunning breaks BusyKeys, "later ones that are running";
+    expired_lease_beside_a_retry: TokensAreNotCompared breaks BusyKeys, "its holder can still run";
     batch_parked_by_id: ParksInOrderOfIds breaks TakeBatch, "in another order";
     batch_taken_backwards: TakesBackwards breaks TakeBatch, "in another order";
     batch_without_limit_per_key: IgnoresLimitPerKey breaks TakeBatch, "a limit is ignored";

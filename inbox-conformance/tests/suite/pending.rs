@@ -107,6 +107,12 @@ impl Pending for Store {
     }
 
     async fn retry(&self, key: &Key) -> Result<bool> {
+        if let (Mistake::RetryIgnoresRunning, Some(mut dead)) = (self.mistake, self.memory.find_pending(key).await?) {
+            dead.ordering_key = None;
+            let mut own = self.memory.begin().await?;
+            self.memory.park(&mut own, &dead, Duration::ZERO).await?;
+            self.memory.commit(own).await?;
+        }
         self.memory.retry(key).await
     }
 

@@ -46,6 +46,7 @@ pub(crate) enum Mistake {
     DiscardForgets,
     OldestIsNewest,
     OrderIsIgnored,
+    RetryIgnoresRunning,
     AcquireLooksFirst,
     ForgetIgnoresPending,
     ParksInOrderOfIds,
