@@ -169,7 +169,7 @@ impl Found {
         let hint = match pending.state {
             PendingState::Dead if pending.is_poison() => Some(("try again", "only after a change of the consumer: ")),
             PendingState::Dead => Some(("try again", "")),
-            PendingState::Waiting if !is_over(pending) => Some(("try now", "")),
+            PendingState::Waiting if !is_over(pending) && self.blocker().is_none() => Some(("try now", "")),
             PendingState::Discarded => Some(("undo this", "")),
             PendingState::Waiting | PendingState::Running | PendingState::Leased => None,
         };

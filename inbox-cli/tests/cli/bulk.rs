@@ -1,9 +1,10 @@
 //! Changes of many messages.
 
-use inbox::{MessageId, PendingMessage, PendingState};
+use inbox::redis::RedisInbox;
+use inbox::{MessageId, PendingMessage, PendingState, Transactions};
 
 use crate::on_each_store;
-use crate::store::{Store, dead, failed};
+use crate::store::{Store, block_on, dead, failed};
 
 on_each_store! { discard_is_undone_exactly }
 
@@ -101,6 +102,23 @@ fn messages_that_may_have_effects_are_held_back() {
 }
 
 #[test]
+fn commit_that_redis_has_partly_run_is_held_back() {
+    let store = Store::redis();
+    let error = block_on(async {
+        let redis = RedisInbox::builder()
+            .prefix(&store.table)
+            .connect(store.url.as_str())
+            .await
+            .unwrap();
+        let mut tx = redis.begin().await.unwrap();
+        tx.pipe().incr(&store.table, 1).lpush(&store.table, "not a list");
+        redis.commit(tx).await.unwrap_err()
+    });
+    store.park("billing", vec![dead("a", &error.details())]);
+    store.shell("retry --all").fails(1, "holding back 1 message");
+}
+
+#[test]
 fn unclear_changes_are_refused() {
     let store = Store::sqlite();
     store.park("billing", vec![dead("a", "x")]);
@@ -114,5 +132,6 @@ fn unclear_changes_are_refused() {
     ] {
         store.shell(command).fails(2, problem);
     }
+    store.shell("pending restore a").fails(1, "it is not discarded");
     assert_eq!(store.listed("--dead"), "a");
 }

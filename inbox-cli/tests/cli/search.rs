@@ -55,6 +55,7 @@ fn blocked_key_names_its_first_message(store: &Store) {
         text.contains("the earlier message first") && text.contains("blocks 2 messages"),
         "{text}"
     );
+    assert!(!text.contains("try now"), "{text}");
     store.shell("discard first").success();
     assert_eq!(store.listed("--blocked"), "second");
 }

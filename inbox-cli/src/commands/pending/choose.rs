@@ -127,7 +127,7 @@ fn noun(state: PendingState) -> String {
     }
 }
 
-/// Finds a message to which `change` applies, or which already has the state after it.
+/// Finds a message to which `change` applies.
 pub(super) async fn find_for<S: Store>(
     session: &Session<S>,
     id: &Id,
@@ -135,11 +135,13 @@ pub(super) async fn find_for<S: Store>(
 ) -> Result<(Inbox<S>, PendingMessage)> {
     let (inbox, pending) = find(session, id, "changed").await?;
     let reason = match pending.state {
-        state if change.starts_from(state) || state == change.result() => return Ok((inbox, pending)),
+        state if change.starts_from(state) => return Ok((inbox, pending)),
+        // Scripts may discard a message twice.
+        PendingState::Discarded => return Ok((inbox, pending)),
         PendingState::Running | PendingState::Leased => {
             "a consumer is processing it, or the broker still has it".into()
         }
-        state => format!("it is a {}", noun(state)),
+        state => format!("it is not discarded, but a {}", noun(state)),
     };
     let problem = format!("the message {} was not changed, because {reason}", clean(&id.text));
     Err(Failure::new(code::FAILED, problem))

@@ -23,11 +23,13 @@ impl PendingMessage {
     }
 
     /// Returns whether a retry of this dead or discarded message could repeat an effect: its handler has ended the
-    /// transaction by itself, or a migration has found that a later delivery was processed.
+    /// transaction by itself, Redis has run only some of its commands, or a migration has found that a later delivery was
+    /// processed.
     pub fn may_have_effects(&self) -> bool {
-        const SIGNS: [&str; 5] = [
+        const SIGNS: [&str; 6] = [
             PendingMessage::CHECK_EFFECTS,
             "do not retry, because a later delivery was processed",
+            "; the other commands ran",
             // Earlier consumers stored only what PostgreSQL, MySQL and SQLite report.
             "the handler ended the transaction with its own COMMIT",
             "only some of the handler's changes may be stored",
