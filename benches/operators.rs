@@ -37,7 +37,7 @@ struct Arguments {
     /// Retries only one in this many messages one by one, and multiplies the time.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     sample: u32,
-    /// How often to read the messages. The fastest round counts.
+    /// How often to read the messages.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// `cargo bench` passes this.
@@ -106,13 +106,18 @@ async fn measure<S: Transactions + Upkeep + Pending>(
     let small = fill(open(unique_name()).await?, SMALL).await?;
     let large = fill(open(unique_name()).await?, LARGE).await?;
     for reading in [Reading::Search, Reading::Grouping, Reading::Export] {
-        let mut rounds = Vec::new();
+        let (mut of_small, mut of_large) = (Vec::new(), Vec::new());
         for _ in 0..arguments.rounds {
-            rounds.push([read(&small, reading, SMALL).await?, read(&large, reading, LARGE).await?]);
+            // Both sizes get the same work, so that other load affects them alike.
+            for _ in 0..LARGE / SMALL {
+                of_small.push(read(&small, reading, SMALL).await?);
+            }
+            of_large.push(read(&large, reading, LARGE).await?);
         }
-        let [short, long] = [0, 1].map(|size| rounds.iter().map(|round| round[size].0).min().unwrap_or_default());
         // Later rounds would inherit memory that the large one has left to the process.
-        let [(_, less), (_, more)] = rounds[0];
+        let (less, more) = (of_small[0].1, of_large[0].1);
+        let [short, long] = [of_small, of_large].map(|reads| reads.iter().map(|read| read.0).sum::<Duration>());
+        let (short, long) = (short / arguments.rounds / (LARGE / SMALL), long / arguments.rounds);
         let (name, ratio) = (format!("{reading:?}"), long.div_duration_f64(short));
         println!("  {name:<9} {SMALL}: {short:>6.0?} {less} KiB   {LARGE}: {long:>8.2?} {more} KiB   ratio {ratio:.1}");
     }
@@ -168,7 +173,7 @@ fn peak_memory() -> Option<u64> {
     status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()
 }
 
-/// Does what `inbox pending retry --all` did in 0a1ab31, and makes the messages dead letters again. Returns the times for
+/// Makes the calls of `inbox pending retry --all` in 0a1ab31, and makes the messages dead letters again. Returns the times for
 /// listing and for retrying.
 async fn retry_one_by_one<S: Pending>(inbox: &Inbox<S>, sample: u32) -> Result<(Duration, Duration)> {
     let (start, mut ids) = (Instant::now(), Vec::new());

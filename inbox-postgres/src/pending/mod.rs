@@ -181,7 +181,7 @@ impl<P: Pool> Pending for PostgresInbox<P> {
             .bind(states)
             .bind(time)
             .bind(id);
-        let rows = self.inspect(list.bind(i64::from(limit))).await?;
+        let rows = self.inspect_page(list.bind(i64::from(limit))).await?;
         rows.into_iter().map(|row| read(row, group)).collect()
     }
 
