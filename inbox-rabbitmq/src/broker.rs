@@ -142,7 +142,7 @@ impl Broker for RabbitMq {
         fetched.inspect_err(|_| *state = State::Disconnected)
     }
 
-    /// Returns when the acknowledgement is sent. RabbitMQ does not confirm it.
+    /// RabbitMQ does not confirm acknowledgements. If many overtake an open delivery, they are sent up to 50 ms later.
     async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
         self.ack_batch(vec![delivery]).await.into_iter().collect()
     }

@@ -1,6 +1,6 @@
 //! [`Deliveries`], the unacknowledged deliveries of one channel, and [`Receipt`], which identifies one of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,12 +9,17 @@ use futures_util::future::try_join_all;
 use inbox_core::Result;
 use lapin::Channel;
 use lapin::message::Delivery;
-use lapin::options::BasicAckOptions;
 use lapin::types::DeliveryTag;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::error::{cannot, unavailable};
+use crate::tags::Tags;
+
+/// If a batch overtakes an earlier one, each of its messages needs an ack, which a quorum queue writes to its log. So
+/// more than this many wait until one ack covers them all, but not longer than [`ACK_DELAY`].
+const MAX_SINGLE_ACKS: usize = 32;
+const ACK_DELAY: Duration = Duration::from_millis(50);
 
 /// Used instead of longer delays, which cannot be added to the current time.
 const YEAR: Duration = Duration::from_hours(365 * 24);
@@ -57,7 +62,7 @@ impl fmt::Debug for Receipt {
 #[derive(Debug)]
 pub(crate) struct Deliveries {
     channel: Channel,
-    open: Mutex<BTreeSet<DeliveryTag>>,
+    tags: Mutex<Tags>,
     /// Open deliveries after a nack, by the time at which they are due.
     delayed: Mutex<BTreeMap<(Instant, DeliveryTag), Receipt>>,
     /// Keeps acks in order. The server closes the channel if it gets a tag that an earlier ack has covered.
@@ -68,7 +73,7 @@ impl Deliveries {
     pub(crate) fn new(channel: Channel) -> Arc<Self> {
         Arc::new(Self {
             channel,
-            open: Mutex::default(),
+            tags: Mutex::default(),
             delayed: Mutex::default(),
             sending: tokio::sync::Mutex::default(),
         })
@@ -80,7 +85,7 @@ impl Deliveries {
 
     /// **Every** delivery of the channel must pass through here, in order. Otherwise, the ack of a later one covers it.
     pub(crate) fn open(self: &Arc<Self>, delivery: Delivery) -> Receipt {
-        self.open.lock().insert(delivery.delivery_tag);
+        self.tags.lock().open(delivery.delivery_tag);
         Receipt {
             owner: Arc::downgrade(self),
             delivery: Arc::new(delivery),
@@ -88,9 +93,30 @@ impl Deliveries {
         }
     }
 
-    pub(crate) async fn ack(&self, tags: Vec<DeliveryTag>) -> Result<()> {
+    pub(crate) async fn ack(self: Arc<Self>, tags: Vec<DeliveryTag>) -> Result<()> {
+        let last = self.tags.lock().finish(tags);
+        self.send_acks(MAX_SINGLE_ACKS).await?;
+        // Waiting tags leave from the lowest up, so the last one stands for all.
+        if let Some(last) = last.filter(|last| self.tags.lock().is_waiting(*last)) {
+            tokio::spawn(async move {
+                sleep(ACK_DELAY).await;
+                if self.tags.lock().is_waiting(last) {
+                    // The next fetch reports a broken channel.
+                    let _ = self.flush().await;
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Sends the acks that wait.
+    pub(crate) async fn flush(&self) -> Result<()> {
+        self.send_acks(usize::MAX).await
+    }
+
+    async fn send_acks(&self, max_single: usize) -> Result<()> {
         let _sending = self.sending.lock().await;
-        let acks = take_acks(&mut self.open.lock(), tags);
+        let acks = self.tags.lock().take_acks(max_single);
         let sent = try_join_all(
             acks.into_iter()
                 .map(|(tag, options)| self.channel.basic_ack(tag, options)),
@@ -111,45 +137,8 @@ impl Deliveries {
         loop {
             let first = delayed.first_entry().filter(|first| first.key().0 <= Instant::now());
             let receipt = first?.remove();
-            if self.open.lock().contains(&receipt.tag()) {
+            if self.tags.lock().is_open(receipt.tag()) {
                 return Some(receipt);
-            }
-        }
-    }
-}
-
-/// Removes `tags` from `open`, and returns the acks to send. One ack covers all tags before the first open one.
-fn take_acks(open: &mut BTreeSet<DeliveryTag>, mut tags: Vec<DeliveryTag>) -> Vec<(DeliveryTag, BasicAckOptions)> {
-    tags.retain(|tag| open.remove(tag));
-    tags.sort_unstable();
-    let (before, after) = tags.split_at(tags.partition_point(|tag| open.first().is_none_or(|first| tag < first)));
-    let covering = before.last().map(|tag| (*tag, BasicAckOptions { multiple: true }));
-    let single = after.iter().map(|tag| (*tag, BasicAckOptions { multiple: false }));
-    covering.into_iter().chain(single).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn acks_cover_exactly_the_given_tags_and_name_only_open_ones() {
-        let subsets = || {
-            (0..64).map(|bits| {
-                (1..=6)
-                    .filter(|tag| bits >> (tag - 1) & 1 == 1)
-                    .collect::<BTreeSet<u64>>()
-            })
-        };
-        for before in subsets() {
-            for tags in subsets() {
-                let (mut open, mut at_server) = (before.clone(), before.clone());
-                for (tag, options) in take_acks(&mut open, tags.iter().rev().chain(&tags).copied().collect()) {
-                    assert!(at_server.remove(&tag));
-                    at_server.retain(|other| !options.multiple || *other > tag);
-                }
-                assert_eq!(at_server, &before - &tags);
-                assert_eq!(open, at_server);
             }
         }
     }

@@ -40,6 +40,7 @@ mod properties;
 mod publisher;
 mod queue;
 mod subscription;
+mod tags;
 
 pub use broker::RabbitMq;
 pub use deliveries::Receipt;

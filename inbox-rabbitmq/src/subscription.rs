@@ -11,7 +11,7 @@ use lapin::Channel;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::protocol::constants::REPLY_SUCCESS;
 use lapin::types::FieldTable;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::deliveries::{Deliveries, Receipt};
 use crate::endpoint::{Endpoint, Link};
@@ -21,6 +21,10 @@ use crate::queue::{Kind, Queue};
 
 /// How long a fetch waits for its first message.
 const WAIT: Duration = Duration::from_millis(100);
+
+/// The server pushes messages one by one. While more keep coming, a fetch pauses this often, so that batches fill up.
+const PAUSES: usize = 5;
+const PAUSE: Duration = Duration::from_millis(1);
 
 /// A connection that has declared the queue, and gets no messages yet.
 #[derive(Debug)]
@@ -57,7 +61,7 @@ impl Standby {
             stream,
             name: format!("{}/{random:016x}", queue.name),
             kind: queue.kind,
-            left_over: None,
+            ready: Vec::new(),
         })
     }
 }
@@ -72,42 +76,58 @@ pub(crate) struct Subscription {
     /// Unique among all subscriptions, because each counts its delivery tags from 1.
     name: String,
     kind: Kind,
-    /// A message that was too large for the previous fetch.
-    left_over: Option<Fetched<Receipt>>,
+    /// Messages that no fetch has returned yet.
+    ready: Vec<Fetched<Receipt>>,
 }
 
 impl Subscription {
-    /// Drop the subscription after an error. Cancel safe, because it waits only while it has no messages.
+    /// Drop the subscription after an error. Cancel safe.
     pub(crate) async fn fetch(&mut self, limit: FetchLimit, ids: Option<&IdSource>) -> Result<Vec<Fetched<Receipt>>> {
-        let (mut all, mut bytes) = (Vec::new(), 0);
-        while all.len() < limit.messages {
-            let next = if all.is_empty() {
-                timeout(WAIT, self.next(ids)).await.ok()
-            } else {
-                self.next(ids).now_or_never()
-            };
-            let Some(fetched) = next.transpose()? else { break };
-            bytes += fetched.message.size();
-            if bytes > limit.bytes && !all.is_empty() {
-                self.left_over = Some(fetched);
+        if self.ready.is_empty() {
+            timeout(WAIT, self.receive(ids)).await.unwrap_or(Ok(()))?;
+        }
+        let mut before = 0;
+        self.receive_arrived(limit.messages, ids)?;
+        for _ in 0..PAUSES {
+            if self.ready.len() == before || self.ready.len() >= limit.messages {
                 break;
             }
-            all.push(fetched);
+            before = self.ready.len();
+            sleep(PAUSE).await;
+            self.receive_arrived(limit.messages, ids)?;
         }
-        Ok(all)
+        if !self.deliveries.is_connected() {
+            // The server has taken back the messages of a closed channel. The reason follows them in the stream.
+            self.receive_arrived(usize::MAX, ids)?;
+            self.ready.clear();
+        }
+        Ok(self.take_ready(limit))
     }
 
-    async fn next(&mut self, ids: Option<&IdSource>) -> Result<Fetched<Receipt>> {
-        loop {
-            let fetched = match self.left_over.take() {
-                Some(fetched) => fetched,
-                None => convert(self.next_receipt().await?, &self.name, self.kind, ids),
-            };
-            // The server has taken back the messages of a closed channel. The reason follows them in the stream.
-            if self.deliveries.is_connected() {
-                return Ok(fetched);
-            }
+    fn take_ready(&mut self, limit: FetchLimit) -> Vec<Fetched<Receipt>> {
+        let mut bytes = 0;
+        let fitting = self.ready.iter().take_while(|fetched| {
+            bytes += fetched.message.size();
+            bytes <= limit.bytes
+        });
+        let count = fitting.count().max(1).min(limit.messages).min(self.ready.len());
+        self.ready.drain(..count).collect()
+    }
+
+    /// Receives without waiting, until `limit` messages are ready.
+    fn receive_arrived(&mut self, limit: usize, ids: Option<&IdSource>) -> Result<()> {
+        while self.ready.len() < limit
+            && let Some(received) = self.receive(ids).now_or_never()
+        {
+            received?;
         }
+        Ok(())
+    }
+
+    async fn receive(&mut self, ids: Option<&IdSource>) -> Result<()> {
+        let receipt = self.next_receipt().await?;
+        self.ready.push(convert(receipt, &self.name, self.kind, ids));
+        Ok(())
     }
 
     async fn next_receipt(&mut self) -> Result<Receipt> {
@@ -126,6 +146,7 @@ impl Subscription {
 
     pub(crate) async fn close(self) -> Result<()> {
         let failed = |error| cannot("end the subscription", error);
+        self.deliveries.flush().await?;
         // A channel holds acks back while its quorum queue is busy, and forgets them when it closes. This request waits
         // for the queue.
         let cancel = self

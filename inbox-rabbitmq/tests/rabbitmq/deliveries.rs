@@ -125,3 +125,20 @@ async fn message_beyond_the_byte_limit_comes_in_the_next_fetch() {
         assert_eq!(numbers(&eventually(next).await), [number]);
     }
 }
+
+#[tokio::test]
+async fn many_acks_behind_an_open_delivery_arrive_by_themselves_and_at_the_close() {
+    let orders = Orders::new(Queue::quorum).await;
+    orders.send_numbers(0..101).await;
+    let broker = orders.broker().await.prefetch(51);
+    fetch(&broker, 1).await;
+    for _ in 0..2 {
+        let batch = fetch(&broker, 50).await.into_iter();
+        let results = broker
+            .ack_batch(batch.map(|fetched| Committed::for_tests(fetched.receipt)).collect())
+            .await;
+        assert!(results.iter().all(Result::is_ok));
+    }
+    broker.close().await.unwrap();
+    assert_eq!(orders.rest().await, [0]);
+}
