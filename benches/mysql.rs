@@ -1,6 +1,7 @@
 //! Compares the store for MySQL and MariaDB with handwritten sqlx code that does the same work, on a private server.
 //!
-//! `cargo bench --features mysql --bench mysql`.
+//! `cargo bench --features mysql --bench mysql`. With `-- binlog`, the server writes a binary log, so the store cannot
+//! use XA.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
@@ -21,7 +22,11 @@ fn main() {
         .enable_all()
         .build()
         .unwrap();
-    let server = MySql::start();
+    let server = if std::env::args().any(|argument| argument == "binlog") {
+        MySql::start_with("log_bin = binlog\nsync_binlog = 1")
+    } else {
+        MySql::start()
+    };
     let pool = runtime.block_on(connect(&server));
     runtime.block_on(sql::run(&pool, "CREATE TABLE effects (id BINARY(16)) ENGINE = InnoDB"));
     sql::compare_with_handwritten(&runtime, &pool);

@@ -32,8 +32,9 @@ async fn outcome_of_an_interrupted_commit_is_unknown() {
         Ok::<_, sqlx::Error>(())
     });
     let interrupt = async {
+        // Without XA, a commit begins by deleting its witness.
         let commit = "SELECT COALESCE(MAX(id), 0) FROM information_schema.processlist
-                      WHERE info LIKE '%COMMIT%' AND state LIKE 'Waiting for %'";
+                      WHERE info REGEXP '^(XA COMMIT|DELETE)' AND state LIKE 'Waiting for %'";
         eventually("the commit waits", async || observer.number(commit).await > 0).await;
         let connection = observer.number(commit).await;
         observer.run(&format!("KILL QUERY {connection}")).await;
