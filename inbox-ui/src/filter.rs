@@ -77,8 +77,8 @@ impl Filter {
             ("text", "Text", "in the id, error or payload", &self.text),
             ("subject", "Subject", "", &self.subject),
             ("key", "Ordering key", "", &self.key),
-            ("since", "Since (UTC)", "2h", &self.since),
-            ("until", "Until (UTC)", "2026-01-31", &self.until),
+            ("since", "Since (UTC)", "such as 2h", &self.since),
+            ("until", "Until (UTC)", "YYYY-MM-DD", &self.until),
         ]
         .map(|(name, label, hint, value)| Field {
             name,

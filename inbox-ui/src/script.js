@@ -59,6 +59,8 @@ function showSelection() {
   page.checked = selected === checkboxes().length;
   page.indeterminate = selected > 0 && !page.checked;
   for (const button of document.querySelectorAll("#selected button")) button.disabled = selected === 0;
+  // These change all messages, which is easy to overlook after selecting some.
+  for (const button of document.querySelectorAll(".heading button")) button.disabled = selected > 0;
 }
 
 document.addEventListener("change", ({ target }) => {

@@ -1,6 +1,6 @@
 //! The dead letters by error.
 
-use inbox_core::{ErrorCount, ErrorGroups};
+use inbox_core::{ErrorCount, ErrorGroups, input};
 use maud::{Markup, html};
 
 use super::view::View;
@@ -28,7 +28,8 @@ pub(super) fn section(errors: &ErrorGroups, view: &View) -> Markup {
 }
 
 fn row(error: &ErrorCount, view: &View) -> Markup {
-    let pattern = error.pattern.as_str();
+    // Browsers change control characters in forms.
+    let pattern = &input::printable(&error.pattern);
     let filter = Filter {
         error: Some(pattern.into()),
         ..view.filter.clone()
@@ -39,7 +40,7 @@ fn row(error: &ErrorCount, view: &View) -> Markup {
                 a.error href=(view.first_page(&filter)) { @if pattern.is_empty() { "No error text" } @else { (pattern) } }
                 p.quiet {
                     (count(error.count, "message")) ", the oldest " (relative(error.oldest))
-                    @if error.is_poison() { ". A retry only helps after a change of the consumer or the payload." }
+                    @if error.is_poison() { ". A retry only helps after a change of the consumer or payload." }
                 }
             }
             (buttons(&view.target(filter, Some(error.snapshot)), view.state, error.count, pattern, error.is_poison()))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
-use inbox_core::{ErrorGroups, Inbox, Pending, PendingCounts, PendingFilter, PendingState, Result, Upkeep};
+use inbox_core::{ErrorGroups, Inbox, Pending, PendingCounts, PendingFilter, PendingState, Result, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -104,7 +104,9 @@ async fn matching_errors<S: Pending>(
     match (view.filter.is_search(), &filter.error_group) {
         (false, None) => Ok(is_dead.then_some(shared)),
         (false, Some(only)) if is_dead && shared.left_out == 0 => {
-            shared.groups.retain(|error| error.pattern == *only);
+            shared
+                .groups
+                .retain(|error| error.pattern == *only || input::printable(&error.pattern) == *only);
             Ok(Some(shared))
         }
         _ => app::errors(inbox, filter).await.map(Some),

@@ -132,7 +132,8 @@ const OTHER_DEAD_LETTERS: &str = r#"
 async fn operator_finds_one_of_100_000_dead_letters_and_corrects_it() {
     const CORRECTED: &str = "{\"order\":\"A-731042\",\n\"amount\":250}";
     let folder = tempfile::tempdir().unwrap();
-    let store = SqliteInbox::open(folder.path().join("inbox.db")).await.unwrap();
+    let store = SqliteInbox::builder().busy_timeout(Duration::from_secs(60));
+    let store = store.open(folder.path().join("inbox.db")).await.unwrap();
     let inbox = Inbox::new(store.clone(), "billing").unwrap();
     inbox.setup().await.unwrap();
     let tx = store.begin().await.unwrap();

@@ -13,7 +13,7 @@ async fn list_export_and_changes_use_the_same_filter() {
     for (name, value, expected) in [
         ("text", " a-17&% ", "first"),
         ("text", "SECOND", "second"),
-        ("error", "error of first", "first"),
+        ("error", r"error\u000dof first", "first"),
         ("subject", "orders.second", "second"),
         ("key", "key of first", "first"),
         ("since", "2200-01-01", "second"),
@@ -21,7 +21,7 @@ async fn list_export_and_changes_use_the_same_filter() {
     ] {
         let inbox = billing();
         for (id, payload) in [("first", &b"A-17&%"[..]), ("second", b"\xff")] {
-            let mut message = dead(&inbox, id, &format!("error of {id}"));
+            let mut message = dead(&inbox, id, &format!("error\rof {id}"));
             (message.message.subject, message.message.payload) = (format!("orders.{id}"), payload.into());
             message.ordering_key = Some(format!("key of {id}"));
             park(&inbox, &message).await;
