@@ -1,5 +1,6 @@
 //! Compares a POST request through the HTTP layer with a handler that writes its record and response by hand, in one
-//! transaction: `cargo bench --features http,postgres --bench http`.
+//! transaction: `cargo bench --features http,postgres --bench http`. It first calls the router directly, and then through
+//! a connection. `-- sqlite` or `-- postgres` selects a store.
 //!
 //! With `-- keys`, it sends a million requests with different keys instead, and prints how much memory the process needs.
 //! This takes about two minutes.
@@ -8,6 +9,8 @@
 
 mod support;
 
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,23 +34,57 @@ use tower_service::Service;
 
 type Response = (StatusCode, String);
 
+const ORDER: &str = r#"{"order_id":"o-1","amount_cents":250}"#;
+
 fn main() {
     let runtime = Runtime::new().unwrap();
     let _context = runtime.enter();
-    if std::env::args().any(|argument| argument == "keys") {
-        return send_many_keys(&runtime);
+    match std::env::args().nth(1).as_deref() {
+        Some("keys") => send_many_keys(&runtime),
+        Some("sqlite") => sqlite(&runtime),
+        Some("postgres") => postgres(&runtime),
+        _ => {
+            sqlite(&runtime);
+            postgres(&runtime);
+        }
     }
-    sqlite(&runtime);
-    postgres(&runtime);
 }
 
 /// Creates an order, and reads the response.
 async fn order(app: &Router, key: MessageId) {
     let request = Request::post("/orders").header("idempotency-key", key.to_string());
-    let request = request.body(Body::from(r#"{"order_id":"o-1","amount_cents":250}"#));
+    let request = request.body(Body::from(ORDER));
     let response = app.clone().call(request.unwrap()).await.unwrap();
     assert_eq!(response.status(), StatusCode::CREATED);
     to_bytes(response.into_body(), usize::MAX).await.unwrap();
+}
+
+/// A client with an open connection to a server.
+struct Client(BufReader<TcpStream>);
+
+impl Client {
+    fn of(app: &Router, runtime: &Runtime) -> Self {
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        runtime.spawn(axum::serve(listener, app.clone()).into_future());
+        Self(BufReader::new(stream))
+    }
+
+    fn order(&mut self, key: MessageId) {
+        let request = format!(
+            "POST /orders HTTP/1.1\r\nhost: shop\r\nidempotency-key: {key}\r\ncontent-type: application/json\r\n\
+             content-length: {}\r\n\r\n{ORDER}",
+            ORDER.len()
+        );
+        self.0.get_mut().write_all(request.as_bytes()).unwrap();
+        let lines = self.0.by_ref().lines().map(Result::unwrap);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        assert_eq!(head[0], "HTTP/1.1 201 Created");
+        let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+        self.0
+            .read_exact(&mut vec![0; length.unwrap().parse().unwrap()])
+            .unwrap();
+    }
 }
 
 fn send_many_keys(runtime: &Runtime) {
@@ -85,6 +122,19 @@ fn compare_apps(name: &str, runtime: &Runtime, prepare: impl Fn(), ours: &Router
         20,
         |times| run(ours, &mut our_ids, times),
         |times| run(by_hand, &mut their_ids, times),
+    );
+
+    let run = |client: &mut Client, ids: &mut Ids, times| -> Duration {
+        prepare();
+        timed(times, || client.order(ids.next()))
+    };
+    let (mut ours, mut by_hand) = (Client::of(ours, runtime), Client::of(by_hand, runtime));
+    compare(
+        "  through a connection",
+        201,
+        20,
+        |times| run(&mut ours, &mut our_ids, times),
+        |times| run(&mut by_hand, &mut their_ids, times),
     );
 }
 

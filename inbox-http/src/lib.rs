@@ -44,8 +44,8 @@
 //! [caller](IdempotencyLayer::caller). Webhook providers send their own ids; see [`IdempotencyLayer::key`].
 //!
 //! If such a request has another query or body, it is refused. These differences do not count: the boundary of an upload,
-//! the order of the fields in a query or form, and the order of fields, white space and escapes in JSON of up to 32
-//! levels. Everything else is compared byte for byte, including numbers and uploaded files.
+//! the order of up to 1,000 fields in a query or form, and the order of fields, white space and escapes in JSON of up to
+//! 32 levels. Everything else is compared byte for byte, including numbers and uploaded files.
 //!
 //! **Check the caller's identity before this layer**, in a layer that you add after it, and tell this layer [who the
 //! caller is](IdempotencyLayer::caller). Otherwise, callers can read each other's responses.

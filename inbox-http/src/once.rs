@@ -76,27 +76,38 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if request.is_large {
             inbox = inbox.with_retry(RetryPolicy::never()); // the body can be sent only once
         }
-        let handle = async |tx: &mut Option<S::Tx>| {
-            run.reach(Stage::Handling);
-            let slot = Slot::<S>::new(tx.take());
-            let reply = self.read(request.send(slot.clone()).await, identity.content).await;
-            *tx = slot.take();
-            match reply {
-                Ok(reply) if !reply.is_error() => {
-                    if let Some(answer) = &reply.answer {
-                        inbox.write_answer(tx, identity.id(), answer).await?;
-                    }
-                    Ok(reply.response)
-                }
-                reply => Err(Undone::because(reply)),
-            }
-        };
+        // Boxed, because each time limit around a future doubles the room that it takes.
+        let handle = async |tx: &mut Option<S::Tx>| Box::pin(self.handle(tx, request, run)).await;
         let outcome = inbox.process_uncounted(identity.delivery, handle).await;
         match self.conclude(outcome, identity).await {
             Ok(Outcome::Processed(response)) => Ok(response),
             Ok(Outcome::Duplicate(_)) => self.stored_response(identity).await,
             Ok(Outcome::InFlight(in_flight)) => Err(Stop::InFlight(in_flight)),
             Err(error) => Box::pin(self.after_rollback(error, identity)).await,
+        }
+    }
+
+    /// Lends the transaction to the handler, and writes the response in it.
+    async fn handle<H: Handler>(
+        &self,
+        tx: &mut Option<S::Tx>,
+        request: &Repeatable<H>,
+        run: &Run,
+    ) -> Result<Response, BoxError> {
+        run.reach(Stage::Handling);
+        let slot = Slot::<S>::new(tx.take());
+        let response = request.send(slot.clone()).await;
+        let reply = self.read(response, request.identity.content).await;
+        *tx = slot.take();
+        match reply {
+            Ok(reply) if !reply.is_error() => {
+                // If the handler has kept the transaction, the commit fails.
+                if let (Some(tx), Some(answer)) = (tx, &reply.answer) {
+                    self.inbox.write_answer(tx, request.identity.id(), answer).await?;
+                }
+                Ok(reply.response)
+            }
+            reply => Err(Undone::because(reply)),
         }
     }
 

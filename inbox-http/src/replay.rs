@@ -13,7 +13,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
     /// Returns and counts the final outcome: a request with other bytes but the same content is a duplicate.
     pub(crate) async fn conclude<T>(&self, outcome: Result<Outcome<T>>, identity: &Identity) -> Result<Outcome<T>> {
         let outcome = match outcome {
-            Err(error) if error.kind() == ErrorKind::PayloadMismatch => self.compare_content(identity, error).await,
+            Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
+                Box::pin(self.compare_content(identity, error)).await
+            }
             outcome => outcome,
         };
         meter::message(self.inbox.group(), outcome.as_ref());

@@ -45,7 +45,7 @@ where
                 if !matches!(*request.method(), Method::PUT | Method::DELETE) || layer.options.lease.is_some() {
                     return service.send(request).await;
                 }
-                request = match on_demand::pass(request, &service).await? {
+                request = match Box::pin(on_demand::pass(request, &service)).await? {
                     Passed::Answered(response) => return Ok(response),
                     Passed::WantsTransaction(request) => request,
                 };

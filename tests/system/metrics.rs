@@ -11,7 +11,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 const ALERT_CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/alerts.yml");
 
 /// Returns the value of the first line that starts with `metric` and contains `labels`.
-#[cfg(feature = "nats")]
+#[cfg(any(feature = "http", feature = "nats"))]
 fn value(text: &str, metric: &str, labels: &str) -> u64 {
     let mut lines = text
         .lines()
@@ -114,6 +114,27 @@ async fn scrape(address: &str) -> std::io::Result<String> {
     let mut text = String::new();
     stream.read_to_string(&mut text).await?;
     Ok(text)
+}
+
+#[cfg(feature = "http")]
+#[tokio::test]
+async fn request_in_another_spelling_counts_as_a_duplicate() {
+    use tower_service::Service;
+
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let layer = inbox::http::IdempotencyLayer::new(Inbox::new(MemoryInbox::new(), "api").unwrap());
+    let mut app: axum::Router = axum::Router::new()
+        .route("/", axum::routing::post("created"))
+        .layer(layer);
+    for body in ["[1]", "[ 1 ]", "[2]"] {
+        let request = axum::http::Request::post("/").header("idempotency-key", "a");
+        app.call(request.body(body.to_owned()).unwrap()).await.unwrap();
+    }
+    let text = recorder.handle().render();
+    for label in ["processed", "duplicate", "PayloadMismatch"] {
+        assert_eq!(value(&text, "messaging_client_consumed_messages", label), 1, "{text}");
+    }
 }
 
 /// Uses every feature that has metrics, and returns them as the Prometheus exporter prints them.

@@ -11,11 +11,15 @@ use axum::http::header::CONTENT_TYPE;
 use memchr::memmem;
 use mime::Mime;
 
+/// Forms with more fields are not sorted.
+const MAX_FIELDS: usize = 1_000;
+
 /// Returns the canonical form of the request's body, or `None` if only its bytes can be compared.
 pub(crate) fn body(request: &Request<Bytes>) -> Option<Vec<u8>> {
     let body = request.body();
-    let Some(format) = request.headers().get(CONTENT_TYPE) else {
-        return json::canonical(body);
+    let format = match request.headers().get(CONTENT_TYPE) {
+        Some(format) if format != "application/json" => format,
+        _ => return json::canonical(body),
     };
     let format: Mime = format.to_str().ok()?.parse().ok()?;
     match (format.type_(), format.subtype(), format.suffix()) {
@@ -30,8 +34,11 @@ pub(crate) fn body(request: &Request<Bytes>) -> Option<Vec<u8>> {
 /// Sorts the fields of a form or query by name. The elements of a list keep their order, such as `a=2&a=1`, or
 /// `a[][y]=1&a[][x]=2`, whose brackets may be escaped.
 pub(crate) fn form(text: &[u8]) -> Vec<u8> {
-    let mut fields: Vec<&[u8]> = text.split(|&byte| byte == b'&').collect();
-    fields.sort_by_key(|&field| field.split(|byte| b"=[%".contains(byte)).next());
+    let mut fields: Vec<&[u8]> = text.split(|&byte| byte == b'&').take(MAX_FIELDS + 1).collect();
+    if fields.len() > MAX_FIELDS {
+        return text.into();
+    }
+    fields.sort_by_cached_key(|&field| field.split(|byte| b"=[%".contains(byte)).next());
     fields.join(&b'&')
 }
 

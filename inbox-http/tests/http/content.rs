@@ -83,6 +83,14 @@ async fn deeper_json_is_compared_byte_for_byte() {
 }
 
 #[tokio::test]
+async fn longer_form_is_compared_byte_for_byte() {
+    for (fields, is_same) in [(1_000, true), (1_001, false)] {
+        let [first, second] = ["a=1&b=2", "b=2&a=1"].map(|start| start.to_owned() + &"&c=3".repeat(fields - 2));
+        assert_same([(FORM, &first), (FORM, &second)], is_same).await;
+    }
+}
+
+#[tokio::test]
 async fn only_the_boundary_of_an_upload_may_change() {
     let upload = |boundary: &str, part: &str| format!("--{boundary}\r\n{part}\r\n--{boundary}--\r\n");
     let part = "Content-Disposition: form-data; name=f; filename=a\r\n\r\n[1] --one\n";
