@@ -92,7 +92,7 @@ pub(super) fn without_ids(line: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Message;
+    use crate::{Message, MessageId};
 
     #[test]
     fn similar_errors_have_the_same_pattern() {
