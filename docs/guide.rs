@@ -23,6 +23,8 @@ pages! {
     Processing: "processing.md",
     OwnTransaction: "own-transaction.md",
     Ids: "ids.md",
+    Nats: "brokers/nats.md",
+    Outbox: "outbox.md",
     Concurrency: "concurrency.md",
     Http: "http.md",
     Testing: "testing.md",
