@@ -220,6 +220,9 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// message, because the other inboxes do not have its record, and for all messages of an ordering key. If it panics
     /// or there is no such inbox, the message becomes a dead letter in the first inbox.
     ///
+    /// [Enqueue](Inbox::enqueue) messages for a group of their own. Its consumer [without a broker](Self::from_store)
+    /// processes them in the shard where they are, and does not call `shard`.
+    ///
     /// While one shard is unavailable, the consumer fetches nothing. [`run`](Self::run) returns an error if there are no
     /// inboxes.
     pub fn sharded(

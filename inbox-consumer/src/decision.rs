@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{EarlyEnd, Error, ErrorKind, RetryPolicy};
+use inbox_core::{EarlyEnd, Error, ErrorKind, PendingMessage, RetryPolicy};
 
 use crate::job::{Job, Parking, Progress, Task};
 
@@ -16,7 +16,7 @@ const MAX_INTERRUPTIONS: u32 = 5;
 const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
 
 /// The advice in a dead letter whose handler ran in a transaction that ended early.
-pub(crate) const CHECK_EFFECTS: &str = "effects of this message may be stored, so check them before you retry it";
+pub(crate) const CHECK_EFFECTS: &str = PendingMessage::CHECK_EFFECTS;
 
 /// How the transaction of a batch ended.
 #[derive(Debug)]

@@ -144,7 +144,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
         let parts = self.parts;
         let time = match self.taking {
             Taking::Now => return None,
-            Taking::At(poll) => Some(parts.due.next().map_or(poll, |due| due.min(poll))),
+            Taking::At(poll) => Some(parts.due.next(poll)),
             Taking::AfterSuspect => (self.scheduler.held(Source::Store).messages == 0).then_some(now),
         };
         let draining = self.scheduler.draining();

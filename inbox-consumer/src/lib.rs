@@ -33,6 +33,7 @@ mod consumer;
 mod counts;
 mod decision;
 mod dispatch;
+mod due_times;
 mod handler;
 mod head_start;
 mod ids;

@@ -12,6 +12,9 @@ use tokio_util::sync::CancellationToken;
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
+/// A relay can fail with each batch, if one of its destinations is full.
+const WARNING_INTERVAL: Duration = Duration::from_millis(900);
+
 pub(crate) struct StoreHealth {
     group: ConsumerGroup,
     /// The number of requests that wait for the end of an outage.
@@ -97,6 +100,7 @@ impl Drop for Waiting<'_> {
 pub(crate) struct BrokerHealth {
     group: ConsumerGroup,
     outage: Mutex<Option<(Instant, meter::Outage)>>,
+    last_warning: Mutex<Option<Instant>>,
 }
 
 impl BrokerHealth {
@@ -104,11 +108,16 @@ impl BrokerHealth {
         Self {
             group,
             outage: Mutex::new(None),
+            last_warning: Mutex::new(None),
         }
     }
 
     pub(crate) fn failed(&self, error: &Error) {
-        tracing::warn!(error = format!("{error:#}"), "the broker is unavailable; trying again");
+        let mut last_warning = self.last_warning.lock();
+        if last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
+            tracing::warn!(error = format!("{error:#}"), "the broker is unavailable; trying again");
+        }
         self.outage
             .lock()
             .get_or_insert_with(|| (Instant::now(), meter::broker_outage(&self.group)));

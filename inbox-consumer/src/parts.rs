@@ -1,20 +1,17 @@
 //! [`Parts`]: what the sources and the workers of a running consumer share.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions};
-use parking_lot::Mutex;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::acks::Acknowledger;
 use crate::broker::Broker;
 use crate::counts::LiveCounts;
+use crate::due_times::DueTimes;
 use crate::head_start::HeadStart;
 use crate::leases::Leases;
-use crate::options::{Options, YEAR};
+use crate::options::Options;
 use crate::outage::{BrokerHealth, StoreHealth};
 
 pub(crate) struct Parts<B: Broker, S: Transactions> {
@@ -67,29 +64,5 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
 
     pub(crate) fn keeps_pending(&self) -> bool {
         self.shards.iter().all(|shard| shard.inbox.store().pending().is_some())
-    }
-}
-
-/// The next times at which messages are known to become due in the store. They then need not wait for a poll.
-#[derive(Default)]
-pub(crate) struct DueTimes(Mutex<BTreeSet<Instant>>);
-
-impl DueTimes {
-    const CAPACITY: usize = 256;
-
-    pub(crate) fn add(&self, delay: Duration) {
-        let mut times = self.0.lock();
-        times.insert(Instant::now() + delay.min(YEAR));
-        if times.len() > Self::CAPACITY {
-            times.pop_last();
-        }
-    }
-
-    pub(crate) fn next(&self) -> Option<Instant> {
-        self.0.lock().first().copied()
-    }
-
-    pub(crate) fn forget_until(&self, now: Instant) {
-        self.0.lock().retain(|time| *time > now);
     }
 }

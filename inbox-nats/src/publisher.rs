@@ -4,8 +4,10 @@ use std::collections::HashMap;
 use std::error::Error as _;
 use std::time::Duration;
 
+use async_nats::connection::State;
 use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::jetstream::context::{GetStreamByNameErrorKind, PublishError, PublishErrorKind};
+use async_nats::jetstream::publish::PublishAck;
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use async_trait::async_trait;
@@ -42,8 +44,10 @@ const REJECTIONS: [ErrorCode; 10] = [
 /// A message becomes a dead letter if no stream has its subject, if it is too large, or if a header is not one line of
 /// text. A stream that is full or has no leader counts as an outage.
 ///
-/// The NATS user needs permission to publish to the subjects and to `$JS.API.STREAM.NAMES`, and to subscribe to
-/// `_INBOX.>`.
+/// Ids must be unique in the whole stream, because it drops a message that has the id of a recent one.
+///
+/// The NATS user needs permission to publish to the subjects, `$JS.API.STREAM.NAMES` and `$JS.API.STREAM.MSG.GET.*`, and
+/// to subscribe to `_INBOX.>`.
 #[derive(Debug, Clone)]
 pub struct JetStreamPublisher {
     context: Context,
@@ -52,7 +56,7 @@ pub struct JetStreamPublisher {
 /// Why the server has not confirmed a message.
 enum Failure {
     /// Either no stream has the subject, or the stream is unavailable.
-    NoResponders,
+    Unanswered,
     Other(Error),
 }
 
@@ -62,18 +66,47 @@ impl JetStreamPublisher {
         Self { context }
     }
 
-    async fn send(&self, message: &Message) -> Result<(), Failure> {
+    async fn send(&self, message: &Message, is_connected: bool) -> Result<(), Failure> {
         check_subject(&message.subject).map_err(Failure::Other)?;
         let headers = headers(message).map_err(Failure::Other)?;
+        // Before its first connection, the client only guesses the server's limit on the size.
+        if !is_connected {
+            return Err(Failure::Other(unavailable(
+                "the client is not connected to a NATS server".into(),
+            )));
+        }
         let sent = self
             .context
             .publish_with_headers(message.subject.clone(), headers, message.payload.clone().into());
-        // A cluster can call a message a duplicate of one that it has not stored yet, and may never store.
-        if sent.await?.await?.sequence == 0 {
-            let text = "JetStream knows the id of the message, but has not stored it";
-            return Err(Failure::Other(Error::new(ErrorKind::Unavailable, text)));
+        let ack = sent.await?.await?;
+        if ack.duplicate {
+            Box::pin(self.check_duplicate(message, &ack))
+                .await
+                .map_err(Failure::Other)?;
         }
         Ok(())
+    }
+
+    /// The server compares only ids, so it also drops a different message that has the id of a recent one.
+    async fn check_duplicate(&self, message: &Message, ack: &PublishAck) -> Result<()> {
+        if ack.sequence == 0 {
+            return Err(unavailable(
+                "the cluster knows the id of the message, but has not stored it yet".into(),
+            ));
+        }
+        let first = async {
+            let stream = self.context.get_stream_no_info(&ack.stream).await.ok()?;
+            stream.get_raw_message(ack.sequence).await.ok()
+        };
+        match timeout(LOOKUP_TIMEOUT, first).await {
+            Ok(Some(first)) if first.subject.as_str() != message.subject => Err(rejected(format!(
+                "a message on {} has the same id, so the stream {} drops this one; give each message its own id, and \
+                 retry this one after the stream's duplicate window",
+                first.subject, ack.stream
+            ))),
+            // A work queue has often deleted the first copy by now.
+            _ => Ok(()),
+        }
     }
 
     /// Asks twice, because a server that is starting answers before it has loaded its streams.
@@ -89,16 +122,15 @@ impl JetStreamPublisher {
         is_missing().await
     }
 
-    async fn explain_no_responders(&self, subject: &str) -> Error {
+    async fn explain_silence(&self, subject: &str) -> Error {
         if timeout(LOOKUP_TIMEOUT, self.has_no_stream(subject)).await == Ok(true) {
             rejected(format!(
                 "no stream has the subject {subject}; add it to a stream, and retry the message"
             ))
         } else {
-            Error::new(
-                ErrorKind::Unavailable,
-                format!("the stream for {subject} is unavailable"),
-            )
+            unavailable(format!(
+                "the stream for {subject} does not answer; if this repeats, check that this user may publish to it"
+            ))
         }
     }
 }
@@ -106,21 +138,19 @@ impl JetStreamPublisher {
 #[async_trait]
 impl Publisher for JetStreamPublisher {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
-        let results = join_all(messages.iter().map(|message| self.send(message))).await;
+        let is_connected = self.context.client().connection_state() == State::Connected;
+        let results = join_all(messages.iter().map(|message| self.send(message, is_connected))).await;
         let mut lookups = HashMap::new();
         for (message, result) in messages.iter().zip(&results) {
-            if matches!(result, Err(Failure::NoResponders)) {
+            if matches!(result, Err(Failure::Unanswered)) {
                 let subject = &message.subject;
-                lookups.insert(
-                    subject,
-                    async move { (subject, self.explain_no_responders(subject).await) },
-                );
+                lookups.insert(subject, async move { (subject, self.explain_silence(subject).await) });
             }
         }
         let explained: HashMap<&String, Error> = join_all(lookups.into_values()).await.into_iter().collect();
         let results = messages.iter().zip(results).map(|(message, result)| match result {
             Ok(()) => Ok(()),
-            Err(Failure::NoResponders) => Err(explained[&message.subject].clone()),
+            Err(Failure::Unanswered) => Err(explained[&message.subject].clone()),
             Err(Failure::Other(error)) => Err(error),
         });
         results.collect()
@@ -133,14 +163,15 @@ impl From<PublishError> for Failure {
             .source()
             .and_then(|source| source.downcast_ref::<jetstream::Error>());
         let is_rejected = match error.kind() {
-            PublishErrorKind::StreamNotFound => return Self::NoResponders,
+            // A plain subscriber of the subject turns "no responders" into a timeout.
+            PublishErrorKind::StreamNotFound | PublishErrorKind::TimedOut => return Self::Unanswered,
             PublishErrorKind::MaxPayloadExceeded => true,
             _ => answer.is_some_and(|answer| REJECTIONS.contains(&answer.error_code())),
         };
         let explained = if is_rejected {
             rejected("JetStream rejects the message; correct it or the server's limits, and retry it".into())
         } else {
-            Error::new(ErrorKind::Unavailable, "JetStream did not confirm the message")
+            unavailable("JetStream did not confirm the message".into())
         };
         Self::Other(explained.with_source(error))
     }
@@ -189,4 +220,8 @@ fn headers(message: &Message) -> Result<HeaderMap> {
 
 fn rejected(text: String) -> Error {
     Error::new(ErrorKind::InvalidInput, text)
+}
+
+fn unavailable(text: String) -> Error {
+    Error::new(ErrorKind::Unavailable, text)
 }

@@ -4,8 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
-use inbox_core::{BoxError, Error, ErrorKind, Message, Result, Transactions};
-use tokio::time::sleep;
+use inbox_core::{BoxError, Error, ErrorKind, Message, PendingMessage, Result, Transactions};
 use tracing::Span;
 
 use crate::handler::application::Application;
@@ -20,7 +19,7 @@ use crate::worker;
 
 /// The pause after a batch for which the broker gave no answer grows between these limits.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// Marks a job whose message the broker has stored. It is not published again if its transaction has to be repeated.
 pub(super) struct Confirmed;
@@ -37,6 +36,11 @@ pub(super) async fn publish_and_settle<S: Transactions>(
         Some(outage) => parts.broker_health.failed(&outage),
     }
     let (answered, unanswered): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_answered);
+    if answered.is_empty() {
+        parts
+            .due
+            .pause((parts.broker_health.outage() / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
+    }
     if !unanswered.is_empty() {
         // Another relay may be able to reach the broker, and other messages may have another destination.
         store::release(
@@ -47,9 +51,7 @@ pub(super) async fn publish_and_settle<S: Transactions>(
         .await?;
     }
     let mut finished = if answered.is_empty() {
-        let pause = (parts.broker_health.outage() / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-        parts.shutdown.run_until_cancelled(sleep(pause)).await;
-        Finished::new(turn, pause)
+        Finished::new(turn, Duration::ZERO)
     } else {
         worker::process(parts, &NoEffect, Batch { jobs: answered, turn }).await?
     };
@@ -69,16 +71,24 @@ async fn publish_in_order<S: Transactions>(
     jobs: &mut [Job<Confirmed>],
 ) -> Option<Error> {
     for job in &mut *jobs {
-        job.pending.message.headers.remove("Inbox-Original-Payload");
+        job.pending
+            .message
+            .headers
+            .remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
     }
     let mut open: Vec<&mut Job<Confirmed>> = jobs.iter_mut().filter(|job| !is_answered(job)).collect();
     let mut outage = None;
-    while !open.is_empty() {
+    // After a lost lease, another relay may be publishing the same keys.
+    let is_leased = |job: &Job<Confirmed>| parts.shards[job.shard].leases.ends(job.message().lease()).is_some();
+    while !open.is_empty() && !parts.shutdown.is_cancelled() {
         let mut keys = HashSet::new();
         let round: Vec<_>;
         (round, open) = open
             .into_iter()
             .partition(|job| job.key().is_none_or(|key| keys.insert(key.to_owned())));
+        if !round.iter().all(|job| is_leased(job)) {
+            break;
+        }
         let messages: Vec<&Message> = round.iter().map(|job| job.message()).collect();
         let results = publish(parts, publisher, &messages).await;
         for (job, result) in round.into_iter().zip(results) {

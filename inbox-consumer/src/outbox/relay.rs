@@ -40,7 +40,7 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         }
     }
 
-    /// Stops the relay when `shutdown` completes. It finishes the batches that it has begun, and leaves other messages
+    /// Stops the relay when `shutdown` completes. It waits for the messages that are on their way, and leaves the others
     /// in the store. By default, the relay never stops.
     pub fn until(mut self, shutdown: impl Future<Output = ()> + Send + 'static) -> Self {
         self.consumer = self.consumer.until(shutdown);

@@ -7,7 +7,7 @@ use inbox_core::{Error, ErrorKind, Lease, PendingMessage, PendingState, Result, 
 use super::shard_of;
 use crate::broker::Broker;
 use crate::job::{Company, Job, Origin, Task};
-use crate::options::Sources;
+use crate::options::{Sources, Step};
 use crate::parts::{Parts, Shard};
 use crate::scheduler::{Scheduler, Source};
 
@@ -74,7 +74,7 @@ pub(crate) fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usi
     let mut job = Job::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
     let mut attempts = options.retry.attempts();
-    if job.pending.state == PendingState::Running {
+    if job.pending.state == PendingState::Running && options.step != Step::Publish {
         job.company = Company::Alone;
         if !options.is_leased() {
             // It may only have waited for its turn when another message crashed the process.

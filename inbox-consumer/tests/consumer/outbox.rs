@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use inbox_consumer::{ConsumerCounts, Outbox, Publisher};
 use inbox_core::{
-    Error, ErrorKind, Headers, Message, MessageId, NewMessage, Pending, Result, Transactions, async_trait,
+    Error, ErrorKind, Headers, Message, MessageId, NewMessage, Pending, PendingMessage, Result, Transactions,
+    async_trait,
 };
 use tokio::time::{Instant, sleep};
 
@@ -277,7 +278,7 @@ async fn publisher_that_hangs_panics_or_miscounts_loses_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn receivers_derive_the_same_id_and_see_no_replaced_payload() {
-    let mut forwarded = event("17").header("Inbox-Original-Payload", "typo");
+    let mut forwarded = event("17").header(PendingMessage::ORIGINAL_PAYLOAD_HEADER, "typo");
     forwarded.message.id = MessageId::from_parts(["/shop", "17"]).unwrap();
     let outbox = outbox_with([forwarded, event("x".repeat(300))]).await;
     let broker = Scripted::new(|_, _| Answer::Confirms);
@@ -294,4 +295,36 @@ async fn message_without_a_subject_is_refused() {
     let mut tx = outbox.inbox().store().begin().await.unwrap();
     let sent = outbox.send(&mut tx, event("a").subject("")).await;
     assert_eq!(sent.unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_that_is_cut_off_leaves_its_messages_to_another() {
+    let outbox = outbox_with(["a-1", "a-2", "free"].map(event)).await;
+    let cut_off = tokio::spawn(outbox.relay(Scripted::new(|_, _| Answer::IsDown)).run());
+    sleep(Duration::from_secs(60)).await;
+    let broker = Scripted::new(|_, _| Answer::Confirms);
+    let counts = outbox
+        .relay(broker)
+        .until(sleep(Duration::from_secs(1)))
+        .run()
+        .await
+        .unwrap();
+    assert_eq!(counts.processed, 3);
+    cut_off.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_in_the_middle_of_a_busy_key_publishes_nothing_twice() {
+    let outbox = outbox_with((0..200).map(|n| event(format!("a-{n:03}")))).await;
+    let (broker, moment) = (Scripted::new(|_, _| Answer::Confirms), Duration::from_millis(50));
+    outbox
+        .relay(broker.clone())
+        .shutdown_timeout(moment)
+        .until(sleep(moment))
+        .run()
+        .await
+        .unwrap();
+    assert!((1..200).contains(&broker.ids().len()));
+    drain(&outbox, &broker).await;
+    assert_eq!(broker.ids().len(), 200);
 }

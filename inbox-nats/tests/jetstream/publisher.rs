@@ -1,6 +1,6 @@
 //! Publishing: which failures concern one message, and which are outages.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_consumer::{Broker, Publisher};
 use inbox_core::{ErrorKind, Message, NewMessage};
@@ -99,7 +99,30 @@ async fn restart_of_the_server_rejects_nothing() {
     server.nats.kill();
     assert_eq!(publish(&server, &[event("1")]).await, [Some(ErrorKind::Unavailable)]);
     server.nats.start_again();
+    let restarted = Instant::now();
     while let Some(kind) = publish(&server, &[event("1")]).await[0] {
         assert_eq!(kind, ErrorKind::Unavailable);
+        assert!(
+            restarted.elapsed() < Duration::from_secs(120),
+            "the publisher does not recover"
+        );
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+#[tokio::test]
+async fn other_message_with_a_recent_id_is_not_dropped_silently() {
+    let server = Server::start().await;
+    let events = [event("17"), event("17").subject("orders.billed")];
+    assert_eq!(publish(&server, &events).await, [None, Some(ErrorKind::InvalidInput)]);
+}
+
+#[tokio::test]
+async fn plain_subscriber_does_not_hide_that_there_is_no_stream() {
+    let server = Server::start().await;
+    let _subscriber = server.context.client().subscribe("unknown").await.unwrap();
+    assert_eq!(
+        publish(&server, &[event("1").subject("unknown")]).await,
+        [Some(ErrorKind::InvalidInput)]
+    );
 }
