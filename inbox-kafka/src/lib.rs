@@ -40,6 +40,7 @@ mod offsets;
 mod partition;
 mod poller;
 mod publisher;
+mod received;
 mod settings;
 mod shared;
 

@@ -11,8 +11,8 @@ use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::{Message as _, TopicPartitionList};
 
 use crate::context::Member;
-use crate::message::Received;
 use crate::partition::Partition;
+use crate::received::Received;
 use crate::shared::{Phase, Shared};
 use crate::{error, offsets};
 

@@ -4,11 +4,10 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::time::Instant;
 
 use crate::crashes::{CrashWatch, Note, STEP};
-use crate::message::Received;
+use crate::received::Received;
 
 /// Identifies a message in its partition. The offset is not enough, because it repeats if Kafka truncates the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +28,7 @@ pub(crate) struct Checkpoint {
 #[derive(Debug)]
 pub(crate) struct Delivery {
     pub(crate) position: Position,
-    pub(crate) received: Arc<Received>,
+    pub(crate) received: Received,
     pub(crate) count: u32,
     pub(crate) is_suspect: bool,
 }
@@ -54,7 +53,7 @@ pub(crate) struct Partition {
 
 #[derive(Debug)]
 struct Unfinished {
-    received: Arc<Received>,
+    received: Received,
     deliveries: u32,
     /// Set while the message is in `returned`.
     due: Option<Instant>,
@@ -75,7 +74,7 @@ impl Partition {
         let position = Position { offset, arrival };
         self.buffered_bytes += received.memory();
         let message = Unfinished {
-            received: Arc::new(received),
+            received,
             deliveries: 0,
             due: None,
         };
@@ -108,7 +107,7 @@ impl Partition {
         message.deliveries = message.deliveries.saturating_add(1);
         Some(Delivery {
             position,
-            received: Arc::clone(&message.received),
+            received: message.received.clone(),
             count: message.deliveries,
             is_suspect: self
                 .watch

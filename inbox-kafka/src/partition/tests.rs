@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use inbox_consumer::IdSource;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -19,13 +18,6 @@ fn check<S: Strategy>(cases: u32, strategy: &S, test: impl Fn(S::Value)) {
         Ok(())
     });
     result.unwrap();
-}
-
-fn received() -> Received {
-    Received {
-        message: IdSource::unidentified("payload"),
-        has_unreadable_header: false,
-    }
 }
 
 #[derive(Debug, Clone)]
@@ -125,7 +117,7 @@ impl World {
 
     fn read(&mut self) {
         if let Some(&offset) = self.log.range(self.cursor..).next() {
-            self.owner.receive(offset, received());
+            self.owner.receive(offset, Received::default());
             self.cursor = offset + 1;
         } else {
             self.owner.skip_to(self.end);
@@ -256,7 +248,7 @@ fn killer_far_beyond_the_last_commit_is_found() {
 fn ack_from_before_a_truncation_does_not_finish_the_new_message_at_its_offset() {
     let mut world = World::new([7].into());
     let old = world.next().unwrap();
-    world.owner.receive(7, received());
+    world.owner.receive(7, Received::default());
     world.owner.ack(old.position);
     assert_eq!(world.owner.safe_offset(), Some(7));
 }

@@ -57,6 +57,8 @@ async fn keys_and_tombstones_survive_a_retry_and_headers_cannot_imitate_them() {
             (Some(b"k"), true)
         ]
     );
+    assert_eq!(seen[3].subject, topic.name);
+    assert_eq!(seen[3].origin, format!("{}/0/3", topic.name));
     assert_eq!(seen[3].headers.get("null"), Some(""));
 }
 

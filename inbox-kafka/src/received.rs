@@ -1,0 +1,131 @@
+//! [`Received`]: a message from Kafka, as it is kept until its ack.
+
+use std::fmt::Write;
+use std::iter;
+use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use inbox_consumer::{Fetched, IdSource};
+use inbox_core::{Error, ErrorKind, Message};
+use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
+
+use crate::message::is_reserved;
+
+/// What a message counts against the buffer besides its payload and headers. This limits the number of small ones.
+const OVERHEAD_BYTES: usize = 1024;
+
+/// A message that has no id yet. Cheap to clone.
+///
+/// It has one allocation, where a [`Message`] has eight or more. That matters, because one thread makes them, another
+/// reads them, and a third frees them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Received {
+    /// The origin, the payload, and then the name and value of each header. Each field begins with its length.
+    fields: Arc<[u8]>,
+    size: usize,
+    published_at: Option<SystemTime>,
+    has_unreadable_header: bool,
+}
+
+impl Received {
+    pub(crate) fn new(original: &BorrowedMessage<'_>) -> Self {
+        let mut origin = String::with_capacity(128);
+        let _ = write!(
+            origin,
+            "{}/{}/{}",
+            original.topic(),
+            original.partition(),
+            original.offset()
+        );
+        let mut size = original.payload_len();
+        let mut fields = Vec::with_capacity(size + 512);
+        pack(&mut fields, origin.as_bytes());
+        pack(&mut fields, original.payload().unwrap_or_default());
+
+        let mut add_header = |name: &str, value: &[u8]| {
+            size += name.len() + value.len();
+            pack(&mut fields, name.as_bytes());
+            pack(&mut fields, value);
+        };
+        let mut has_unreadable_header = false;
+        if let Some(headers) = original.headers() {
+            for index in 0..headers.count() {
+                // rdkafka panics if the name is not UTF-8.
+                match catch_unwind(|| headers.get(index)) {
+                    Ok(header) if is_reserved(header.key) => {}
+                    Ok(header) => add_header(header.key, header.value.unwrap_or_default()),
+                    Err(_) => has_unreadable_header = true,
+                }
+            }
+        }
+        if let Some(key) = original.key() {
+            add_header(Message::KEY_HEADER, key);
+        }
+        if original.payload().is_none() {
+            add_header(Message::TOMBSTONE_HEADER, b"true");
+        }
+        Self {
+            fields: fields.into(),
+            size,
+            published_at: published_at(original),
+            has_unreadable_header,
+        }
+    }
+
+    /// Returns the [size](Message::size) of the message.
+    pub(crate) const fn size(&self) -> usize {
+        self.size
+    }
+
+    pub(crate) const fn memory(&self) -> usize {
+        self.size + OVERHEAD_BYTES
+    }
+
+    pub(crate) fn identify<R>(&self, ids: &IdSource, receipt: R) -> Fetched<R> {
+        let mut fetched = ids.identify(self.to_message(), receipt);
+        if self.has_unreadable_header {
+            fetched.invalid.get_or_insert(Error::new(
+                ErrorKind::InvalidInput,
+                "the name of a header is not UTF-8; correct the producer, and retry the message to process it without \
+                 that header",
+            ));
+        }
+        fetched
+    }
+
+    fn to_message(&self) -> Message {
+        let text = |field| std::str::from_utf8(field).unwrap_or_else(|_| unreachable!("it was packed from text"));
+        let mut fields = unpack(&self.fields);
+        let origin = text(fields.next().unwrap_or_default());
+        let mut message = IdSource::unidentified(fields.next().unwrap_or_default());
+        message.subject = origin.split('/').next().unwrap_or_default().into();
+        message.origin = origin.into();
+        message.published_at = self.published_at;
+        while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
+            message.headers.push(text(name), value);
+        }
+        message
+    }
+}
+
+fn pack(fields: &mut Vec<u8>, field: &[u8]) {
+    fields.extend_from_slice(&field.len().to_ne_bytes());
+    fields.extend_from_slice(field);
+}
+
+fn unpack(mut fields: &[u8]) -> impl Iterator<Item = &[u8]> {
+    iter::from_fn(move || {
+        let (length, rest) = fields.split_first_chunk()?;
+        let (field, rest) = rest.split_at(usize::from_ne_bytes(*length));
+        fields = rest;
+        Some(field)
+    })
+}
+
+fn published_at(original: &BorrowedMessage<'_>) -> Option<SystemTime> {
+    // Producers choose the time, and some write nanoseconds. A store could not keep such a message for a retry.
+    const YEAR_9999: u64 = 253_370_764_800_000;
+    let millis = u64::try_from(original.timestamp().to_millis()?).ok()?;
+    (millis < YEAR_9999).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(millis))
+}
