@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use crate::assignment::{Assignment, Receipt};
 use crate::context::Member;
 use crate::message::{ID_HEADER, check_topic};
+use crate::openssl::init_openssl;
 use crate::partition::Partition;
 use crate::poller::Poller;
 use crate::shared::{Phase, Shared};
@@ -52,6 +53,7 @@ impl Kafka {
     /// `enable.auto.commit=true`, `enable.auto.offset.store=true`, `auto.offset.reset=latest` or
     /// `isolation.level=read_uncommitted`.
     pub fn new(config: &ClientConfig, topics: &[&str]) -> Result<Self> {
+        init_openssl();
         let topics = subscription(topics)?;
         let (config, commit_interval) = settings::for_consumer(config)?;
         let member = Member::default();

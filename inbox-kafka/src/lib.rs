@@ -37,6 +37,7 @@ mod crashes;
 mod error;
 mod message;
 mod offsets;
+mod openssl;
 mod partition;
 mod poller;
 mod publisher;
@@ -47,6 +48,7 @@ mod shared;
 pub use assignment::Receipt;
 pub use broker::Kafka;
 pub use message::ID_HEADER;
+pub use openssl::init_openssl;
 pub use publisher::KafkaPublisher;
 /// The Kafka client.
 #[doc(no_inline)]

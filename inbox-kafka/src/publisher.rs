@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::context::Logs;
 use crate::message::outgoing;
+use crate::openssl::init_openssl;
 use crate::{error, settings};
 
 /// The time limit of one call.
@@ -43,6 +44,7 @@ impl KafkaPublisher {
     /// Returns [`ErrorKind::InvalidInput`] if a setting is missing, invalid or unsafe: `acks` other than `all`,
     /// `delivery.report.only.error=true`, a `transactional.id`, or a `message.timeout.ms` outside 1 to 10,000.
     pub fn new(config: &ClientConfig) -> Result<Self> {
+        init_openssl();
         let config = settings::for_producer(config)?;
         let producer = Mutex::new(config.create_with_context(Logs).map_err(error::of_settings)?);
         Ok(Self { config, producer })

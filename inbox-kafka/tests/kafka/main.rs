@@ -15,6 +15,7 @@ use rdkafka::producer::DefaultProducerContext;
 use self::support::Topic;
 
 fn mock(partitions: i32) -> (MockCluster<'static, DefaultProducerContext>, Topic) {
+    inbox_kafka::init_openssl();
     let cluster = MockCluster::new(1).unwrap();
     let topic = Topic::at(&cluster.bootstrap_servers());
     cluster.create_topic(&topic.name, partitions, 1).unwrap();

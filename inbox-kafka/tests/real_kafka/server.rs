@@ -23,6 +23,7 @@ static IDENTITY: LazyLock<[String; 2]> = LazyLock::new(|| {
 });
 
 pub(crate) static SERVER: LazyLock<Kafka> = LazyLock::new(|| {
+    inbox_kafka::init_openssl();
     let [key, certificate] = IDENTITY.each_ref().map(|pem| pem.replace('\n', "\\n"));
     Kafka::start_with(&format!(
         "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,PROXIED:SASL_SSL
