@@ -116,8 +116,9 @@ impl Broker for Kafka {
         loop {
             let fetched = self.take_buffered(limit);
             if !fetched.is_empty() || Instant::now() >= deadline {
-                let trouble = self.shared.trouble.lock().take().filter(|_| fetched.is_empty());
-                return trouble.map_or(Ok(fetched), Err);
+                let trouble = self.shared.trouble.lock().take();
+                let error = trouble.or_else(|| self.shared.outage.lock().clone());
+                return error.filter(|_| fetched.is_empty()).map_or(Ok(fetched), Err);
             }
             let due = self
                 .shared

@@ -12,6 +12,17 @@ pub(crate) fn is_routine(error: &KafkaError) -> bool {
         )
 }
 
+pub(crate) fn is_outage(error: &KafkaError) -> bool {
+    error.rdkafka_error_code() == Some(Code::AllBrokersDown)
+}
+
+pub(crate) fn concerns_one_topic(error: &KafkaError) -> bool {
+    matches!(
+        error.rdkafka_error_code(),
+        Some(Code::UnknownTopicOrPartition | Code::TopicAuthorizationFailed)
+    )
+}
+
 pub(crate) fn of_settings(error: KafkaError) -> Error {
     let problem = match error {
         // The error's own text includes the value, which may be a password.
@@ -68,7 +79,7 @@ pub(crate) fn of_consumer(error: &KafkaError, reason: &str, has_joined: bool) ->
 }
 
 pub(crate) fn of_commit(error: KafkaError) -> Error {
-    let text = "cannot commit the last offsets to Kafka; the next consumer will skip duplicates";
+    let text = "cannot commit offsets to Kafka; if this lasts, check the group's coordinator";
     Error::new(ErrorKind::Unavailable, text).with_source(error)
 }
 

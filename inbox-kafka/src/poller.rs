@@ -10,8 +10,9 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::{Message as _, TopicPartitionList};
 
+use crate::assignment::PartitionName;
 use crate::context::Member;
-use crate::partition::Partition;
+use crate::partition::{Checkpoint, Partition};
 use crate::received::Received;
 use crate::shared::{Phase, Shared};
 use crate::{error, offsets};
@@ -27,6 +28,9 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The time between a failed commit and the next one.
 const COMMIT_BACKOFF: Duration = Duration::from_millis(250);
+
+/// How long the thread waits for a sign that an outage has ended.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many messages are read before a waiting fetch is woken.
 const CHUNK: usize = 500;
@@ -122,7 +126,8 @@ impl Poller {
                 partition.receive(message.offset(), received);
             }
             // Only a member that polls stays in the group. So take one more message of each partition, and pause it.
-            if is_full {
+            // The others follow a paused one, or they would keep the buffer so full that it never resumes.
+            if is_full || self.paused.count() > 0 {
                 let mut partition = TopicPartitionList::new();
                 partition.add_partition(topic, number);
                 self.client.pause(&partition)?;
@@ -143,11 +148,12 @@ impl Poller {
         if !is_due {
             return;
         }
-        self.next_commit = match self.commit() {
+        self.next_commit = match self.commit().and_then(|()| self.end_outage()) {
             Ok(()) => NextCommit::By(Instant::now() + self.commit_interval),
             Err(error) => {
                 if !error::is_routine(&error) {
                     tracing::warn!(%error, "cannot commit offsets to Kafka; trying again");
+                    self.shared.outage.lock().get_or_insert(error::of_commit(error));
                 }
                 NextCommit::NotBefore(Instant::now() + COMMIT_BACKOFF)
             }
@@ -158,12 +164,33 @@ impl Poller {
         let assignment = &self.shared.assignment;
         offsets::read_notes(&self.client, assignment)?;
         offsets::skip_markers(&self.client, assignment);
-        let checkpoints = assignment.lock().select(Partition::checkpoint);
-        offsets::commit(&self.client, &checkpoints)?;
+        let mut checkpoints = assignment.lock().select(Partition::checkpoint);
+        let result = self.commit_and_confirm(&checkpoints);
+        if !result.as_ref().is_err_and(error::concerns_one_topic) {
+            return result;
+        }
+        // The client reports one error for all partitions, and the other topics must not wait for this one.
+        checkpoints.sort_by(|(a, _), (b, _)| a.topic.cmp(&b.topic));
+        let topics = checkpoints.chunk_by(|(a, _), (b, _)| a.topic == b.topic);
+        let results: Vec<_> = topics.map(|topic| self.commit_and_confirm(topic)).collect();
+        results.into_iter().collect()
+    }
+
+    fn commit_and_confirm(&self, checkpoints: &[(PartitionName, Checkpoint)]) -> KafkaResult<()> {
+        offsets::commit(&self.client, checkpoints)?;
         for (name, checkpoint) in checkpoints {
-            if let Some(partition) = assignment.lock().named(&name.topic, name.number) {
-                partition.confirm(checkpoint);
+            if let Some(partition) = self.shared.assignment.lock().named(&name.topic, name.number) {
+                partition.confirm(*checkpoint);
             }
+        }
+        Ok(())
+    }
+
+    /// Ends an outage if Kafka answers. The client does not report that, and there may have been nothing to commit.
+    fn end_outage(&self) -> KafkaResult<()> {
+        if self.shared.outage.lock().is_some() {
+            self.client.fetch_metadata(Some("__consumer_offsets"), PROBE_TIMEOUT)?;
+            *self.shared.outage.lock() = None;
         }
         Ok(())
     }
@@ -176,13 +203,18 @@ impl Poller {
             tracing::debug!(target: "librdkafka", "{reason}");
             return Ok(());
         }
+        let slot = if error::is_outage(error) {
+            &self.shared.outage
+        } else {
+            &self.shared.trouble
+        };
         let error = error::of_consumer(error, &reason, member.has_joined());
         if !error.is_retryable() {
             return Err(error);
         }
         // A fetch returns the error only if it has no messages, and other topics may always have some.
         tracing::warn!("{error}");
-        *self.shared.trouble.lock() = Some(error);
+        *slot.lock() = Some(error);
         Ok(())
     }
 

@@ -55,7 +55,11 @@ pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
     // Puts a key in the same partition as Java's producer does.
     settings.suggest("partitioner", "murmur2_random");
     // Below the timeout. Otherwise, a missing topic would look like an outage.
-    settings.suggest("topic.metadata.propagation.max.ms", "2000");
+    let timeout = settings
+        .entries("message.timeout.ms")
+        .find_map(|(_, value)| value.parse().ok());
+    let propagation = timeout.unwrap_or(MESSAGE_TIMEOUT_MS) / 5;
+    settings.suggest("topic.metadata.propagation.max.ms", &propagation.to_string());
     // So that the consumer's settings can be used without a warning.
     settings.0.remove("group.id");
     Ok(settings.0)

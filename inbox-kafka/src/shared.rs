@@ -14,6 +14,8 @@ pub(crate) struct Shared {
     has_advanced: Condvar,
     /// The latest retryable error that no fetch has returned yet.
     pub(crate) trouble: Mutex<Option<Error>>,
+    /// Set while Kafka is unreachable or refuses commits. Every fetch without messages returns it.
+    pub(crate) outage: Mutex<Option<Error>>,
     /// Wakes a waiting fetch.
     pub(crate) has_messages: Notify,
 }

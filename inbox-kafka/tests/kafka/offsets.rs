@@ -55,8 +55,12 @@ async fn outage_is_retryable_and_does_not_block_a_drop() {
     cluster.broker_down(1).unwrap();
     let broker = topic.broker();
     failure(&broker, Error::is_retryable).await;
+    for _ in 0..4 {
+        assert!(broker.fetch(1).await.unwrap_err().is_retryable());
+    }
     cluster.broker_up(1).unwrap();
     let deliveries = receive(&broker, 1).await;
+    eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
 
     cluster.broker_down(1).unwrap();
     ack(&broker, &deliveries[0]).await.unwrap();
@@ -66,4 +70,16 @@ async fn outage_is_retryable_and_does_not_block_a_drop() {
         start.elapsed() < Duration::from_secs(20),
         "it waited for the session to end"
     );
+}
+
+#[tokio::test]
+async fn fetches_report_that_commits_are_refused() {
+    let (cluster, topic) = mock(1);
+    topic.fill(0..1, 1).await;
+    let refusal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED;
+    cluster.request_errors(RDKafkaApiKey::OffsetCommit, &[refusal; 1_000]);
+    let broker = topic.broker();
+    failure(&broker, |error| error.to_string().contains("cannot commit")).await;
+    cluster.clear_request_errors(RDKafkaApiKey::OffsetCommit);
+    assert_eq!(numbers(&receive(&broker, 1).await), [0]);
 }

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer};
 use inbox_core::{Error, Inbox, MemoryInbox};
+use inbox_kafka::Kafka;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use crate::server::topic;
-use crate::support::{Topic, ack, eventually, fetch, numbers, receive};
+use crate::support::{Topic, ack, eventually, fetch, numbers, publish, receive};
 
 /// 17 such messages fill the buffer.
 const LARGE: usize = 500_000;
@@ -53,6 +54,26 @@ async fn paused_partition_that_comes_back_continues_and_ignores_old_receipts() {
     assert!(ack(&broker, &old).await.is_err());
     broker.close().await.ok();
     assert_eq!(topic.offsets(0), (0, 30));
+}
+
+#[tokio::test]
+async fn busy_partition_does_not_starve_a_paused_one() {
+    let (paused, busy) = (topic(1, &[]), topic(1, &[]));
+    paused.fill(0..25, LARGE).await;
+    let broker = Kafka::new(&paused.config, &[&paused.name, &busy.name]).unwrap();
+    receive(&broker, 1).await;
+    // Long enough for the pause.
+    sleep(Duration::from_millis(1_500)).await;
+
+    // The other topic gets a message for each one that is fetched, so it keeps the buffer full.
+    let (publisher, more) = (busy.publisher(), [busy.message(100, "k", LARGE)]);
+    receive(&broker, 3).await;
+    eventually("the last message of the paused partition", async || {
+        publish(&publisher, &more).await;
+        sleep(Duration::from_millis(50)).await;
+        numbers(&fetch(&broker, 1).await) == [24]
+    })
+    .await;
 }
 
 #[tokio::test]
