@@ -19,6 +19,7 @@ pages! {
     Introduction: "introduction.md",
     GettingStarted: "getting-started.md",
     Consumer: "consumer.md",
+    Kafka: "brokers/kafka.md",
     RabbitMq: "brokers/rabbitmq.md",
     Processing: "processing.md",
     OwnTransaction: "own-transaction.md",
