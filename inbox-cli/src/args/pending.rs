@@ -127,7 +127,7 @@ pub(crate) struct Conditions {
 
     /// It first failed, or began to wait, at TIME or later: `2026-12-01T14:30` (UTC), or `2h` ago
     #[arg(long, value_name = "TIME", value_parser = time)]
-    since: Option<SystemTime>,
+    pub(crate) since: Option<SystemTime>,
 
     /// It first failed, or began to wait, before TIME
     #[arg(long, value_name = "TIME", value_parser = time)]

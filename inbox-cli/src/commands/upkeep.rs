@@ -104,7 +104,13 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
 }
 
 pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &OneMessage) -> Result<()> {
-    let (id, name) = (&session.resolve(id).await?, clean(&id.text));
+    let (name, similar) = (clean(&id.text), session.resolve(id).await?.id);
+    // Forgetting the wrong message would repeat its effect, so this command does not guess.
+    if similar != id.id {
+        return Err(Failure::not_found(format!(
+            "no message has exactly the id {name}; if you mean the one that `inbox show` finds, forget {similar}"
+        )));
+    }
     let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(id.id).await?.is_some());
     let Some(inbox) = session.inbox_with(id, is_known).await? else {
         return Err(Failure::not_found(format!("no group has processed the message {name}")));

@@ -37,6 +37,8 @@ impl Location {
         let scheme = scheme.to_ascii_lowercase();
         // After a plus comes a topology of Redis, or a driver, as in `postgresql+asyncpg`.
         match scheme.split('+').next().unwrap_or_default() {
+            // With a driver, the URL is from SQLAlchemy, where only a fourth slash makes the path absolute.
+            "sqlite" if scheme.contains('+') => sqlite_path(rest.strip_prefix("///").unwrap_or(rest)).map(Self::Sqlite),
             "sqlite" | "sqlite3" => sqlite_path(rest).map(Self::Sqlite),
             "postgres" | "postgresql" => {
                 let options = PgConnectOptions::from_url(&sql_url("postgres", rest)?).map_err(invalid)?;
@@ -144,7 +146,9 @@ mod tests {
     fn urls_of_other_tools_are_understood() {
         for (url, expected) in [
             ("sqlite://a.db?mode=rwc", "a.db"),
-            ("sqlite+aiosqlite:///data/a.db\r", "/data/a.db"),
+            ("sqlite+aiosqlite:///data/a.db\r", "data/a.db"),
+            ("sqlite+aiosqlite:////data/a.db", "/data/a.db"),
+            ("sqlite:///data/a.db", "/data/a.db"),
             ("postgresql+asyncpg://u:p@db:7/shop", "db:7"),
             ("jdbc:postgresql://db:7/shop?user=u@example.com", "db:7"),
             (" MySQL+pymysql://u:p%23@db:7/shop", "db:7"),

@@ -135,3 +135,14 @@ fn unclear_changes_are_refused() {
     store.shell("pending restore a").fails(1, "it is not discarded");
     assert_eq!(store.listed("--dead"), "a");
 }
+
+#[test]
+fn discard_of_waiting_messages_is_previewed_and_undone() {
+    let store = Store::sqlite();
+    store.park("billing", vec![failed("a", PendingState::Waiting, "x")]);
+    let preview = store.shell("discard --waiting --since 2h --dry-run").success();
+    let options = suggestion(&preview, "write ").replace("and replace --dry-run by", "");
+    let text = store.shell(&format!("discard --waiting {options}")).success();
+    store.shell(suggestion(&text, "inbox ")).success();
+    assert_eq!(store.listed("--dead"), "a");
+}

@@ -90,6 +90,9 @@ fn pasted_ids_are_found_and_the_exact_text_wins() {
     }
     store.process("mail", &["a "]);
     store.run(["discard", "a "]).fails(3, "mail has already processed");
+    store.process("mail", &["b"]);
+    store.run(["forget", "'b'"]).fails(3, "no message has exactly the id");
+    store.run(["show", "b"]).success();
 }
 
 #[test]

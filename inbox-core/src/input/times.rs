@@ -17,17 +17,13 @@ pub fn duration(text: &str) -> Result<Duration> {
     humantime::parse_duration(text).or_else(|error| {
         let lowered = humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|_| invalid(error.to_string()))?;
         // In `1H 30M`, either reading could be meant.
-        if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
-            return Err(invalid(
-                "`M` could mean minutes or months here; write `min` or `months`",
-            ));
-        }
+        refuse_capital_m(text)?;
         Ok(lowered)
     })
 }
 
 /// Reads a time such as `2026-12-01`, `2026-12-01 14:30` or `2026-12-01T14:30:05.250+01:00`. Without an offset, it is in
-/// UTC. A [`duration`] such as `2h` means that long before `now`.
+/// UTC. A [`duration`] such as `2h` means that long before `now`. Its unit must not be the unclear `M`.
 ///
 /// # Errors
 ///
@@ -36,10 +32,20 @@ pub fn time(text: &str, now: SystemTime) -> Result<SystemTime> {
     check_size("the time", text.len(), MAX_TEXT)?;
     let text = trim(text);
     if let Ok(age) = duration(text.trim_end_matches(" ago")) {
+        refuse_capital_m(text)?;
         return Ok(now.checked_sub(age).unwrap_or(UNIX_EPOCH).max(UNIX_EPOCH));
     }
     timestamp(&text.to_ascii_uppercase())
         .ok_or_else(|| invalid("this is not a time; write one in UTC such as 2026-12-01T14:30, or an age such as 2h"))
+}
+
+fn refuse_capital_m(text: &str) -> Result<()> {
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err(invalid(
+            "`M` could mean minutes or months here; write `min` or `months`",
+        ));
+    }
+    Ok(())
 }
 
 fn timestamp(text: &str) -> Option<SystemTime> {

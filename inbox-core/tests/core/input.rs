@@ -73,7 +73,7 @@ fn short_times_are_completed() {
             "{text}"
         );
     }
-    for text in ["1970-01-02 1", "1970-01-02T10:3", "1970-02-30", "yesterday", ""] {
+    for text in ["1970-01-02 1", "1970-01-02T10:3", "1970-02-30", "yesterday", "30M", ""] {
         assert!(time(text, now).is_err(), "{text}");
     }
 }

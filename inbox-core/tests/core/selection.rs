@@ -1,5 +1,6 @@
 //! Searching, grouping, changing and repairing pending messages.
 
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use inbox_core::PendingChange::{Discard, Restore, Retry};
@@ -20,12 +21,13 @@ fn dead() -> PendingFilter {
     PendingFilter::new().state(Dead)
 }
 
-/// Parks a message for each error, which is also its id.
+/// Parks a message for each error, which is also its id. What comes before a `#` is its ordering key.
 async fn park(inbox: &Inbox<MemoryInbox>, state: PendingState, errors: impl IntoIterator<Item = impl Into<String>>) {
     let mut tx = inbox.store().begin().await.unwrap();
     for error in errors.into_iter().map(Into::into) {
         assert!(inbox.try_claim(&mut tx, id(&error)).await.unwrap().is_new());
         let mut pending = PendingMessage::new(inbox.group().clone(), Message::new(id(&error), "original"), state);
+        pending.ordering_key = error.split_once('#').map(|(key, _)| key.into());
         pending.error = error;
         inbox.store().park(&mut tx, &pending, Duration::ZERO).await.unwrap();
     }
@@ -66,7 +68,7 @@ async fn change_applies_only_to_what_was_shown() {
         .apply(Discard, &shown, |ids| progress.extend_from_slice(ids))
         .await
         .unwrap();
-    assert_eq!(progress, ["a", "b", "c"].map(id));
+    assert_eq!(progress, ["c", "b", "a"].map(id));
     assert_eq!(inbox.count_matching(&dead()).await.unwrap(), 26);
     assert_eq!(inbox.apply(Restore, &discarded, |_| {}).await.unwrap(), shown);
 }
@@ -79,6 +81,7 @@ async fn message_that_may_have_effects_is_not_retried() {
     assert_eq!(inbox.apply(Retry, &before, |_| {}).await.unwrap().len(), 1);
     let_one_die(&inbox, PendingMessage::CHECK_EFFECTS).await;
     let after = inbox.select(&dead()).await.unwrap();
+    assert_ne!(after.snapshot(), before.snapshot());
     for selection in [&before, &after] {
         assert!(inbox.apply(Retry, selection, |_| {}).await.unwrap().is_empty());
     }
@@ -153,4 +156,48 @@ async fn frequent_error_is_found_among_more_groups_than_are_kept() {
         (&*largest.pattern, largest.count, errors.left_out),
         ("mailbox *: service unavailable", 10, 5_100)
     );
+}
+
+/// Takes a message between two batches of a change.
+fn take_now(inbox: &Inbox<MemoryInbox>) -> Option<PendingMessage> {
+    let mut take = inbox.store().take(inbox.group(), 1, MINUTE);
+    match take.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(taken) => taken.unwrap().pop(),
+        Poll::Pending => panic!("a store in memory takes messages at once"),
+    }
+}
+
+#[tokio::test]
+async fn discarding_a_blocked_key_lets_none_of_its_messages_run() {
+    let inbox = inbox();
+    park(&inbox, Waiting, (0..1_100).map(|number| format!("key#{number}"))).await;
+    let first = take(&inbox).await;
+    inbox
+        .store()
+        .fail(&first.key(), first.message.token, "x", Some(60 * MINUTE))
+        .await
+        .unwrap();
+    let all = inbox.select(&PendingFilter::new()).await.unwrap();
+    let discarded = inbox.apply(Discard, &all, |_| assert_eq!(take_now(&inbox), None)).await;
+    assert_eq!(discarded.unwrap().ids(), all.ids());
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_by_ids_keeps_the_order_of_messages_with_the_same_time() {
+    let (inbox, mut taken) = (inbox(), Vec::new());
+    park(&inbox, Dead, ["key#1", "key#2"]).await;
+    let both = inbox.select_ids(&["key#2", "key#1"].map(id)).await.unwrap();
+    inbox
+        .apply(Retry, &both, |_| taken.extend(take_now(&inbox)))
+        .await
+        .unwrap();
+    assert_eq!(taken[0].error, "key#1");
+}
+
+#[test]
+fn text_is_found_in_escaped_json() {
+    let message = Message::new(id("a"), r#"{"city":"M\u00fcnchen","order":"2026\/17"}"#);
+    let pending = PendingMessage::new(inbox().group().clone(), message, Dead);
+    let found = ["münchen", "2026/17", "2026/18"].map(|text| dead().text(text).matches(&pending));
+    assert_eq!(found, [true, true, false]);
 }

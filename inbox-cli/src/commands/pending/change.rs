@@ -5,13 +5,19 @@ use serde_json::json;
 
 use super::choose::{Chosen, snapshot, total};
 use super::rows::table_of;
+use crate::args::Choice;
 use crate::failure::Result;
 use crate::progress::Progress;
 use crate::session::{Session, Store, note, print};
-use crate::text::{clean, count};
+use crate::text::{clean, count, exact_time};
 
 /// Shows what a change would do.
-pub(super) async fn dry_run<S: Store>(session: &Session<S>, chosen: &Chosen<S>, change: PendingChange) -> Result<()> {
+pub(super) async fn dry_run<S: Store>(
+    session: &Session<S>,
+    choice: &Choice,
+    chosen: &Chosen<S>,
+    change: PendingChange,
+) -> Result<()> {
     let is_text = !session.json && !chosen.is_empty();
     if is_text {
         print(examples(chosen).await?)?;
@@ -28,8 +34,13 @@ pub(super) async fn dry_run<S: Store>(session: &Session<S>, chosen: &Chosen<S>, 
         )?;
     }
     if is_text {
+        // An age such as `2h` would mean a later time in the next command.
+        let since = choice.filter.conditions.since.map(exact_time);
+        let since = since
+            .map(|since| format!("write --since {since} and "))
+            .unwrap_or_default();
         print(format!(
-            "To {} exactly these, replace --dry-run by --shown {shown}\n",
+            "To {} exactly these, {since}replace --dry-run by --shown {shown}\n",
             change.as_str()
         ))?;
     }

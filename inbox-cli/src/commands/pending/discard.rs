@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
-use inbox::{MessageId, PendingChange, PendingFilter, PendingState};
+use inbox::{MessageId, PendingChange, PendingFilter, PendingState, Selection, Snapshot};
 
 use super::change::{apply, dry_run, examples, report};
-use super::choose::{Chosen, choose, snapshot, total};
+use super::choose::{Chosen, choose, total};
 use crate::args::{Choice, Discard};
 use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result};
@@ -17,7 +17,7 @@ pub(crate) async fn discard<S: Store>(session: &Session<S>, Discard { yes, choic
     let change = PendingChange::Discard;
     let chosen = choose(session, choice, change).await?;
     if choice.dry_run {
-        return dry_run(session, &chosen, change).await;
+        return dry_run(session, choice, &chosen, change).await;
     }
     let are_known = !choice.ids.is_empty() || choice.shown.is_some();
     if !yes && !are_known && !chosen.is_empty() {
@@ -36,7 +36,7 @@ pub(super) async fn restore<S: Store>(session: &Session<S>, choice: &Choice) -> 
     let change = PendingChange::Restore;
     let chosen = choose(session, choice, change).await?;
     if choice.dry_run {
-        return dry_run(session, &chosen, change).await;
+        return dry_run(session, choice, &chosen, change).await;
     }
     report(session, &apply(&chosen, change).await?, change.past_tense())
 }
@@ -62,11 +62,15 @@ async fn confirm<S: Store>(chosen: &Chosen<S>) -> Result<()> {
 /// clock may differ from the store's.
 async fn undo_hint<S: Store>(discarded: &Chosen<S>) -> Result<String> {
     let mut times: Vec<SystemTime> = Vec::new();
+    let mut shown = Snapshot::default();
     for (inbox, selection) in discarded {
         let ids: HashSet<MessageId> = selection.ids().into_iter().collect();
         let mut scan = inbox.scan(&PendingFilter::new().state(PendingState::Discarded));
         while let Some(pending) = scan.next().await? {
-            times.extend(pending.available_at.filter(|_| ids.contains(&pending.message.id)));
+            if ids.contains(&pending.message.id) {
+                times.extend(pending.available_at);
+                shown = shown.merge(Selection::from_iter([&pending]).snapshot());
+            }
         }
     }
     let Some((&first, &last)) = times.iter().min().zip(times.iter().max()) else {
@@ -74,7 +78,7 @@ async fn undo_hint<S: Store>(discarded: &Chosen<S>) -> Result<String> {
     };
     // Printed times are rounded down to milliseconds, and the end of a period does not belong to it.
     let period = format!("{}..{}", time(first), time(last + Duration::from_millis(1)));
-    let (period, shown) = (flag("discarded-at", &period), snapshot(discarded));
+    let period = flag("discarded-at", &period);
     Ok(format!(
         "To undo it without a retry: inbox pending restore {period} --shown {shown}\n"
     ))

@@ -37,7 +37,7 @@ pub(crate) async fn retry<S: Store>(session: &Session<S>, options: &Retry) -> Re
         note(&held_back_text(held_back));
     }
     if options.choice.dry_run {
-        return dry_run(session, &chosen, change).await;
+        return dry_run(session, &options.choice, &chosen, change).await;
     }
     let retried = apply(&chosen, change).await?;
     report_outcome(session, &retried, change.past_tense(), options.no_wait).await?;

@@ -45,9 +45,11 @@ impl<S: Pending> Inbox<S> {
     /// Skips messages whose state has changed since they were selected, and dead letters that have run again. A retry
     /// also skips those that [may have effects](Selection::may_have_effects).
     ///
-    /// Commits batches of at most 1,000 messages in the order of the selection. After each, logs a line with the changed
-    /// ids, and passes them to `progress`. If the call fails or is cancelled, earlier batches stay changed, and the current
-    /// one may be. It is safe to apply the selection again.
+    /// Commits batches of at most 1,000 messages. A discard starts with the last message, so that consumers do not process
+    /// those that waited for the first. After each batch, logs a line with the changed ids, and passes them to `progress`.
+    ///
+    /// If the call fails or is cancelled, earlier batches stay changed, and the current one may be. It is safe to apply
+    /// the selection again.
     ///
     /// # Errors
     ///
@@ -59,10 +61,7 @@ impl<S: Pending> Inbox<S> {
         mut progress: impl FnMut(&[MessageId]),
     ) -> Result<Selection> {
         let mut changed = Vec::new();
-        // Batches start small, so that progress and errors show at once.
-        let (mut rest, mut size) = (&selection.0[..], 1);
-        while !rest.is_empty() {
-            let (batch, later) = rest.split_at(size.min(rest.len()));
+        for batch in batches(&in_safe_order(selection.0.clone(), change)) {
             let batch = self.apply_batch(change, batch).await?;
             let ids = batch.ids();
             if !ids.is_empty() {
@@ -76,9 +75,8 @@ impl<S: Pending> Inbox<S> {
             }
             progress(&ids);
             changed.extend(batch.0);
-            (rest, size) = (later, LARGEST_BATCH.min(10 * size));
         }
-        Ok(Selection(changed))
+        Ok(Selection(in_safe_order(changed, change)))
     }
 
     async fn apply_batch(&self, change: PendingChange, batch: &[Selected]) -> Result<Selection> {
@@ -92,4 +90,25 @@ impl<S: Pending> Inbox<S> {
         });
         Ok(Selection(changed.collect()))
     }
+}
+
+/// Reverses the messages of a discard. A second call brings back their order.
+fn in_safe_order(mut messages: Vec<Selected>, change: PendingChange) -> Vec<Selected> {
+    if change == PendingChange::Discard {
+        messages.reverse();
+    }
+    messages
+}
+
+/// Batches start small, so that progress and errors show at once. But messages with ordering keys stay together: if they
+/// were selected by their ids and have the same time, only the store knows their order.
+fn batches(mut rest: &[Selected]) -> Vec<&[Selected]> {
+    let has_order = rest.iter().any(|selected| selected.has_ordering_key);
+    let (mut batches, mut size) = (Vec::new(), if has_order { LARGEST_BATCH } else { 1 });
+    while !rest.is_empty() {
+        let (batch, later) = rest.split_at(size.min(rest.len()));
+        batches.push(batch);
+        (rest, size) = (later, LARGEST_BATCH.min(10 * size));
+    }
+    batches
 }

@@ -138,6 +138,7 @@ impl PendingFilter {
         is_in(&message.original_id)
             || is_in(error)
             || is_in(&String::from_utf8_lossy(&message.payload))
+            || without_escapes(&message.payload).is_some_and(|json| is_in(&json))
             // Only the whole of a derived UUID counts, because an order number could occur in it by chance.
             || text.parse() == Ok(message.id.as_uuid())
     }
@@ -159,4 +160,12 @@ fn has_error(pending: &PendingMessage, text: &str) -> bool {
         || is_same(pending.error_pattern())
         // Scripts may contain the patterns of earlier versions, which kept addresses.
         || is_same(without_ids(pending.error_line()))
+}
+
+/// Rewrites JSON without the needless escapes that some producers use, such as `\u00fc` and `\/`.
+fn without_escapes(payload: &[u8]) -> Option<String> {
+    if !payload.contains(&b'\\') {
+        return None;
+    }
+    Some(serde_json::from_slice::<serde_json::Value>(payload).ok()?.to_string())
 }

@@ -21,6 +21,7 @@ pub(super) struct Selected {
     /// In microseconds since 1970.
     pub(super) created_at: i64,
     pub(super) may_have_effects: bool,
+    pub(super) has_ordering_key: bool,
 }
 
 impl Selected {
@@ -29,6 +30,7 @@ impl Selected {
             revision: pending.into(),
             created_at: to_ticks(pending.created_at, Duration::from_micros(1)),
             may_have_effects: pending.may_have_effects(),
+            has_ordering_key: pending.ordering_key.is_some(),
         }
     }
 
@@ -39,7 +41,7 @@ impl Selected {
 
     pub(super) fn snapshot(&self) -> Snapshot {
         let mut hasher = DefaultHasher::new();
-        self.revision.id.hash(&mut hasher);
+        (self.revision.id, self.revision.token).hash(&mut hasher);
         Snapshot {
             newest: self.created_at,
             checksum: hasher.finish(),
@@ -97,8 +99,8 @@ impl Selection {
         self
     }
 
-    /// Returns exactly the messages that were shown. Returns `None` if one of them is missing, or if an older one has
-    /// joined them, such as a waiting message that has died since.
+    /// Returns exactly the messages that were shown. Returns `None` if one of them is missing or has died again, or if an
+    /// older one has joined them, such as a waiting message that has died since.
     #[allow(clippy::wrong_self_convention, reason = "this is not a conversion")]
     pub fn as_shown(self, shown: Snapshot) -> Option<Self> {
         Some(self.up_to(shown)).filter(|selection| selection.snapshot() == shown)
@@ -118,7 +120,7 @@ impl<'a> FromIterator<&'a PendingMessage> for Selection {
 pub struct Snapshot {
     /// When the newest message was created, in microseconds since 1970.
     newest: i64,
-    /// The sum of the hashes of the ids, so that their order does not matter.
+    /// The sum of the hashes of the ids and tokens, so that their order does not matter.
     checksum: u64,
 }
 
