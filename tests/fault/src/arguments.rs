@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
+use crate::workload::Group;
+
 /// Checks that each effect is committed once and in order while consumers, connections and servers fail.
 #[derive(Debug, Parser)]
 #[command(disable_help_subcommand = true)]
@@ -15,6 +17,9 @@ pub(crate) struct Arguments {
     /// The broker and its topology.
     #[arg(long, default_value = "jetstream")]
     pub(crate) broker: Broker,
+    /// Runs two services with a database each. The first sends its messages to the second through the outbox.
+    #[arg(long)]
+    pub(crate) chain: bool,
     /// How long to inject faults. Even with 0, each fault has one turn.
     #[arg(long, default_value_t = 1)]
     pub(crate) minutes: u32,
@@ -32,6 +37,16 @@ pub(crate) struct Arguments {
     pub(crate) journal: Option<PathBuf>,
     #[command(subcommand)]
     pub(crate) role: Option<Role>,
+}
+
+impl Arguments {
+    pub(crate) const fn groups(&self) -> [Group; 2] {
+        if self.chain {
+            [Group::Billing, Group::Shipping]
+        } else {
+            [Group::Ordered, Group::Racing]
+        }
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -62,6 +77,10 @@ pub(crate) enum Store {
 pub(crate) enum Broker {
     Jetstream,
     JetstreamCluster,
+    Kafka,
+    KafkaCluster,
+    RabbitmqClassic,
+    RabbitmqQuorum,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -70,11 +89,13 @@ pub(crate) enum Fault {
     Kill,
     /// Stops consumer processes for some seconds.
     Freeze,
+    /// Shuts consumer processes down, and starts new ones some seconds later.
+    Rejoin,
     /// Cuts connections to the broker, and loses the data on its way.
     CutBroker,
     /// Holds back the data to and from the broker for some seconds.
     SilenceBroker,
-    /// Crashes a server of the broker, and starts it again.
+    /// Crashes a server of the broker, and starts it again. In a Kafka cluster, it is a leader.
     RestartBroker,
     /// Cuts connections to the store.
     CutStore,

@@ -1,9 +1,9 @@
 //! Compares the effects with what was published and acknowledged. It knows nothing about the inbox.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
-use crate::workload::{Event, Group, id_of};
+use crate::workload::{Effect, Event, Group, id_of};
 
 /// An event, and the first position that the broker confirmed for it.
 #[derive(Debug, Clone, Copy)]
@@ -18,8 +18,8 @@ pub(crate) struct Observed {
     pub(crate) group: Group,
     /// Everything up to this position is acknowledged.
     pub(crate) acknowledged: u64,
-    /// The numbers of the events. Those of one key are in the order of their commits.
-    pub(crate) effects: Vec<i64>,
+    /// Those of one key are in the order of their commits.
+    pub(crate) effects: Vec<Effect>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -29,12 +29,13 @@ pub(crate) enum Violation {
     OvertakenBy(i64),
     NoProgress,
     NeverPublished,
+    RolledBack(i64),
 }
 
 /// Returns the violations by the number of their event.
 pub(crate) fn check(published: &[Published], observed: &Observed) -> BTreeMap<i64, Violation> {
     let mut turns: HashMap<i64, Vec<usize>> = HashMap::new();
-    for (turn, &number) in observed.effects.iter().enumerate() {
+    for (turn, &(number, _)) in observed.effects.iter().enumerate() {
         turns.entry(number).or_default().push(turn);
     }
     let mut violations = BTreeMap::new();
@@ -46,13 +47,22 @@ pub(crate) fn check(published: &[Published], observed: &Observed) -> BTreeMap<i6
             [] => Some((event.number, Violation::Missing)),
             [turn] => latest_of_key
                 .insert(event.key, (event.number, turn))
-                .filter(|&(_, its_turn)| observed.group == Group::Ordered && its_turn > turn)
+                .filter(|&(_, its_turn)| observed.group.is_ordered() && its_turn > turn)
                 .map(|(earlier, _)| (earlier, Violation::OvertakenBy(event.number))),
         };
         violations.extend(violation);
     }
     violations.extend(turns.into_keys().map(|number| (number, Violation::NeverPublished)));
     violations
+}
+
+/// Returns a violation for each shipment whose invoice was not committed.
+pub(crate) fn check_chain(invoices: &[Effect], shipments: &[Effect]) -> BTreeMap<i64, Violation> {
+    let committed: HashSet<&Effect> = invoices.iter().collect();
+    let others = shipments.iter().filter(|shipment| !committed.contains(shipment));
+    others
+        .map(|&(number, invoice)| (number, Violation::RolledBack(invoice)))
+        .collect()
 }
 
 impl fmt::Display for Violation {
@@ -63,6 +73,7 @@ impl fmt::Display for Violation {
             Self::OvertakenBy(later) => write!(f, "was overtaken by {}", id_of(*later)),
             Self::NoProgress => write!(f, "is still not acknowledged, although the faults have ended"),
             Self::NeverPublished => write!(f, "has an effect, but was never published"),
+            Self::RolledBack(invoice) => write!(f, "was shipped for the invoice {invoice}, which was rolled back"),
         }
     }
 }
@@ -74,15 +85,26 @@ mod tests {
     /// Checks three events, of which 0 and 2 have the same key.
     fn violations(group: Group, acknowledged: u64, effects: &[i64]) -> Vec<(i64, Violation)> {
         let published = [(0, 7, 1), (1, 8, 2), (2, 7, 3)].map(|(number, key, position)| Published {
-            event: Event { number, key, luck: 0 },
+            event: Event {
+                number,
+                key,
+                luck: 0,
+                invoice: 0,
+            },
             position,
         });
         let observed = Observed {
             group,
             acknowledged,
-            effects: effects.into(),
+            effects: effects.iter().map(|&number| (number, 0)).collect(),
         };
         check(&published, &observed).into_iter().collect()
+    }
+
+    #[test]
+    fn each_shipment_needs_a_committed_invoice() {
+        let violations = check_chain(&[(0, 70), (1, 71)], &[(0, 70), (1, 99)]);
+        assert_eq!(violations, [(1, Violation::RolledBack(99))].into());
     }
 
     #[test]
@@ -97,7 +119,7 @@ mod tests {
 
     #[test]
     fn each_event_needs_exactly_one_effect() {
-        for group in Group::ALL {
+        for group in [Group::Ordered, Group::Racing, Group::Billing, Group::Shipping] {
             assert_eq!(violations(group, 3, &[0, 1, 1, 2]), [(1, Violation::Repeated(2))]);
             assert_eq!(violations(group, 3, &[0, 1]), [(2, Violation::Missing)]);
             assert_eq!(violations(group, 2, &[0, 1]), [(2, Violation::NoProgress)]);

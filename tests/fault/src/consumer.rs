@@ -1,22 +1,28 @@
-//! A consumer process. It runs one consumer per group, through the library's public API.
+//! A consumer process. It runs one consumer per group of its service, through the library's public API.
 
 use std::time::Duration;
 
-use inbox::{BoxError, Consumer, Error, Message};
-use tokio::time::sleep;
+use futures_util::FutureExt;
+use futures_util::future::try_join_all;
+use inbox::{BoxError, Broker, Consumer, Inbox, Outbox};
+use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::arguments::Role;
-use crate::broker::Client;
+use crate::arguments::{Arguments, Role};
+use crate::broker::{self, Client, Subscription};
+use crate::handler::{handle, key_of};
 use crate::journal;
-use crate::ledger::{Ledger, inboxes};
+use crate::ledger::{Ledger, inboxes, outboxes};
 use crate::wait::insist;
-use crate::workload::{Behaviour, Event, Group, KEYS};
+use crate::workload::{Group, PROCESSES};
 
 /// The batch size of each process.
-pub(crate) const BATCHES: [usize; 3] = [1, 10, 3];
+const BATCHES: [usize; PROCESSES] = [1, 10, 3];
 
-pub(crate) async fn run<S: Ledger>(role: &Role) -> Result<(), BoxError> {
+/// Shorter than the longest freeze, so that two relays publish the same message.
+const RELAY_LEASE: Duration = Duration::from_secs(3);
+
+pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result<(), BoxError> {
     let Role::Consumer {
         process,
         store_url,
@@ -24,97 +30,96 @@ pub(crate) async fn run<S: Ledger>(role: &Role) -> Result<(), BoxError> {
         journal,
     } = role;
     journal::attach(journal)?;
-    // The standard input closes when the test ends, even if it is killed.
-    std::thread::spawn(|| {
-        let _ = std::io::stdin().read_line(&mut String::new());
-        std::process::exit(0);
-    });
+    let shutdown = watch_input();
     let shards = insist(async || S::open_shards(store_url).await).await?;
-    let client = insist(async || Client::connect(std::slice::from_ref(broker_url)).await).await?;
-    let [ordered, racing] = Group::ALL.map(|group| {
-        let span = tracing::info_span!("consumer", process, group = group.name());
-        Box::pin(consume(&shards, &client, group, *process).instrument(span))
-    });
-    let ended = tokio::select! {
-        ended = ordered => ended,
-        ended = racing => ended,
-    };
-    tracing::error!("process {process} ended: {ended:?}");
+    let client = insist(async || broker::connect(arguments.broker, broker_url).await).await?;
+    let mut members = Vec::new();
+    for group in arguments.groups() {
+        if group.service() == process / PROCESSES {
+            let member = Member {
+                group,
+                number: process % PROCESSES,
+                inboxes: inboxes(&shards, group)?,
+                outboxes: outboxes(&shards, group)?,
+                shutdown: shutdown.clone(),
+            };
+            let span = tracing::info_span!("consumer", process, group = group.name());
+            members.push(member.run(&*client).instrument(span));
+        }
+    }
+    let ended = try_join_all(members).await.map(drop);
+    tracing::info!("process {process} ended: {ended:?}");
     ended
 }
 
-async fn consume<S: Ledger>(shards: &[S], client: &Client, group: Group, process: usize) -> Result<(), BoxError> {
-    let subscriptions = group.subscriptions();
-    let broker = insist(async || client.subscribe(subscriptions[process % subscriptions.len()]).await).await?;
-    let inboxes = inboxes(shards, group)?;
-    let mut consumer = Consumer::new(broker, inboxes[0].clone())
-        .batch(BATCHES[process])
-        .concurrency(3)
-        .backoff(Duration::from_millis(20), Duration::from_millis(500));
-    if let count @ 2.. = inboxes.len() {
-        consumer = consumer.sharded(inboxes, move |message| usize::from(key_of(message)) % count);
-    }
-    if group == Group::Ordered {
-        // Later messages may overtake a dead letter, so there must be none.
-        consumer = consumer
-            .in_order_of(|message| key_of(message).to_string())
-            .attempts(u32::MAX);
-    }
-    consumer
-        .run(async |tx, message| handle::<S>(tx, group, message).await)
-        .await?;
-    Ok(())
+/// A line on standard input asks for a shutdown. The input closes when the test ends, even if it is killed.
+fn watch_input() -> CancellationToken {
+    let shutdown = CancellationToken::new();
+    let asked = shutdown.clone();
+    std::thread::spawn(move || {
+        std::io::stdin()
+            .lines()
+            .map_while(Result::ok)
+            .for_each(|_| asked.cancel());
+        std::process::exit(0);
+    });
+    shutdown
 }
 
-fn event_of(message: &Message) -> Result<Event, BoxError> {
-    std::str::from_utf8(&message.payload)?.parse()
+/// What one process does for one group.
+struct Member<S> {
+    group: Group,
+    number: usize,
+    inboxes: Vec<Inbox<S>>,
+    outboxes: Vec<Outbox<S>>,
+    shutdown: CancellationToken,
 }
 
-fn key_of(message: &Message) -> u16 {
-    event_of(message).map_or(0, |event| event.key)
-}
-
-async fn handle<S: Ledger>(tx: &mut S::Tx, group: Group, message: &Message) -> Result<(), BoxError> {
-    let event = event_of(message)?;
-    let behaviour = event.behaviour(group);
-    let is_from_broker = message.token == 0;
-    tracing::info!(
-        ?behaviour,
-        message.attempt,
-        is_from_broker,
-        "handling {}",
-        message.original_id
-    );
-    if group == Group::Ordered {
-        S::increment(tx, event.key).await?;
-    }
-    // The effect comes first, so that a failure has something to undo.
-    S::append(tx, group, event).await?;
-    // Gives faults a chance to hit an open transaction.
-    sleep(Duration::from_millis(3)).await;
-    match behaviour {
-        Behaviour::FailsOnce if message.attempt <= 1 => Err("the first attempt fails".into()),
-        Behaviour::Dies if is_from_broker => Err(Error::poison("this needs an operator").into()),
-        Behaviour::Deadlocks => deadlock::<S>(tx, event).await,
-        _ => Ok(()),
-    }
-}
-
-async fn deadlock<S: Ledger>(tx: &mut S::Tx, event: Event) -> Result<(), BoxError> {
-    let counters = if event.number % 2 == 0 {
-        [KEYS, KEYS + 1]
-    } else {
-        [KEYS + 1, KEYS]
-    };
-    for counter in counters {
-        if let Err(error) = S::increment(tx, counter).await {
-            tracing::info!("lost a lock: {error}");
-            // If the server has rolled back, another process can commit the same message in this time.
-            sleep(Duration::from_millis(150)).await;
-            // A careless handler ignores the error.
-            return if event.luck % 2 == 0 { Err(error) } else { Ok(()) };
+impl<S: Ledger> Member<S> {
+    async fn run(self, client: &dyn Client) -> Result<(), BoxError> {
+        let subscriptions = self.group.subscriptions();
+        let name = subscriptions[self.number % subscriptions.len()];
+        let mut tasks = vec![
+            match insist(async || client.subscribe(self.group.topic(), name).await).await? {
+                Subscription::JetStream(broker) => self.consume(broker).boxed_local(),
+                Subscription::Kafka(broker) => self.consume(broker).boxed_local(),
+                Subscription::RabbitMq(broker) => self.consume(broker).boxed_local(),
+            },
+        ];
+        for outbox in &self.outboxes {
+            let relay = outbox
+                .relay(client.publisher()?)
+                .batch(BATCHES[self.number])
+                .lease(RELAY_LEASE);
+            tasks.push(relay.until(self.shutdown.clone().cancelled_owned()).run().boxed_local());
         }
-        sleep(Duration::from_millis(15)).await;
+        try_join_all(tasks.into_iter().map(async |task| match task.await {
+            Ok(_) if self.shutdown.is_cancelled() => Ok(()),
+            ended => Err(format!("a consumer or relay has returned {ended:?}")),
+        }))
+        .await?;
+        Ok(())
     }
-    Ok(())
+
+    async fn consume(&self, broker: impl Broker) -> inbox::Result<inbox::ConsumerCounts> {
+        let mut consumer = Consumer::new(broker, self.inboxes[0].clone())
+            .batch(BATCHES[self.number])
+            .concurrency(3)
+            .backoff(Duration::from_millis(20), Duration::from_millis(500))
+            .until(self.shutdown.clone().cancelled_owned());
+        if let count @ 2.. = self.inboxes.len() {
+            consumer = consumer.sharded(self.inboxes.clone(), move |message| {
+                usize::from(key_of(message)) % count
+            });
+        }
+        if self.group.is_ordered() {
+            // Later messages may overtake a dead letter, so there must be none.
+            consumer = consumer
+                .in_order_of(|message| key_of(message).to_string())
+                .attempts(u32::MAX);
+        }
+        consumer
+            .run(async |tx, message| handle(tx, self.group, &self.outboxes, message).await)
+            .await
+    }
 }

@@ -13,11 +13,13 @@ use crate::arguments::{Fault, name};
 use crate::broker;
 use crate::process::Process;
 use crate::topology::Topology;
+use crate::workload::PROCESSES;
 
 /// Everything that can fail.
 pub(crate) struct System {
     pub(crate) processes: Vec<Process>,
-    pub(crate) store: Topology,
+    /// One per service.
+    pub(crate) stores: Vec<Topology>,
     pub(crate) broker: broker::Servers,
     /// One key per shard, if the store has hash slots.
     pub(crate) slots: Vec<String>,
@@ -58,8 +60,9 @@ impl System {
         let crash = rng.bool();
         tracing::info!(?victims, ?duration, key, crash, "{}", name(&fault));
 
+        let store = &mut self.stores[one / PROCESSES];
         let victims = &mut self.processes[victims];
-        let to_broker: Vec<Proxy> = victims.iter().map(|process| process.to_broker.clone()).collect();
+        let to_broker: Vec<Proxy> = victims.iter().flat_map(|process| process.to_broker.clone()).collect();
         let to_store: Vec<Proxy> = victims.iter().filter_map(|process| process.to_store.clone()).collect();
         match fault {
             Fault::Kill => victims.iter_mut().try_for_each(Process::kill_and_restart)?,
@@ -72,19 +75,24 @@ impl System {
                     .iter_mut()
                     .try_for_each(|process| process.signal(Signal::CONT))?;
             }
+            Fault::Rejoin => {
+                victims.iter_mut().try_for_each(Process::leave)?;
+                sleep(duration);
+                victims.iter_mut().try_for_each(Process::rejoin)?;
+            }
             Fault::CutBroker => cut(&to_broker),
             Fault::SilenceBroker => in_silence(&to_broker, || sleep(duration)),
             Fault::RestartBroker => self.broker.restart(rng),
-            Fault::CutStore if to_store.is_empty() => self.store.disconnect_clients(key)?,
+            Fault::CutStore if to_store.is_empty() => store.disconnect_clients(key)?,
             Fault::CutStore => cut(&to_store),
             Fault::SilenceStore => in_silence(&to_store, || sleep(duration)),
             Fault::DropCommitAnswer => {
-                let drop_answer = |proxy: &&Proxy| proxy.drop_answer_to(self.store.commit(), Duration::from_secs(3));
+                let drop_answer = |proxy: &&Proxy| proxy.drop_answer_to(store.commit(), Duration::from_secs(3));
                 return Ok(to_store.iter().filter(drop_answer).count() > 0);
             }
-            Fault::RestartStore => self.store.restart(rng),
-            Fault::FailOver => self.store.fail_over(key, crash),
-            Fault::MoveSlot => self.store.move_slot(key),
+            Fault::RestartStore => store.restart(rng),
+            Fault::FailOver => store.fail_over(key, crash),
+            Fault::MoveSlot => store.move_slot(key),
         }
         Ok(true)
     }

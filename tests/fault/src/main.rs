@@ -1,14 +1,15 @@
 //! The fault test: checks the guarantee while consumers, connections and servers fail. Run it with
 //! `scripts/fault-test`. It starts private servers, and touches no others.
 //!
-//! [`run`] publishes the [`workload`] to three [`consumer`] processes, and injects [`faults`]. Then [`check`] compares the
-//! effects in the [`ledger`] with what the [`broker`] has confirmed.
+//! [`run`] publishes the [`workload`] to three [`consumer`] processes per service, and injects [`faults`]. Then
+//! [`check`] compares the effects in the [`ledger`] with what the [`broker`] has confirmed.
 
 mod arguments;
 mod broker;
 mod check;
 mod consumer;
 mod faults;
+mod handler;
 mod journal;
 mod ledger;
 mod process;
@@ -41,7 +42,9 @@ async fn main() -> Result<ExitCode, BoxError> {
 
 async fn start<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, BoxError> {
     match &arguments.role {
-        Some(role) => Box::pin(consumer::run::<S>(role)).await.map(|()| ExitCode::SUCCESS),
+        Some(role) => Box::pin(consumer::run::<S>(arguments, role))
+            .await
+            .map(|()| ExitCode::SUCCESS),
         None => Box::pin(run::run::<S>(arguments)).await,
     }
 }

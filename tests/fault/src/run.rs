@@ -1,5 +1,6 @@
 //! One run of the test, from starting the servers to the verdict.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -9,15 +10,15 @@ use fastrand::Rng;
 use inbox::{BoxError, MessageId};
 
 use crate::arguments::{Arguments, Fault, name};
-use crate::check::{Observed, Violation, check};
+use crate::check::{Violation, check, check_chain};
 use crate::faults::System;
 use crate::ledger::{Ledger, inboxes};
 use crate::process::Process;
 use crate::topology::Topology;
 use crate::traffic::Traffic;
 use crate::wait::insist;
-use crate::workload::{Group, id_of};
-use crate::{broker, consumer, journal};
+use crate::workload::{Group, PROCESSES, id_of};
+use crate::{broker, journal};
 
 /// The number of violations per group whose history is printed.
 const EXPLAINED: usize = 3;
@@ -25,7 +26,8 @@ const EXPLAINED: usize = 3;
 pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, BoxError> {
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     println!(
-        "{} with {}, seed {seed}",
+        "{}{} with {}, seed {seed}",
+        if arguments.chain { "a chain on " } else { "" },
         name(&arguments.store),
         name(&arguments.broker)
     );
@@ -62,25 +64,33 @@ async fn start<S: Ledger>(
     folder: &Path,
     journal: &Path,
 ) -> Result<(System, Traffic<S>), BoxError> {
-    let store = Topology::start(arguments.store, folder);
-    let shards = insist(async || S::open_shards(&store.url(0)).await).await?;
-    for shard in &shards {
-        insist(async || shard.setup().await).await?;
-        shard.create_tables().await?;
-    }
+    let groups = arguments.groups();
     let broker = broker::Servers::start(arguments.broker);
-    let urls = broker.urls();
-    let client = insist(async || broker::Client::connect(&urls).await).await?;
-    insist(async || client.set_up(urls.len()).await).await?;
+    let client = insist(async || broker::connect(arguments.broker, &broker.url()).await).await?;
+    insist(async || client.set_up(&groups).await).await?;
 
-    let process = |number| Process::start(number, &name(&arguments.store), &store, &broker, journal);
+    let (mut stores, mut databases, mut processes) = (Vec::new(), Vec::new(), Vec::new());
+    for service in 0..=groups[1].service() {
+        let store = Topology::start(arguments.store, &folder.join(format!("store-{service}.db")));
+        let shards = insist(async || S::open_shards(&store.url(0)).await).await?;
+        for shard in &shards {
+            insist(async || shard.setup().await).await?;
+            shard.create_tables().await?;
+        }
+        for _ in 0..PROCESSES {
+            processes.push(Process::start(processes.len(), &store, &broker, journal)?);
+        }
+        stores.push(store);
+        databases.push(shards);
+    }
+    let slots = databases[0].iter().filter_map(S::key_in_slot).collect();
     let system = System {
-        processes: (0..consumer::BATCHES.len()).map(process).collect::<Result<_, _>>()?,
-        slots: shards.iter().filter_map(S::key_in_slot).collect(),
-        store,
+        processes,
+        stores,
         broker,
+        slots,
     };
-    Ok((system, Traffic::new(shards, client)))
+    Ok((system, Traffic::new(groups, databases, client)))
 }
 
 /// Injects faults while it publishes, and checks the result. Returns the number of violations.
@@ -92,7 +102,9 @@ async fn test<S: Ledger>(
     journal: &Path,
 ) -> Result<usize, BoxError> {
     let mut faults = Fault::value_variants().to_vec();
-    faults.retain(|fault| system.store.allows(*fault) && (arguments.only.is_empty() || arguments.only.contains(fault)));
+    faults.retain(|fault| {
+        system.stores[0].allows(*fault) && (arguments.only.is_empty() || arguments.only.contains(fault))
+    });
     if faults.is_empty() {
         return Err("none of these faults can happen to this store".into());
     }
@@ -109,8 +121,17 @@ async fn test<S: Ledger>(
 
     let start = Instant::now();
     let mut violations = 0;
-    for group in Group::ALL {
-        violations += report(traffic, &traffic.drain(group, end).await?, journal).await?;
+    let mut invoices = Vec::new();
+    for group in arguments.groups() {
+        let observed = traffic.drain(group, end).await?;
+        let mut found = check(&traffic.published(), &observed);
+        match group {
+            Group::Billing => invoices = observed.effects,
+            Group::Shipping => found.extend(check_chain(&invoices, &observed.effects)),
+            Group::Ordered | Group::Racing => {}
+        }
+        report(traffic, group, &found, journal).await?;
+        violations += found.len();
     }
     for (number, process) in system.processes.iter_mut().enumerate() {
         if process.has_ended()? {
@@ -130,24 +151,28 @@ async fn test<S: Ledger>(
     Ok(violations)
 }
 
-/// Prints a group's first violations, and returns the number of all.
-async fn report<S: Ledger>(traffic: &Traffic<S>, observed: &Observed, journal: &Path) -> Result<usize, BoxError> {
-    let violations = check(&traffic.published(), observed);
+/// Prints a group's first violations.
+async fn report<S: Ledger>(
+    traffic: &Traffic<S>,
+    group: Group,
+    violations: &BTreeMap<i64, Violation>,
+    journal: &Path,
+) -> Result<(), BoxError> {
     for (&number, violation) in violations.iter().take(EXPLAINED) {
         let id = id_of(number);
-        println!("in the group {}, {id} {violation}", observed.group.name());
+        println!("in the group {}, {id} {violation}", group.name());
         print_history(journal, &id)?;
         if let Violation::OvertakenBy(later) = violation {
             println!("  and the later message:");
             print_history(journal, &id_of(*later))?;
         }
-        for inbox in inboxes(&traffic.shards, observed.group)? {
+        for inbox in inboxes(traffic.shards(group), group)? {
             if let Some(pending) = inbox.find_pending(MessageId::new(&id)?).await? {
                 println!("  the store still has it: {pending:?}");
             }
         }
     }
-    Ok(violations.len())
+    Ok(())
 }
 
 fn print_history(journal: &Path, subject: &str) -> std::io::Result<()> {

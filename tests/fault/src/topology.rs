@@ -24,9 +24,10 @@ pub(crate) enum Topology {
 }
 
 impl Topology {
-    pub(crate) fn start(store: Store, folder: &Path) -> Self {
+    /// Only SQLite uses `file`.
+    pub(crate) fn start(store: Store, file: &Path) -> Self {
         match store {
-            Store::Sqlite => Self::Sqlite(folder.join("store.db")),
+            Store::Sqlite => Self::Sqlite(file.into()),
             Store::Postgres => Self::Postgres(Postgres::start()),
             Store::Mysql => Self::Mysql(MySql::start()),
             Store::Redis => Self::Redis(Redis::start(&Redis::DURABLE)),
@@ -70,7 +71,12 @@ impl Topology {
 
     pub(crate) const fn allows(&self, fault: Fault) -> bool {
         match fault {
-            Fault::Kill | Fault::Freeze | Fault::CutBroker | Fault::SilenceBroker | Fault::RestartBroker => true,
+            Fault::Kill
+            | Fault::Freeze
+            | Fault::Rejoin
+            | Fault::CutBroker
+            | Fault::SilenceBroker
+            | Fault::RestartBroker => true,
             Fault::CutStore | Fault::RestartStore => !matches!(self, Self::Sqlite(_)),
             Fault::SilenceStore | Fault::DropCommitAnswer => self.has_proxies(),
             Fault::FailOver => matches!(
@@ -85,6 +91,7 @@ impl Topology {
     pub(crate) const fn commit(&self) -> &'static [u8] {
         match self {
             Self::Redis(_) => b"\nEXEC\r",
+            Self::Mysql(_) | Self::Galera(_) => b" COMMIT",
             _ => b"; COMMIT",
         }
     }

@@ -1,7 +1,7 @@
 //! The producer and the operator, who work beside the consumers.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
@@ -11,9 +11,9 @@ use tokio::time::{MissedTickBehavior, sleep};
 
 use crate::broker::Client;
 use crate::check::{Observed, Published};
-use crate::ledger::{Ledger, inboxes};
+use crate::ledger::{Ledger, inboxes, outboxes};
 use crate::wait::{PATIENCE, insist};
-use crate::workload::{DUPLICATE_WINDOW, Event, Group, id_of};
+use crate::workload::{DUPLICATE_WINDOW, Event, Group, Topic, id_of};
 
 /// Messages are published this many at a time, so that consumers have batches and run handlers concurrently.
 const BURST: u32 = 5;
@@ -23,12 +23,14 @@ const BURST: u32 = 5;
 const MAX_LAG: u64 = 30;
 
 pub(crate) struct Traffic<S> {
-    pub(crate) shards: Vec<S>,
-    client: Client,
+    groups: [Group; 2],
+    /// The shards of each service.
+    databases: Vec<Vec<S>>,
+    client: Box<dyn Client>,
     /// The events, each with a time before it was first sent.
     sent: RefCell<Vec<(Published, Instant)>>,
-    /// The position that each group had acknowledged when the operator last looked.
-    acknowledged: [Cell<u64>; 2],
+    /// The position that each group of the orders had acknowledged when the operator last looked.
+    acknowledged: RefCell<HashMap<Group, u64>>,
     /// The waiting messages that the operator has retried. Doing so again and again would keep them at their first attempt.
     hurried: RefCell<HashSet<Key>>,
     pub(crate) duplicates: Cell<u64>,
@@ -37,17 +39,22 @@ pub(crate) struct Traffic<S> {
 }
 
 impl<S: Ledger> Traffic<S> {
-    pub(crate) fn new(shards: Vec<S>, client: Client) -> Self {
+    pub(crate) fn new(groups: [Group; 2], databases: Vec<Vec<S>>, client: Box<dyn Client>) -> Self {
         Self {
-            shards,
+            groups,
+            databases,
             client,
             sent: RefCell::default(),
-            acknowledged: Default::default(),
+            acknowledged: RefCell::default(),
             hurried: RefCell::default(),
             duplicates: Cell::new(0),
             retried: Cell::new(0),
             purged: Cell::new(0),
         }
+    }
+
+    pub(crate) fn shards(&self, group: Group) -> &[S] {
+        &self.databases[group.service()]
     }
 
     pub(crate) fn published(&self) -> Vec<Published> {
@@ -68,8 +75,9 @@ impl<S: Ledger> Traffic<S> {
             bursts.tick().await;
             if self
                 .acknowledged
-                .iter()
-                .any(|done| position > done.get() + MAX_LAG * u64::from(rate.get()))
+                .borrow()
+                .values()
+                .any(|done| position > done + MAX_LAG * u64::from(rate.get()))
             {
                 continue;
             }
@@ -96,10 +104,24 @@ impl<S: Ledger> Traffic<S> {
         Ok(position)
     }
 
+    /// Returns the position up to which all subscriptions of a group have acknowledged everything. The positions of
+    /// invoices are unknown, so for them it is all or nothing.
+    async fn acknowledged(&self, group: Group) -> Result<u64, BoxError> {
+        let mut position = u64::MAX;
+        for name in group.subscriptions() {
+            match group.topic() {
+                Topic::Orders => position = position.min(self.client.acknowledged(name).await?),
+                Topic::Invoices if self.client.is_drained(name).await? => {}
+                Topic::Invoices => return Ok(0),
+            }
+        }
+        Ok(position)
+    }
+
     /// Retries and purges until the future is dropped.
     pub(crate) async fn operate(&self, may_purge: bool) -> ! {
         loop {
-            for group in Group::ALL {
+            for group in self.groups {
                 sleep(Duration::from_secs(1)).await;
                 if let Err(error) = self.retry_and_purge(group, may_purge).await {
                     tracing::info!("the operator will try again: {error}");
@@ -109,9 +131,12 @@ impl<S: Ledger> Traffic<S> {
     }
 
     async fn retry_and_purge(&self, group: Group, may_purge: bool) -> Result<(), BoxError> {
-        let acknowledged = self.client.acknowledged(group).await?;
-        self.acknowledged[group as usize].set(acknowledged);
-        for inbox in inboxes(&self.shards, group)? {
+        let acknowledged = self.acknowledged(group).await?;
+        let has_positions = group.topic() == Topic::Orders;
+        if has_positions {
+            self.acknowledged.borrow_mut().insert(group, acknowledged);
+        }
+        for inbox in inboxes(self.shards(group), group)? {
             for (state, limit) in [(PendingState::Dead, 100), (PendingState::Waiting, 1)] {
                 for pending in inbox.list_pending(state, None, limit).await? {
                     let is_wanted = state == PendingState::Dead || self.hurried.borrow_mut().insert(pending.key());
@@ -122,7 +147,7 @@ impl<S: Ledger> Traffic<S> {
                     }
                 }
             }
-            if may_purge {
+            if may_purge && has_positions {
                 add(&self.purged, inbox.purge(self.retention(acknowledged)).await?);
             }
         }
@@ -140,18 +165,16 @@ impl<S: Ledger> Traffic<S> {
 
     /// Waits until a group has finished everything up to the position `end`, or makes no more progress.
     pub(crate) async fn drain(&self, group: Group, end: u64) -> Result<Observed, BoxError> {
-        let mut best = (0, 0);
+        let mut least = None;
         let mut progress = Instant::now();
         let mut was_idle = false;
         loop {
             let (observed, unfinished) = insist(async || self.observe(group).await).await?;
-            let is_idle = observed.acknowledged >= end && unfinished == 0;
-            let now = (
-                observed.acknowledged,
-                observed.effects.len().min(self.sent.borrow().len()),
-            );
-            if now > best {
-                (best, progress) = (now, Instant::now());
+            let missing = self.sent.borrow().len().saturating_sub(observed.effects.len());
+            let left = (missing, end.saturating_sub(observed.acknowledged), unfinished);
+            let is_idle = left == (0, 0, 0);
+            if least.is_none_or(|least| left < least) {
+                (least, progress) = (Some(left), Instant::now());
             }
             // Looks twice, because another node of a cluster can show a commit a moment later.
             if (was_idle && is_idle) || progress.elapsed() > PATIENCE {
@@ -167,14 +190,19 @@ impl<S: Ledger> Traffic<S> {
     async fn observe(&self, group: Group) -> Result<(Observed, u64), BoxError> {
         let mut observed = Observed {
             group,
-            acknowledged: self.client.acknowledged(group).await?,
+            acknowledged: self.acknowledged(group).await?,
             effects: Vec::new(),
         };
         let mut unfinished = 0;
-        for inbox in inboxes(&self.shards, group)? {
+        for inbox in inboxes(self.shards(group), group)? {
             let counts = inbox.count_pending().await?;
             unfinished += counts.waiting + counts.running + counts.dead;
             observed.effects.extend(inbox.store().effects(group).await?);
+        }
+        for outbox in outboxes(self.shards(group), group)? {
+            let counts = outbox.inbox().count_pending().await?;
+            // Nobody retries its dead letters, so they show as missing shipments.
+            unfinished += counts.waiting + counts.running;
         }
         Ok((observed, unfinished))
     }

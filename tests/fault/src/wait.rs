@@ -4,15 +4,18 @@ use std::time::{Duration, Instant};
 
 use inbox::BoxError;
 
-/// How long the test waits for anything, including the next effect after the faults have ended.
+/// How long the test waits for a consumer, for example for the next effect after the faults have ended.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Repeats `call` until it succeeds, or returns its last error after [`PATIENCE`].
+/// The longest outage. On a busy machine, Kafka and RabbitMQ need minutes to restart.
+const OUTAGE: Duration = Duration::from_secs(420);
+
+/// Repeats `call` until it succeeds, or returns its last error after [`OUTAGE`].
 pub(crate) async fn insist<T, E: Into<BoxError>>(call: impl AsyncFn() -> Result<T, E>) -> Result<T, BoxError> {
     let start = Instant::now();
     loop {
-        match tokio::time::timeout(PATIENCE, call()).await? {
-            Err(_) if start.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(200)).await,
+        match tokio::time::timeout(OUTAGE, call()).await? {
+            Err(_) if start.elapsed() < OUTAGE => tokio::time::sleep(Duration::from_millis(200)).await,
             result => return result.map_err(Into::into),
         }
     }

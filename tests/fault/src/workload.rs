@@ -12,21 +12,61 @@ pub(crate) const KEYS: u16 = 100;
 /// A duplicate is published at most this many messages after its original.
 pub(crate) const DUPLICATE_WINDOW: usize = 50;
 
+/// The number of processes per service.
+pub(crate) const PROCESSES: usize = 3;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Topic {
+    /// The test publishes these.
+    Orders,
+    /// The outbox of [`Group::Billing`] publishes these.
+    Invoices,
+}
+
+impl Topic {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Orders => "orders",
+            Self::Invoices => "invoices",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Group {
     /// Keeps the order per key. All processes share one subscription.
     Ordered,
     /// Keeps no order. It has two subscriptions, so that processes race for every message.
     Racing,
+    /// Like `Ordered`, but it also sends an invoice for each order.
+    Billing,
+    /// Like `Ordered`, but it processes the invoices, in a second service.
+    Shipping,
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 2] = [Self::Ordered, Self::Racing];
+    /// Returns the number of its service. Each service has its own processes and database.
+    pub(crate) fn service(self) -> usize {
+        usize::from(self == Self::Shipping)
+    }
+
+    pub(crate) fn is_ordered(self) -> bool {
+        self != Self::Racing
+    }
+
+    pub(crate) const fn topic(self) -> Topic {
+        match self {
+            Self::Shipping => Topic::Invoices,
+            _ => Topic::Orders,
+        }
+    }
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Ordered => "ordered",
             Self::Racing => "racing",
+            Self::Billing => "billing",
+            Self::Shipping => "shipping",
         }
     }
 
@@ -34,6 +74,8 @@ impl Group {
         match self {
             Self::Ordered => &["ordered"],
             Self::Racing => &["racing-0", "racing-1"],
+            Self::Billing => &["billing"],
+            Self::Shipping => &["shipping"],
         }
     }
 }
@@ -46,7 +88,12 @@ pub(crate) struct Event {
     pub(crate) key: u16,
     /// A number below 100, which decides whether the handler fails.
     pub(crate) luck: u8,
+    /// 0 in an order. Billing draws another number in each attempt, so it shows which attempt has sent a message.
+    pub(crate) invoice: i64,
 }
+
+/// The `number` and the `invoice` of an event that a handler has written.
+pub(crate) type Effect = (i64, i64);
 
 /// What the handler does apart from writing the effect.
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +114,7 @@ impl Event {
             number,
             key: rng.u16(..keys),
             luck: rng.u8(..100),
+            invoice: 0,
         }
     }
 
@@ -88,7 +136,7 @@ pub(crate) fn id_of(number: i64) -> String {
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.number, self.key, self.luck)
+        write!(f, "{} {} {} {}", self.number, self.key, self.luck, self.invoice)
     }
 }
 
@@ -97,10 +145,11 @@ impl FromStr for Event {
 
     fn from_str(text: &str) -> Result<Self, BoxError> {
         match text.split(' ').collect::<Vec<_>>()[..] {
-            [number, key, luck] => Ok(Self {
+            [number, key, luck, invoice] => Ok(Self {
                 number: number.parse()?,
                 key: key.parse()?,
                 luck: luck.parse()?,
+                invoice: invoice.parse()?,
             }),
             _ => Err(format!("{text:?} is not an event").into()),
         }

@@ -1,17 +1,21 @@
 //! Runs each fault once on each single server.
 
-use std::process::{Command, Stdio};
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod support;
+
+use support::assert_no_violation;
 
 #[test]
 fn each_effect_is_committed_once_and_in_order_on_all_single_stores() {
-    // At the same time, because the runs mostly wait.
-    let runs = ["sqlite", "postgres", "mysql", "redis"].map(|store| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_fault-test"));
-        command.args(["--store", store, "--minutes", "0", "--seed", "1"]);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
-    });
-    for output in runs.map(|run| run.wait_with_output().unwrap()) {
-        let [report, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-        assert!(output.status.success(), "{report}{errors}");
-    }
+    assert_no_violation(["--store sqlite", "--store postgres", "--store mysql", "--store redis"]);
+}
+
+#[test]
+fn the_guarantee_holds_on_rabbitmq_and_in_a_chain() {
+    assert_no_violation([
+        "--rate 5 --store sqlite --broker rabbitmq-classic",
+        "--rate 5 --store redis --broker rabbitmq-quorum --chain",
+        "--rate 5 --store mysql --broker jetstream --chain",
+    ]);
 }

@@ -128,13 +128,13 @@ impl Shell {
             .unwrap_or_else(|error| panic!("the shell of a test server has ended: {error}"));
     }
 
-    /// Waits until `ready` returns true. After a minute, panics with the server's log.
+    /// Waits until `ready` returns true. After five minutes, panics with the server's log.
     pub(crate) fn wait_until(&self, what: &str, mut ready: impl FnMut() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(300);
         while !ready() {
             assert!(
                 Instant::now() < deadline,
-                "{what} did not start within a minute; its log:\n{}",
+                "{what} did not start within five minutes; its log:\n{}",
                 fs::read_to_string(self.folder.join("log")).unwrap_or_default()
             );
             thread::sleep(Duration::from_millis(10));

@@ -3,9 +3,9 @@
 mod redis;
 mod sql;
 
-use inbox::{BoxError, Inbox, Pending, Transactions, Upkeep};
+use inbox::{BoxError, Inbox, Outbox, Pending, Transactions, Upkeep};
 
-use crate::workload::{Event, Group};
+use crate::workload::{Effect, Event, Group};
 
 /// A store with a list of effects, and with one counter per ordering key and two for deadlocks.
 pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
@@ -20,9 +20,8 @@ pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
     /// Appends an effect. Nothing here prevents a second one for the same event.
     async fn append(tx: &mut Self::Tx, group: Group, event: Event) -> Result<(), BoxError>;
 
-    /// Returns the numbers of the events with committed effects. In the ordered group, those of one key are in the order
-    /// of their commits.
-    async fn effects(&self, group: Group) -> Result<Vec<i64>, BoxError>;
+    /// Returns the committed effects. In an ordered group, those of one key are in the order of their commits.
+    async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError>;
 
     /// Returns a key in the hash slot of this shard, if the store has slots.
     fn key_in_slot(&self) -> Option<String> {
@@ -36,4 +35,12 @@ pub(crate) fn inboxes<S: Ledger>(shards: &[S], group: Group) -> inbox::Result<Ve
         .iter()
         .map(|store| Inbox::new(store.clone(), group.name()))
         .collect()
+}
+
+/// Returns one outbox per shard, if the group sends messages.
+pub(crate) fn outboxes<S: Ledger>(shards: &[S], group: Group) -> inbox::Result<Vec<Outbox<S>>> {
+    match group {
+        Group::Billing => inboxes(shards, group)?.iter().map(Outbox::new).collect(),
+        _ => Ok(Vec::new()),
+    }
 }

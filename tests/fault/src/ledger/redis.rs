@@ -5,7 +5,7 @@ use inbox::redis::{RedisInbox, RedisTx};
 use inbox::{BoxError, Transactions};
 
 use super::Ledger;
-use crate::workload::{Event, Group};
+use crate::workload::{Effect, Event, Group};
 
 impl Ledger for RedisInbox {
     async fn open_shards(url: &str) -> Result<Vec<Self>, BoxError> {
@@ -30,11 +30,11 @@ impl Ledger for RedisInbox {
 
     async fn append(tx: &mut RedisTx, group: Group, event: Event) -> Result<(), BoxError> {
         let key = tx.tagged(group.name());
-        tx.pipe().rpush(key, event.number);
+        tx.pipe().rpush(key, &[event.number, event.invoice]);
         Ok(())
     }
 
-    async fn effects(&self, group: Group) -> Result<Vec<i64>, BoxError> {
+    async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
         let key = self.tagged(group.name());
         Ok(self.begin().await?.query(cmd("LRANGE").arg(key).arg(0).arg(-1)).await?)
     }

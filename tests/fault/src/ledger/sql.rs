@@ -5,17 +5,17 @@ use inbox::postgres::{PostgresInbox, PostgresTx};
 use inbox::sqlite::{SqliteInbox, SqliteTx};
 use inbox::{BoxError, Transactions};
 use sqlx::postgres::PgConnectOptions;
-use sqlx::{AssertSqlSafe, MySqlPool, PgPool, query_scalar, raw_sql};
+use sqlx::{AssertSqlSafe, MySqlPool, PgPool, query_as, raw_sql};
 
 use super::Ledger;
-use crate::workload::{Event, Group, KEYS};
+use crate::workload::{Effect, Event, Group, KEYS};
 
 // The statements contain only the test's own numbers and names. Without parameters, they work in every dialect.
 
 fn create_tables() -> String {
     let counters: Vec<String> = (0..KEYS + 2).map(|id| format!("({id}, 0)")).collect();
     format!(
-        "CREATE TABLE effects (id BIGINT PRIMARY KEY, consumer_group TEXT, number BIGINT, turn BIGINT);
+        "CREATE TABLE effects (id BIGINT PRIMARY KEY, consumer_group TEXT, number BIGINT, invoice BIGINT, turn BIGINT);
          CREATE TABLE counters (id INTEGER PRIMARY KEY, turn BIGINT);
          INSERT INTO counters VALUES {}",
         counters.join(", ")
@@ -26,22 +26,27 @@ fn increment(counter: u16) -> String {
     format!("UPDATE counters SET turn = turn + 1 WHERE id = {counter}")
 }
 
-fn append(group: Group, Event { number, key, .. }: Event) -> String {
+fn append(
+    group: Group,
+    Event {
+        number, key, invoice, ..
+    }: Event,
+) -> String {
     let turn = match group {
-        Group::Ordered => format!("(SELECT turn FROM counters WHERE id = {key})"),
         Group::Racing => "0".into(),
+        _ => format!("(SELECT turn FROM counters WHERE id = {key})"),
     };
     // Galera needs a primary key. It is random, so that it does not reject a repeated effect.
     let id = fastrand::i64(0..);
     format!(
-        "INSERT INTO effects VALUES ({id}, '{}', {number}, {turn})",
+        "INSERT INTO effects VALUES ({id}, '{}', {number}, {invoice}, {turn})",
         group.name()
     )
 }
 
 fn effects(group: Group) -> String {
     format!(
-        "SELECT number FROM effects WHERE consumer_group = '{}' ORDER BY turn",
+        "SELECT number, invoice FROM effects WHERE consumer_group = '{}' ORDER BY turn",
         group.name()
     )
 }
@@ -68,10 +73,8 @@ impl Ledger for PostgresInbox {
         Ok(())
     }
 
-    async fn effects(&self, group: Group) -> Result<Vec<i64>, BoxError> {
-        Ok(query_scalar(AssertSqlSafe(effects(group)))
-            .fetch_all(self.pool())
-            .await?)
+    async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
+        Ok(query_as(AssertSqlSafe(effects(group))).fetch_all(self.pool()).await?)
     }
 }
 
@@ -95,10 +98,8 @@ impl Ledger for MySqlInbox {
         Ok(())
     }
 
-    async fn effects(&self, group: Group) -> Result<Vec<i64>, BoxError> {
-        Ok(query_scalar(AssertSqlSafe(effects(group)))
-            .fetch_all(self.pool())
-            .await?)
+    async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
+        Ok(query_as(AssertSqlSafe(effects(group))).fetch_all(self.pool()).await?)
     }
 }
 
@@ -121,9 +122,9 @@ impl Ledger for SqliteInbox {
         Ok(tx.execute_batch(&append(group, event))?)
     }
 
-    async fn effects(&self, group: Group) -> Result<Vec<i64>, BoxError> {
+    async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
         let tx = self.begin().await?;
         let mut query = tx.prepare(&effects(group))?;
-        Ok(query.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?)
+        Ok(query.query_map([], |row| row.try_into())?.collect::<Result<_, _>>()?)
     }
 }

@@ -1,0 +1,115 @@
+//! The broker's servers, and what can happen to them.
+
+use std::net::SocketAddr;
+
+use fastrand::Rng;
+use inbox_test_servers::{Kafka, Nats, Proxy, RabbitMq};
+
+use super::kafka::PARTITIONS;
+use crate::arguments::Broker;
+use crate::workload::Topic;
+
+const HOST: &str = "127.0.0.1";
+
+pub(crate) enum Servers {
+    Nats(Vec<Nats>),
+    Kafka(Kafka),
+    KafkaCluster(Kafka),
+    RabbitMq(RabbitMq),
+}
+
+impl Servers {
+    pub(crate) fn start(broker: Broker) -> Self {
+        match broker {
+            Broker::Jetstream => Self::Nats(vec![Nats::start()]),
+            Broker::JetstreamCluster => Self::Nats(Nats::cluster().into()),
+            Broker::Kafka => Self::Kafka(with_topics(Kafka::start())),
+            Broker::KafkaCluster => Self::KafkaCluster(with_topics(Kafka::cluster())),
+            Broker::RabbitmqClassic | Broker::RabbitmqQuorum => Self::RabbitMq(RabbitMq::start()),
+        }
+    }
+
+    /// Returns whether the test knows which acks are final. The new leader of a NATS cluster can deliver a message again
+    /// minutes after its ack, and RabbitMQ does not show acks.
+    pub(crate) fn remembers_acks(&self) -> bool {
+        match self {
+            Self::Nats(nodes) => nodes.len() == 1,
+            Self::Kafka(_) | Self::KafkaCluster(_) => true,
+            Self::RabbitMq(_) => false,
+        }
+    }
+
+    pub(crate) fn url(&self) -> String {
+        match self {
+            Self::Nats(nodes) => nodes.iter().map(Nats::url).collect::<Vec<_>>().join(","),
+            Self::Kafka(nodes) | Self::KafkaCluster(nodes) => nodes.address(),
+            Self::RabbitMq(server) => server.url(),
+        }
+    }
+
+    /// Returns proxies for a consumer process, and their URL.
+    pub(crate) fn link(&self, process: usize) -> (Vec<Proxy>, String) {
+        let before = |port| vec![Proxy::before(HOST, port)];
+        let proxies = match self {
+            Self::Nats(nodes) => before(nodes[process % nodes.len()].port()),
+            Self::Kafka(nodes) | Self::KafkaCluster(nodes) => before_each(nodes),
+            Self::RabbitMq(server) => before(server.port()),
+        };
+        let urls = proxies.iter().map(|proxy| match self {
+            Self::RabbitMq(_) => RabbitMq::url_at(proxy.port()),
+            _ => format!("{HOST}:{}", proxy.port()),
+        });
+        let url = urls.collect::<Vec<_>>().join(",");
+        (proxies, url)
+    }
+
+    pub(crate) fn restart(&mut self, rng: &mut Rng) {
+        match self {
+            Self::Nats(nodes) => {
+                let node = rng.usize(..nodes.len());
+                nodes[node].kill();
+                nodes[node].start_again();
+            }
+            Self::Kafka(server) => {
+                server.kill(0);
+                server.start_again(0);
+            }
+            Self::KafkaCluster(nodes) => {
+                // The leader of the offsets also coordinates the groups.
+                let (topic, partition) = match rng.u8(..3) {
+                    0 => ("__consumer_offsets", 0),
+                    _ => (Topic::Orders.name(), rng.i32(0..PARTITIONS)),
+                };
+                let leader = nodes.leader(topic, partition);
+                nodes.kill(leader);
+                let successor = nodes.leader(topic, partition);
+                tracing::info!(topic, partition, leader, successor, "the leader has changed");
+                nodes.start_again(leader);
+            }
+            Self::RabbitMq(server) => {
+                server.kill();
+                server.start_again();
+            }
+        }
+    }
+}
+
+fn with_topics(nodes: Kafka) -> Kafka {
+    for topic in [Topic::Orders, Topic::Invoices] {
+        nodes.create_topic(topic.name(), PARTITIONS, &[]);
+    }
+    nodes
+}
+
+/// Kafka tells its clients the addresses of its nodes. The proxies replace these with their own.
+fn before_each(nodes: &Kafka) -> Vec<Proxy> {
+    let addresses: Vec<SocketAddr> = nodes.address().split(',').flat_map(str::parse).collect();
+    let proxies: Vec<Proxy> = addresses.iter().map(|node| Proxy::before(HOST, node.port())).collect();
+    let encoded = |port: u16| [HOST.as_bytes(), &u32::from(port).to_be_bytes()].concat();
+    for proxy in &proxies {
+        for (node, its_proxy) in addresses.iter().zip(&proxies) {
+            proxy.replace_in_answers(encoded(node.port()), encoded(its_proxy.port()));
+        }
+    }
+    proxies
+}
