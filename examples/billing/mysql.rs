@@ -3,7 +3,8 @@
 use inbox::mysql::sqlx::{self, MySqlPool, Row};
 use inbox::mysql::{MySqlInbox, MySqlTx};
 
-use crate::{Books, Delivery, Ledger, Result};
+use crate::Result;
+use crate::ledger::{Books, Delivery, Ledger};
 
 pub(crate) struct MySqlLedger {
     store: MySqlInbox,

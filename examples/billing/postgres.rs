@@ -4,7 +4,8 @@ use inbox::Transactions;
 use inbox::postgres::sqlx::{self, PgPool, Row};
 use inbox::postgres::{PostgresInbox, PostgresTx};
 
-use crate::{Books, Delivery, Ledger, Result};
+use crate::Result;
+use crate::ledger::{Books, Delivery, Ledger};
 
 pub(crate) struct PostgresLedger {
     store: PostgresInbox,

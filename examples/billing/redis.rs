@@ -1,12 +1,14 @@
 //! Invoices in Redis lists, one for each shard.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use inbox::redis::redis::cmd;
 use inbox::redis::{RedisInbox, RedisTx, Shards};
 use inbox::{ConsumerGroup, MessageId, Transactions};
 
-use crate::{Books, Delivery, Ledger, Result, ShardOf};
+use crate::Result;
+use crate::ledger::{Books, Delivery, Ledger, ShardOf};
 
 /// The name of the list. Its key also has the hash tag of the records, because Redis Cluster requires that.
 const INVOICES: &str = "invoices";
@@ -39,7 +41,7 @@ impl Ledger for RedisLedger {
 
     fn shard_of(&self) -> ShardOf {
         let shards = self.shards.clone();
-        Box::new(move |customer| shards.index_of(customer))
+        Arc::new(move |customer| shards.index_of(customer))
     }
 
     async fn set_up(&self) -> Result<()> {

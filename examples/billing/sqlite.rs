@@ -6,7 +6,8 @@ use inbox::Transactions;
 use inbox::sqlite::rusqlite::{Connection, params};
 use inbox::sqlite::{SqliteInbox, SqliteTx};
 
-use crate::{Books, Delivery, Ledger, Result};
+use crate::Result;
+use crate::ledger::{Books, Delivery, Ledger};
 
 pub(crate) struct SqliteLedger {
     store: SqliteInbox,

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
-use crate::program::{Store, assert_fails, assert_right, capture};
+use crate::program::{Store, assert_fails, assert_right, capture, untidy_capture};
 
 const SIGKILL: i32 = 9;
 
@@ -99,4 +99,12 @@ fn invalid_arguments_are_reported() {
         let mut command = std::process::Command::new(crate::program::example("billing"));
         assert_fails(&command.args(["--store", url]).output().unwrap(), expected);
     }
+}
+
+#[test]
+fn blank_lines_and_a_byte_order_mark_change_nothing() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, untidy_capture()).unwrap();
+    let run = |arguments: &[&str]| assert_right(&Store::sqlite().billing(arguments).output().unwrap());
+    assert_eq!(run(&["--input", file.path().to_str().unwrap()]), run(&[]));
 }

@@ -1,4 +1,4 @@
-//! Tests `examples/publish.rs`, and `examples/billing` with a JetStream stream.
+//! Tests `examples/publish`, and `examples/billing` with a JetStream stream.
 
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;

@@ -3,6 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod billing;
+#[cfg(all(
+    feature = "kafka",
+    feature = "nats",
+    feature = "rabbitmq",
+    feature = "postgres",
+    feature = "redis"
+))]
+mod brokers;
 #[cfg(feature = "nats")]
 mod jetstream;
 mod leases;
@@ -19,3 +27,15 @@ mod program;
 mod publish;
 #[cfg(all(feature = "nats", feature = "redis"))]
 mod shards;
+
+#[cfg(all(
+    feature = "kafka",
+    feature = "nats",
+    feature = "rabbitmq",
+    feature = "postgres",
+    feature = "redis"
+))]
+mod on_each_broker {
+    crate::brokers::tests!(jetstream, on_jetstream);
+    crate::brokers::tests!(rabbitmq, on_rabbitmq);
+}

@@ -121,3 +121,24 @@ fn published_packages_contain_the_licences() {
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
+
+/// Includes the dev-dependencies, which `cargo run --example billing` compiles too.
+#[test]
+fn examples_compile_the_clients_of_kafka_and_rabbitmq_only_with_their_features() {
+    for (feature, expected) in [
+        ("", [false, false]),
+        ("nats", [false, false]),
+        ("kafka", [true, false]),
+        ("rabbitmq", [false, true]),
+    ] {
+        let output = Command::new(env!("CARGO"))
+            .args(["tree", "--locked", "--prefix=none", "--features", feature])
+            .current_dir(repository())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let tree = String::from_utf8(output.stdout).unwrap();
+        let found = ["rdkafka", "lapin"].map(|client| tree.lines().any(|line| line.starts_with(client)));
+        assert_eq!(found, expected, "{feature:?}");
+    }
+}

@@ -97,3 +97,9 @@ pub(crate) fn assert_fails(output: &Output, expected: &str) {
 pub(crate) fn capture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/data/order-deliveries.ndjson")
 }
+
+/// Returns the sample with a byte order mark, the line ends of Windows, and a blank line after each delivery.
+pub(crate) fn untidy_capture() -> String {
+    let tidy = std::fs::read_to_string(capture()).unwrap();
+    format!("\u{feff}{}", tidy.replace('\n', "\r\n \r\n"))
+}

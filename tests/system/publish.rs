@@ -1,4 +1,4 @@
-//! Tests `examples/publish.rs` with files that are not tidy.
+//! Tests `examples/publish` with files that are not tidy.
 
 use std::fs;
 use std::process::{Command, Output};

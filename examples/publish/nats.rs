@@ -1,77 +1,21 @@
-//! Publishes the deliveries of a file to a JetStream stream, for the example `billing --nats`.
-//!
-//! ```text
-//! nats-server -js &
-//! cargo run --example publish --features nats -- --create
-//! ```
+//! Publishes to JetStream, which reports duplicates.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::error::Error;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader};
-use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
 use inbox::BoxError;
 use inbox::nats::async_nats::jetstream::context::{PublishAckFuture, PublishError};
 use inbox::nats::async_nats::jetstream::{self, Context, ErrorCode, stream};
 use inbox::nats::async_nats::{self, HeaderMap, HeaderName, HeaderValue};
-use serde::Deserialize;
-use serde_json::value::RawValue;
 
-/// The maximum number of messages that the server has not confirmed yet.
-const UNCONFIRMED: usize = 256;
+use crate::support::input;
+use crate::{Args, Delivery, UNCONFIRMED};
 
 /// How often a message is sent again if a cluster cannot tell yet whether it is a duplicate.
 const REPETITIONS: u32 = 20;
 
-/// Some editors on Windows begin a file with this character.
-const BYTE_ORDER_MARK: char = '\u{feff}';
-
-/// Publishes the deliveries of a file to a JetStream stream.
-#[derive(Parser)]
-#[command(after_help = r#"Each line of the file is a delivery in JSON:
-  {"subject": "order.created", "headers": {"Nats-Msg-Id": "..."}, "payload": {...}}
-It is safe to run the program again after an error, because consumers skip messages with a known Nats-Msg-Id."#)]
-struct Args {
-    /// The file, or - for standard input [default: the sample in examples/data]
-    #[arg(value_name = "FILE")]
-    input: Option<PathBuf>,
-
-    /// The URL of the server
-    #[arg(long, value_name = "URL", default_value = "nats://localhost")]
-    nats: String,
-
-    /// The name of the stream
-    #[arg(long, value_name = "NAME", default_value = "ORDERS")]
-    stream: String,
-
-    /// Creates the stream for the subjects `order.>` if it does not exist
-    #[arg(long)]
-    create: bool,
-}
-
-#[derive(Deserialize)]
-struct Delivery {
-    subject: String,
-    headers: BTreeMap<String, String>,
-    payload: Box<RawValue>,
-}
-
-#[tokio::main]
-async fn main() -> ExitCode {
-    match run(Args::parse()).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("publish: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-async fn run(args: Args) -> Result<(), BoxError> {
+pub(crate) async fn publish(args: &Args) -> Result<(), BoxError> {
     let client = async_nats::connect(&args.nats).await;
     let client = client.map_err(|error| format!("cannot connect to the server: {error}"))?;
     let context = jetstream::new(client);
@@ -102,7 +46,7 @@ async fn run(args: Args) -> Result<(), BoxError> {
         published: 0,
         duplicates: 0,
     };
-    let sent = publisher.send_all(open(args.input)?).await;
+    let sent = publisher.send_all(input::read(args.input.as_deref(), Ok)?).await;
     // Also after a bad line, because the lines before it may not have reached the server yet.
     let confirmed = publisher.confirm_until(0).await;
     println!(
@@ -121,21 +65,13 @@ struct Publisher {
 }
 
 impl Publisher {
-    async fn send_all(&mut self, input: impl BufRead) -> Result<(), BoxError> {
-        for (index, line) in input.lines().enumerate() {
-            let sent = async { self.send_line(&line?).await }.await;
-            sent.map_err(|error| format!("line {}: {error}", index + 1))?;
-            self.confirm_until(UNCONFIRMED).await?;
-        }
-        Ok(())
-    }
-
-    async fn send_line(&mut self, line: &str) -> Result<(), BoxError> {
-        let line = line.trim_start_matches(BYTE_ORDER_MARK).trim();
-        if !line.is_empty() {
-            let delivery = serde_json::from_str(line)?;
-            let confirmation = self.send(&delivery).await?;
+    async fn send_all(&mut self, input: impl Iterator<Item = Result<Delivery, BoxError>>) -> Result<(), BoxError> {
+        for delivery in input {
+            let delivery = delivery?;
+            let sent = self.send(&delivery).await;
+            let confirmation = sent.map_err(|error| format!("line {}: {error}", delivery.number))?;
             self.unconfirmed.push_back((delivery, confirmation));
+            self.confirm_until(UNCONFIRMED).await?;
         }
         Ok(())
     }
@@ -182,14 +118,4 @@ fn is_being_replicated(error: &PublishError) -> bool {
         .source()
         .and_then(|cause| cause.downcast_ref::<jetstream::Error>());
     cause.is_some_and(|cause| cause.error_code() == ErrorCode::STREAM_DUPLICATE_MESSAGE_CONFLICT)
-}
-
-fn open(input: Option<PathBuf>) -> Result<Box<dyn BufRead>, BoxError> {
-    let capture = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/order-deliveries.ndjson");
-    let path = input.unwrap_or_else(|| capture.into());
-    if path.as_os_str() == "-" {
-        return Ok(Box::new(io::stdin().lock()));
-    }
-    let file = File::open(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    Ok(Box::new(BufReader::new(file)))
 }

@@ -1,0 +1,22 @@
+//! What the examples `billing` and `publish` share.
+
+#![allow(dead_code, reason = "each program uses a part, which depends on its features")]
+
+pub(crate) mod input;
+#[cfg(feature = "kafka")]
+pub(crate) mod kafka;
+#[cfg(feature = "rabbitmq")]
+pub(crate) mod rabbitmq;
+
+use inbox::BoxError;
+
+/// On Kafka and RabbitMQ, all events share one topic or queue. This header has their subject, such as `order.created`.
+pub(crate) const SUBJECT_HEADER: &str = "Subject";
+
+/// Numbers the events from 1. Positions cannot do that on Kafka and RabbitMQ, because these keep duplicates.
+pub(crate) const NUMBER_HEADER: &str = "Event-Number";
+
+pub(crate) fn built_without(broker: &str) -> BoxError {
+    let feature = broker.to_lowercase();
+    format!("this program was built without {broker}; build it with --features {feature}").into()
+}

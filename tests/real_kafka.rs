@@ -1,0 +1,10 @@
+//! Runs the system tests for brokers on Kafka. `scripts/test-kafka` runs this test.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+#[path = "system/brokers/mod.rs"]
+mod brokers;
+#[path = "system/program.rs"]
+mod program;
+
+brokers::tests!(kafka, on_kafka);

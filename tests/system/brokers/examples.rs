@@ -1,0 +1,69 @@
+//! Tests `publish` and `billing` with a broker.
+
+use std::fs;
+use std::os::unix::process::ExitStatusExt;
+use std::process::Output;
+
+use inbox_test_servers::unique_name;
+
+use super::orders::Orders;
+use crate::program::{Store, assert_fails, assert_right, untidy_capture};
+
+#[track_caller]
+fn assert_prints(output: &Output, expected: &str) {
+    let is_printed = String::from_utf8_lossy(&output.stdout).contains(expected);
+    assert!(output.status.success() && is_printed, "{expected:?}: {output:?}");
+}
+
+pub(crate) async fn sample_gives_the_right_invoices(new: fn() -> Orders) {
+    let (orders, store) = (new().with_sample().await, Store::sqlite());
+    let first = assert_right(&orders.bill(&store, &["--workers", "2", "--batch", "20"]));
+    assert!(first.starts_with("400 processed, "), "{first}");
+    let second = assert_right(&orders.bill(&store, &[]));
+    assert!(second.starts_with("0 processed, 0 duplicates"), "{second}");
+    // The ids are the same as in the file.
+    assert_prints(
+        &store.billing(&[]).output().unwrap(),
+        "duplicates skipped           554",
+    );
+}
+
+pub(crate) async fn failed_events_are_retried(new: fn() -> Orders) {
+    let (orders, store, subject) = (new().with_sample().await, Store::sqlite(), unique_name());
+    let first = orders.bill(&store, &["--poison", "2", "--fail-every", "50", "--emit", &subject]);
+    assert_prints(&first, "399 processed, ");
+    // The event of the dead letter was rolled back with its invoice.
+    assert_prints(&first, " 1 dead letters\n295 events emitted");
+    let second = assert_right(&orders.bill(&store, &["--retry", "--emit", &subject]));
+    assert!(second.contains("\n1 events emitted"), "{second}");
+}
+
+pub(crate) async fn each_invoice_is_emitted_once_on_each_store(new: fn() -> Orders) {
+    for store in Store::one_of_each() {
+        let (orders, subject) = (new().with_sample().await, unique_name());
+        let shards = if matches!(store, Store::Redis(_)) { "3" } else { "1" };
+        if matches!(store, Store::Postgres(_)) {
+            let crashed = orders.bill(&store, &["--emit", &subject, "--crash-at", "150"]);
+            assert!(crashed.status.signal().is_some(), "{crashed:?}");
+        }
+        assert_right(&orders.bill(&store, &["--emit", &subject, "--shards", shards]));
+        let received = orders.emitted(&subject).bill(&Store::sqlite(), &[]);
+        assert_prints(&received, "296 processed, ");
+        assert_prints(&received, "of 296 events recorded");
+    }
+}
+
+#[allow(clippy::unused_async, reason = "all tests are called in the same way")]
+pub(crate) async fn untidy_files_and_missing_streams_are_handled(new: fn() -> Orders) {
+    let (orders, store) = (new(), Store::sqlite());
+    assert_fails(&orders.bill(&store, &[]), "publish");
+    assert_fails(&orders.publish(&[]), "--create");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, untidy_capture() + "nonsense").unwrap();
+    assert_fails(
+        &orders.publish(&["--create", file.path().to_str().unwrap()]),
+        "line 1109: ",
+    );
+    assert_right(&orders.bill(&store, &[]));
+}

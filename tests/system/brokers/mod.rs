@@ -1,0 +1,30 @@
+//! Tests that are the same on each broker. `tests/real_kafka.rs` runs them on Kafka.
+
+pub(crate) mod crashes;
+pub(crate) mod examples;
+pub(crate) mod orders;
+mod worker;
+
+/// Creates a module with all tests. `$orders` returns new [`orders::Orders`].
+macro_rules! tests {
+    ($name:ident, $orders:ident) => {
+        mod $name {
+            $crate::brokers::tests! {
+                @each $orders:
+                examples::sample_gives_the_right_invoices,
+                examples::failed_events_are_retried,
+                examples::each_invoice_is_emitted_once_on_each_store,
+                examples::untidy_files_and_missing_streams_are_handled,
+                crashes::message_that_kills_its_process_becomes_a_dead_letter,
+                crashes::thirty_restarts_during_a_database_outage_lose_nothing
+            }
+        }
+    };
+    (@each $orders:ident: $($module:ident::$test:ident),*) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        async fn $test() {
+            $crate::brokers::$module::$test($crate::brokers::orders::Orders::$orders).await;
+        }
+    )*};
+}
+pub(crate) use tests;
