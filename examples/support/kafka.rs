@@ -16,6 +16,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 const DEFAULT: i32 = -1;
 
 pub(crate) fn config(address: &str) -> ClientConfig {
+    // Before the first client, which may be a plain one of rdkafka.
+    inbox::kafka::init_openssl();
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", address);
     config.set("allow.auto.create.topics", "false");

@@ -19,7 +19,7 @@ impl Browser {
     ///
     /// # Panics
     ///
-    /// Panics if Chromium or chromedriver is not installed, or if chromedriver does not start within a minute.
+    /// Panics if Chromium or chromedriver is not installed, or if chromedriver does not start within five minutes.
     pub fn start() -> Self {
         find("chromium", "chromium");
         let folder = Folder::new();

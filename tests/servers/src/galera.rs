@@ -63,7 +63,7 @@ impl Galera {
     ///
     /// # Panics
     ///
-    /// Panics if MariaDB or Galera is not installed, or if a node does not join within a minute.
+    /// Panics if MariaDB or Galera is not installed, or if a node does not join within five minutes.
     pub fn start() -> Self {
         let mut cluster = Self {
             nodes: std::array::from_fn(|_| MySql::create(None)),
@@ -104,7 +104,7 @@ impl Galera {
     ///
     /// # Panics
     ///
-    /// Panics if this takes more than a minute.
+    /// Panics if this takes more than five minutes.
     pub fn start_again(&mut self, node: usize) {
         self.nodes[node].start_again();
         self.nodes[node].wait_for_output("SHOW STATUS LIKE 'wsrep_local_state_comment'", "\tSynced");

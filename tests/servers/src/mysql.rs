@@ -37,7 +37,7 @@ impl MySql {
     ///
     /// # Panics
     ///
-    /// Panics if MariaDB is not installed or does not start within a minute.
+    /// Panics if MariaDB is not installed or does not start within five minutes.
     pub fn start() -> Self {
         Self::start_with("")
     }
@@ -46,7 +46,7 @@ impl MySql {
     ///
     /// # Panics
     ///
-    /// Panics if MariaDB is not installed or does not start within a minute.
+    /// Panics if MariaDB is not installed or does not start within five minutes.
     pub fn start_with(options: &str) -> Self {
         let mysql = asked_for()
             .map(|folder| folder.join("mysqld"))
@@ -124,7 +124,7 @@ impl MySql {
     ///
     /// # Panics
     ///
-    /// Panics if it does not start within a minute.
+    /// Panics if it does not start within five minutes.
     pub fn start_again(&mut self) {
         self.shell.send("start");
         self.shell

@@ -33,7 +33,7 @@ impl Nats {
     ///
     /// # Panics
     ///
-    /// Panics if nats-server is not installed or does not start within a minute.
+    /// Panics if nats-server is not installed or does not start within five minutes.
     pub fn start() -> Self {
         Self::start_with("")
     }
@@ -42,7 +42,7 @@ impl Nats {
     ///
     /// # Panics
     ///
-    /// Panics if nats-server is not installed or does not start within a minute.
+    /// Panics if nats-server is not installed or does not start within five minutes.
     pub fn start_with(settings: &str) -> Self {
         let server = Self::launch(settings);
         server.wait_until_ready();
@@ -55,7 +55,7 @@ impl Nats {
     ///
     /// # Panics
     ///
-    /// Panics if nats-server is not installed, or if the cluster has no leader within a minute.
+    /// Panics if nats-server is not installed, or if the cluster has no leader within five minutes.
     pub fn cluster() -> [Self; 3] {
         let ports = [(); 3].map(|()| free_port());
         let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
@@ -91,7 +91,7 @@ impl Nats {
     ///
     /// # Panics
     ///
-    /// Panics if it does not start within a minute.
+    /// Panics if it does not start within five minutes.
     pub fn start_again(&mut self) {
         self.shell.send("start");
         self.wait_until_ready();

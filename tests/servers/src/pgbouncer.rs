@@ -20,7 +20,7 @@ impl PgBouncer {
     ///
     /// # Panics
     ///
-    /// Panics if PgBouncer is not installed or does not start within a minute.
+    /// Panics if PgBouncer is not installed or does not start within five minutes.
     pub fn before(host: &str, port: u16, server_connections: u32, first: Option<&str>) -> Self {
         let folder = Folder::new();
         let own_port = free_port();

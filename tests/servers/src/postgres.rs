@@ -40,7 +40,7 @@ impl Postgres {
     ///
     /// # Panics
     ///
-    /// Panics if PostgreSQL is not installed or does not start within a minute.
+    /// Panics if PostgreSQL is not installed or does not start within five minutes.
     pub fn start() -> Self {
         let folder = Folder::new();
         let mut initdb = folder.command(find("initdb", "postgresql"));
@@ -97,7 +97,7 @@ impl Postgres {
     ///
     /// # Panics
     ///
-    /// Panics if it does not start within a minute.
+    /// Panics if it does not start within five minutes.
     pub fn start_again(&mut self) {
         self.shell.send("start");
         let program = find("pg_isready", "postgresql");

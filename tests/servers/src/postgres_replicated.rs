@@ -7,7 +7,7 @@ use crate::postgres::{Postgres, Stop};
 /// A private primary whose commits wait for one standby. The primary's address stays the same after a failover, as it
 /// does behind a proxy.
 ///
-/// All methods block until the servers are in the new state, and panic if that takes longer than a minute.
+/// All methods block until the servers are in the new state, and panic if that takes longer than five minutes.
 #[derive(Debug)]
 pub struct ReplicatedPostgres {
     primary: Postgres,

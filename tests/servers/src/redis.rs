@@ -42,7 +42,7 @@ impl Redis {
     ///
     /// # Panics
     ///
-    /// Panics if Redis is not installed or does not start within a minute.
+    /// Panics if Redis is not installed or does not start within five minutes.
     pub fn start(settings: &[&str]) -> Self {
         Self::start_program("redis-server", settings)
     }
@@ -51,7 +51,7 @@ impl Redis {
     ///
     /// # Panics
     ///
-    /// Panics if Valkey is not installed or does not start within a minute.
+    /// Panics if Valkey is not installed or does not start within five minutes.
     pub fn start_valkey(settings: &[&str]) -> Self {
         Self::start_program("valkey-server", settings)
     }
@@ -116,7 +116,7 @@ impl Redis {
         self.run("ROLE").starts_with(&role) && primary.run("INFO replication").contains("state=online")
     }
 
-    /// Waits until `is_done` returns true. After a minute, panics with the server's log.
+    /// Waits until `is_done` returns true. After five minutes, panics with the server's log.
     pub(crate) fn wait_until(&self, what: &str, mut is_done: impl FnMut() -> bool) {
         self.shell.wait_until(what, || {
             let is_done = is_done();
@@ -132,7 +132,7 @@ impl Redis {
     ///
     /// # Panics
     ///
-    /// Panics if it does not start within a minute.
+    /// Panics if it does not start within five minutes.
     pub fn start_again(&mut self) {
         self.shell.send("start");
         self.shell.wait_until("Redis", || is_ready(self.port).unwrap_or(false));

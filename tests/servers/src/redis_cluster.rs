@@ -7,7 +7,7 @@ const SLOTS: usize = 16_384;
 
 /// Three durable primaries with one replica each. The nodes `n` and `n + 3` have the same data.
 ///
-/// The methods panic if the servers do not reach the expected state within a minute.
+/// The methods panic if the servers do not reach the expected state within five minutes.
 #[derive(Debug)]
 pub struct RedisCluster {
     nodes: [Redis; 2 * PRIMARIES],

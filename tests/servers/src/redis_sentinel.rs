@@ -4,7 +4,7 @@ use crate::redis::{Redis, addresses};
 
 /// A durable primary, its replica, and three sentinels. The nodes have the numbers 0 and 1.
 ///
-/// The methods panic if the servers do not reach the expected state within a minute.
+/// The methods panic if the servers do not reach the expected state within five minutes.
 #[derive(Debug)]
 pub struct RedisSentinel {
     sentinels: [Redis; 3],

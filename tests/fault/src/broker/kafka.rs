@@ -33,6 +33,8 @@ pub(super) struct Topics {
 
 impl Topics {
     pub(super) fn new(addresses: &str) -> Self {
+        // Before the first client, which may be a plain one of rdkafka.
+        inbox::kafka::init_openssl();
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", addresses);
         config.set("reconnect.backoff.max.ms", "1000");
