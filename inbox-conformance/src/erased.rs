@@ -202,6 +202,10 @@ impl<F: Fixture> Transactions for Erased<F> {
         self.store.pending().map(|_| self as _)
     }
 
+    async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        self.store.finish_batch(group, leases).await
+    }
+
     async fn enqueue(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         self.store.enqueue(tx.get::<F>(), message, delay).await
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use inbox_core::{
-    ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Pending, PendingMessage, Result, Transactions,
+    ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, Pending, PendingMessage, Result, Transactions,
     WaitPolicy, async_trait,
 };
 #[cfg(feature = "sqlx")]
@@ -206,6 +206,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         error::kind_of::<P::Connection>(error)
+    }
+
+    async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        self.delete_finished(group, leases).await
     }
 
     fn can_begin_early(&self) -> bool {

@@ -14,6 +14,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     empty(cx, &consumer).await?;
     park(cx, &consumer).await?;
     settle(cx, &consumer.of_group("settle")).await?;
+    finish(cx, &consumer.of_group("finish")).await?;
     renew_and_release(cx, &consumer.of_group("renew")).await
 }
 
@@ -117,6 +118,19 @@ async fn settle(cx: &Context, consumer: &Consumer) -> Check {
         format!("{at:?}"),
     )
     .because("settle_batch does not set the time of the records")
+}
+
+async fn finish(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a batch in which one lease is lost is finished",
+        "finish_batch ignores a token, or does not commit",
+    );
+    let leases = three_leases(consumer, LONG).await?;
+    cx.step("finished three messages");
+    consumer.store.finish_batch(&consumer.group, &leases).await?;
+    consumer.expect_pending(leases[0].id, Running, 2).await?;
+    consumer.expect_not_pending(leases[1].id).await?;
+    consumer.expect_not_pending(leases[2].id).await
 }
 
 async fn renew_and_release(cx: &Context, consumer: &Consumer) -> Check {

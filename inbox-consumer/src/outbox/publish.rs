@@ -1,108 +1,148 @@
 //! [`publish_and_settle`]: the path of a batch through a relay.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use inbox_core::for_consumers::meter;
-use inbox_core::{BoxError, Error, ErrorKind, Message, PendingMessage, Result, Transactions};
+use inbox_core::for_consumers::{self, meter};
+use inbox_core::{BoxError, Error, ErrorKind, Lease, Message, PendingMessage, Result, Transactions};
 use tracing::Span;
 
-use crate::handler::application::Application;
+use crate::decision::{Decision, Done};
 use crate::handler::guard::guarded;
-use crate::job::{Job, Task};
+use crate::job::Job;
 use crate::no_broker::NoBroker;
 use crate::parts::Parts;
 use crate::publisher::Publisher;
 use crate::scheduler::{Batch, Finished};
 use crate::source::store;
-use crate::worker;
+use crate::worker::Results;
 
 /// The pause after a batch for which the broker gave no answer grows between these limits.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Marks a job whose message the broker has stored. It is not published again if its transaction has to be repeated.
-pub(super) struct Confirmed;
+/// The jobs of a batch, by what the broker said.
+#[derive(Default)]
+struct Answers {
+    confirmed: Vec<Job<()>>,
+    rejected: Vec<(Job<()>, Error)>,
+    /// These got no answer, or were not published.
+    open: Vec<Job<()>>,
+    /// The last reason for a missing answer.
+    outage: Option<Error>,
+}
 
-/// Publishes outside any transaction. Then an ordinary worker settles what the broker has confirmed, and makes dead
-/// letters of what it has rejected. The rest goes back to the store.
+/// Publishes outside any transaction. Then deletes what the broker has confirmed, makes dead letters of what it has
+/// rejected, and returns the rest to the store.
 pub(super) async fn publish_and_settle<S: Transactions>(
     parts: &Parts<NoBroker, S>,
     publisher: &impl Publisher,
-    Batch { mut jobs, turn }: Batch<Confirmed>,
-) -> Result<Finished<Confirmed>> {
-    match publish_in_order(parts, publisher, &mut jobs).await {
+    Batch { jobs, turn }: Batch<()>,
+) -> Result<Finished<()>> {
+    let answers = publish_in_order(parts, publisher, jobs).await;
+    match &answers.outage {
         None => parts.broker_health.reset(),
-        Some(outage) => parts.broker_health.failed(&outage),
+        Some(outage) => parts.broker_health.failed(outage),
     }
-    let (answered, unanswered): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_answered);
-    if answered.is_empty() {
+
+    let shard = &parts.shards[turn.shard];
+    if !answers.confirmed.is_empty() {
+        let confirmed = leases(&answers.confirmed);
         parts
-            .due
-            .pause((parts.broker_health.outage() / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
+            .health
+            .ask(|| for_consumers::finish(&shard.inbox, &confirmed))
+            .await?;
+    } else if answers.outage.is_some() {
+        let pause = parts.broker_health.outage() / 2;
+        parts.due.pause(pause.clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
     }
-    if !unanswered.is_empty() {
+    let mut results = Results::new(parts, shard);
+    for job in answers.confirmed {
+        results.apply(job, Decision::Done(Done::Processed)).await?;
+    }
+    for (job, error) in answers.rejected {
+        results.apply(job, Decision::Dead(error)).await?;
+    }
+    if !answers.open.is_empty() {
         // Another relay may be able to reach the broker, and other messages may have another destination.
-        store::release(
-            parts,
-            turn.shard,
-            unanswered.iter().map(|job| job.message().lease()).collect(),
-        )
-        .await?;
+        store::release(parts, turn.shard, leases(&answers.open)).await?;
     }
-    let mut finished = if answered.is_empty() {
-        Finished::new(turn, Duration::ZERO)
-    } else {
-        worker::process(parts, &NoEffect, Batch { jobs: answered, turn }).await?
-    };
-    finished.unsettled.extend(unanswered);
+    let mut finished = Finished::new(turn, Duration::ZERO);
+    finished
+        .unsettled
+        .extend(results.unsettled.into_iter().chain(answers.open));
     Ok(finished)
 }
 
-const fn is_answered(job: &Job<Confirmed>) -> bool {
-    job.prepared.is_some() || matches!(job.task, Task::Fail(_))
+fn leases(jobs: &[Job<()>]) -> Vec<Lease> {
+    jobs.iter().map(|job| job.message().lease()).collect()
 }
 
-/// Publishes in rounds with one message per ordering key, so that none can overtake one that fails. Notes the answers in
-/// the jobs, and returns an error for which there was none.
+/// Publishes in rounds with one message per ordering key, so that none can overtake one that fails.
 async fn publish_in_order<S: Transactions>(
     parts: &Parts<NoBroker, S>,
     publisher: &impl Publisher,
-    jobs: &mut [Job<Confirmed>],
-) -> Option<Error> {
-    for job in &mut *jobs {
-        job.pending
-            .message
-            .headers
-            .remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
-    }
-    let mut open: Vec<&mut Job<Confirmed>> = jobs.iter_mut().filter(|job| !is_answered(job)).collect();
-    let mut outage = None;
-    // After a lost lease, another relay may be publishing the same keys.
-    let is_leased = |job: &Job<Confirmed>| parts.shards[job.shard].leases.ends(job.message().lease()).is_some();
-    while !open.is_empty() && !parts.shutdown.is_cancelled() {
-        let mut keys = HashSet::new();
-        let round: Vec<_>;
-        (round, open) = open
-            .into_iter()
-            .partition(|job| job.key().is_none_or(|key| keys.insert(key.to_owned())));
-        if !round.iter().all(|job| is_leased(job)) {
-            break;
+    jobs: Vec<Job<()>>,
+) -> Answers {
+    let mut answers = Answers::default();
+    let mut stopped_keys = HashSet::new();
+    for round in rounds(jobs) {
+        let mut sent = Vec::with_capacity(round.len());
+        let is_running = !parts.shutdown.is_cancelled();
+        for mut job in round {
+            // After a lost lease, another relay may be publishing the same key.
+            let is_leased = parts.shards[job.shard].leases.ends(job.message().lease()).is_some();
+            if is_running && is_leased && job.key().is_none_or(|key| !stopped_keys.contains(key)) {
+                job.pending
+                    .message
+                    .headers
+                    .remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
+                sent.push(job);
+            } else {
+                stopped_keys.extend(job.pending.ordering_key.clone());
+                answers.open.push(job);
+            }
         }
-        let messages: Vec<&Message> = round.iter().map(|job| job.message()).collect();
+        if sent.is_empty() {
+            continue;
+        }
+        let messages: Vec<&Message> = sent.iter().map(Job::message).collect();
         let results = publish(parts, publisher, &messages).await;
-        for (job, result) in round.into_iter().zip(results) {
+        for (job, result) in sent.into_iter().zip(results) {
             match result {
-                Ok(()) => job.prepared = Some(Confirmed),
-                Err(error) if error.kind() == ErrorKind::InvalidInput => job.task = Task::Fail(Error::poison(error)),
-                Err(error) => outage = Some(error),
-            }
-            if job.prepared.is_none() {
-                open.retain(|later| later.key() != job.key());
+                Ok(()) => answers.confirmed.push(job),
+                Err(error) => {
+                    stopped_keys.extend(job.pending.ordering_key.clone());
+                    if error.kind() == ErrorKind::InvalidInput {
+                        answers.rejected.push((job, error));
+                    } else {
+                        answers.outage = Some(error);
+                        answers.open.push(job);
+                    }
+                }
             }
         }
     }
-    outage
+    answers
+}
+
+/// The first round has the first job of each key and those without a key, the next one the second jobs, and so on.
+fn rounds(jobs: Vec<Job<()>>) -> Vec<Vec<Job<()>>> {
+    let mut rounds = Vec::new();
+    let mut last_rounds = HashMap::new();
+    for job in jobs {
+        let round = job.key().map_or(0, |key| {
+            *last_rounds
+                .entry(key.to_owned())
+                .and_modify(|last| *last += 1)
+                .or_insert(0)
+        });
+        if round == rounds.len() {
+            rounds.push(Vec::new());
+        }
+        rounds[round].push(job);
+    }
+    rounds
 }
 
 /// Returns one result per message, even if the publisher hangs, panics or miscounts.
@@ -119,20 +159,4 @@ async fn publish<S: Transactions>(
         Err(error) => error,
     };
     vec![Err(Error::new(ErrorKind::Broker, "the publisher failed").with_source(cause)); messages.len()]
-}
-
-/// The handler for confirmed messages. Their transaction only settles them.
-struct NoEffect;
-
-impl<Tx> Application<Tx> for NoEffect {
-    type Prepared = Confirmed;
-    const MESSAGES_PER_CALL: usize = usize::MAX;
-
-    async fn prepare(&self, _: &Message) -> Result<Confirmed, BoxError> {
-        Err("the broker has not confirmed the message".into())
-    }
-
-    async fn handle(&self, _: &mut Tx, _: &[&Message], _: &[&Confirmed]) -> Result<(), BoxError> {
-        Ok(())
-    }
 }

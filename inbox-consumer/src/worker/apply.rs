@@ -15,16 +15,16 @@ use crate::options::YEAR;
 use crate::parts::{Parts, Shard};
 
 /// Collects what the broker and the scheduler learn about a batch.
-pub(super) struct Results<'p, B: Broker, S: Transactions, T> {
+pub(crate) struct Results<'p, B: Broker, S: Transactions, T> {
     parts: &'p Parts<B, S>,
     shard: &'p Shard<S>,
-    pub(super) replies: Vec<(DeliveryNumber, Reply, Span)>,
-    pub(super) again: Vec<Job<T>>,
-    pub(super) unsettled: Vec<Job<T>>,
+    pub(crate) replies: Vec<(DeliveryNumber, Reply, Span)>,
+    pub(crate) again: Vec<Job<T>>,
+    pub(crate) unsettled: Vec<Job<T>>,
 }
 
 impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
-    pub(super) const fn new(parts: &'p Parts<B, S>, shard: &'p Shard<S>) -> Self {
+    pub(crate) const fn new(parts: &'p Parts<B, S>, shard: &'p Shard<S>) -> Self {
         Self {
             parts,
             shard,
@@ -34,7 +34,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         }
     }
 
-    pub(super) async fn apply(&mut self, job: Job<T>, decision: Decision) -> Result<()> {
+    pub(crate) async fn apply(&mut self, job: Job<T>, decision: Decision) -> Result<()> {
         // The rare cases are boxed, so that the future of each message stays small.
         match decision {
             Decision::Done(done) => self.done(job, done),

@@ -7,7 +7,7 @@ mod steps;
 use inbox_core::{Result, Transactions};
 use tokio::time::Instant;
 
-use self::apply::Results;
+pub(crate) use self::apply::Results;
 use crate::broker::Broker;
 use crate::decision::{Context, Ending, decide};
 use crate::handler::application::Application;

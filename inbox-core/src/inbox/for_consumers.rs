@@ -86,6 +86,16 @@ pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Res
     answer(inbox, released).await.map(drop)
 }
 
+/// Deletes taken messages whose work was outside the store.
+///
+/// # Errors
+///
+/// Returns the errors of [`Transactions::finish_batch`].
+pub async fn finish<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Result<()> {
+    let leases = Lease::newest(leases.to_vec());
+    answer(inbox, inbox.store().finish_batch(inbox.group(), &leases)).await
+}
+
 /// Subscribes to hints that this process has enqueued messages for the inbox's group.
 pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
     inbox.wakeups.subscribe(inbox.group())

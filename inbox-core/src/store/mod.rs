@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Pending, PendingMessage, Result};
+use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, Pending, PendingMessage, Result};
 
 /// A store that keeps a record of each processed message. Implement this trait to use the inbox with another database.
 ///
@@ -246,6 +246,22 @@ pub trait Transactions: InboxStore {
     /// transaction again on another one.
     fn longest_wait(&self) -> Duration {
         Duration::from_secs(5)
+    }
+
+    /// Deletes distinct messages that the caller has [taken](Pending::take) and finished outside the store, as a relay
+    /// does. Skips those whose lease is lost, keeps all records, and commits before it returns.
+    ///
+    /// The default implementation [settles](Pending::settle_batch) them in a transaction. A store can do less: it may
+    /// leave the times of the records as they are, and a crash of its server may bring the messages back.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors. The call can then be repeated.
+    async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        let Some(pending) = self.pending() else { return Ok(()) };
+        let mut tx = self.begin().await?;
+        pending.settle_batch(&mut tx, group, leases).await?;
+        self.commit(tx).await
     }
 
     /// Returns whether a busy consumer should call [`begin`](Self::begin) while its previous transaction still commits,

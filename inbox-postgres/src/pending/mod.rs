@@ -238,6 +238,14 @@ impl<P: Pool> PostgresInbox<P> {
         self.on_pending(sql, group).bind(ids).bind(tokens)
     }
 
+    /// Does not wait for the disk. If the commit is lost, a relay only publishes the messages again.
+    pub(crate) async fn delete_finished(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        let setup = format!("{}; SET LOCAL synchronous_commit = off", self.shared.with_indexes);
+        self.run_with(&setup, self.on_leases(&self.sql.pending.finish, group, leases))
+            .await
+            .map(drop)
+    }
+
     /// Runs a query that returns the changed row. Returns whether there was one.
     async fn change(&self, query: Query<'_>) -> Result<bool> {
         Ok(!self.run_with(&self.shared.with_indexes, query).await?.is_empty())

@@ -28,6 +28,7 @@ pub(crate) struct PendingSql {
     pub(crate) remaining: String,
     /// Returns the transaction's identity, and the bytes of the ids that were running and of those that were leased.
     pub(crate) settle: String,
+    pub(crate) finish: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
     pub(crate) release: String,
@@ -67,6 +68,7 @@ impl PendingSql {
                         string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased')
                  FROM settled"
             ),
+            finish: format!("DELETE FROM {pending} p USING {LEASES} WHERE {is_leased}"),
             // Skips a row if an open transaction has locked it to settle the message. The old version of the row is
             // still visible, so the lease counts as valid.
             renew: format!(
