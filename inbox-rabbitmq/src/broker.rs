@@ -14,11 +14,15 @@ use crate::deliveries::Receipt;
 use crate::endpoint::Endpoint;
 use crate::error::{unavailable, within_time};
 use crate::order::take_turn;
-use crate::queue::{Kind, Queue};
+use crate::queue::Queue;
 use crate::subscription::{Standby, Subscription};
 
 /// How often an ordered consumer that stands by looks whether it can take over.
 const STANDBY_PAUSE: Duration = Duration::from_millis(250);
+
+/// The default prefetch of an ordered consumer. It depends on no setting, because a quorum queue can lose its order when
+/// the prefetch falls. So never lower it.
+const ORDERED_PREFETCH: u16 = 500;
 
 /// Connects a RabbitMQ queue to a [`Consumer`](inbox_consumer::Consumer), and reconnects when necessary.
 ///
@@ -53,7 +57,7 @@ impl RabbitMq {
     /// Returns the same errors as [`Queue::declare`].
     pub async fn connect(endpoint: Endpoint, queue: Queue) -> Result<Self> {
         queue.declare(&endpoint).await?;
-        if queue.kind == Kind::Unknown {
+        if queue.is_existing {
             tracing::warn!(
                 queue = queue.name,
                 "cannot check the settings of an existing queue; to lose no messages, it must be a durable classic \
@@ -85,6 +89,9 @@ impl RabbitMq {
     ///
     /// The default is four times the consumer's batch size or prefetch, whichever is greater, and at least 100. Raise it
     /// if it is not above the batch size times the concurrency. Lower it for large messages or slow handlers.
+    ///
+    /// With ordering keys, the default is 500. **On a quorum queue, give all ordered consumers the same prefetch, and lower
+    /// it only while the queue is empty.** Otherwise, redeliveries can come [out of order](Fetched::is_out_of_order).
     #[must_use]
     pub fn prefetch(mut self, messages: u16) -> Self {
         self.prefetch = Some(messages.max(1));
@@ -102,15 +109,20 @@ impl RabbitMq {
             State::StandingBy(standby) if standby.channel.status().connected() => standby,
             _ => Box::new(Standby::connect(&self.endpoint, &self.queue).await?),
         };
-        if self.is_ordered.load(Ordering::Relaxed) && !take_turn(&standby.channel, &self.queue).await? {
+        let is_ordered = self.is_ordered.load(Ordering::Relaxed);
+        if is_ordered && !take_turn(&standby.channel, &self.queue).await? {
             if !was_standing_by {
                 tracing::info!(queue = self.queue.name, "another consumer is active; standing by");
             }
             return Ok(State::StandingBy(standby));
         }
-        let default = u16::try_from(limit.messages.saturating_mul(4).max(100)).unwrap_or(u16::MAX);
+        let default = if is_ordered {
+            ORDERED_PREFETCH
+        } else {
+            u16::try_from(limit.messages.saturating_mul(4).max(100)).unwrap_or(u16::MAX)
+        };
         let prefetch = self.prefetch.unwrap_or(default);
-        let subscription = standby.subscribe(&self.queue, prefetch).await?;
+        let subscription = standby.subscribe(&self.queue, prefetch, is_ordered).await?;
         tracing::info!(queue = self.queue.name, prefetch, "subscribed to the queue");
         Ok(State::Subscribed(Box::new(subscription)))
     }
@@ -127,7 +139,9 @@ impl Broker for RabbitMq {
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         let mut state = self.state.lock().await;
         if !matches!(*state, State::Subscribed(_)) {
+            let node = self.endpoint.preferred();
             let subscribed = within_time(Box::pin(self.subscribe(mem::take(&mut state), limit))).await;
+            let subscribed = subscribed.inspect_err(|_| self.endpoint.pass_over(node));
             *state = subscribed.map_err(|error| match error.kind() {
                 // The queue existed at the start, and a classic one is also "not found" while its node restarts.
                 ErrorKind::Broker => unavailable("the queue is unavailable").with_source(error),

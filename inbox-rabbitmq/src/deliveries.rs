@@ -83,9 +83,17 @@ impl Deliveries {
         self.channel.status().connected()
     }
 
-    /// **Every** delivery of the channel must pass through here, in order. Otherwise, the ack of a later one covers it.
-    pub(crate) fn open(self: &Arc<Self>, delivery: Delivery) -> Receipt {
-        self.tags.lock().open(delivery.delivery_tag);
+    /// **Every** delivery of the channel must pass through here, in order, before a fetch returns it. Otherwise, the ack
+    /// of a later one covers it.
+    pub(crate) fn open<'a>(&self, receipts: impl Iterator<Item = &'a Receipt>) {
+        let mut tags = self.tags.lock();
+        // A repeated delivery was opened before, and may be acknowledged by now.
+        for receipt in receipts.filter(|receipt| receipt.nacks == 0) {
+            tags.open(receipt.tag());
+        }
+    }
+
+    pub(crate) fn receipt(self: &Arc<Self>, delivery: Delivery) -> Receipt {
         Receipt {
             owner: Arc::downgrade(self),
             delivery: Arc::new(delivery),

@@ -64,13 +64,35 @@ impl Endpoint {
         self
     }
 
+    pub(crate) const fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub(crate) fn preferred(&self) -> usize {
+        self.preferred.load(Ordering::Relaxed)
+    }
+
+    /// Stops preferring the node at this position. One that is cut off from its cluster may still accept connections.
+    pub(crate) fn pass_over(&self, node: usize) {
+        let next = (node + 1) % self.nodes.len();
+        // A clone may have moved on already.
+        let _ = self
+            .preferred
+            .compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
     /// Tries each node once. Operators see `name` in the server's list of connections.
     pub(crate) async fn connect(&self, name: &str) -> Result<Link> {
-        let first = self.preferred.load(Ordering::Relaxed);
+        let first = self.preferred();
         let mut position = first;
         loop {
             let error = match self.connect_to(&self.nodes[position], name).await {
-                Ok(link) => return Ok(link),
+                Ok(connection) => {
+                    return Ok(Link {
+                        connection,
+                        node: position,
+                    });
+                }
                 Err(error) => error,
             };
             position = (position + 1) % self.nodes.len();
@@ -81,7 +103,7 @@ impl Endpoint {
         }
     }
 
-    async fn connect_to(&self, node: &AMQPUri, name: &str) -> Result<Link> {
+    async fn connect_to(&self, node: &AMQPUri, name: &str) -> Result<Connection> {
         let action = format!("connect to {}:{}", node.authority.host, node.authority.port);
         if self.tls.is_some() && node.scheme != AMQPScheme::AMQPS {
             let text = format!("cannot {action} with TLS; begin the URL with amqps://");
@@ -94,7 +116,7 @@ impl Endpoint {
             Connection::connect_uri_with_config(node.clone(), properties, tls, runtime).await
         };
         match timeout(CONNECT, connect).await {
-            Ok(connected) => connected.map(Link).map_err(|error| cannot(&action, error)),
+            Ok(connected) => connected.map_err(|error| cannot(&action, error)),
             Err(_elapsed) => Err(unavailable(format!("cannot {action}; RabbitMQ does not answer"))),
         }
     }
@@ -124,21 +146,25 @@ fn parse(url: &str) -> Result<AMQPUri> {
 
 /// A connection that closes when it is dropped. The client would keep it open for its channels and consumers.
 #[derive(Debug)]
-pub(crate) struct Link(Connection);
+pub(crate) struct Link {
+    connection: Connection,
+    /// The position of its node in the endpoint.
+    pub(crate) node: usize,
+}
 
 impl Link {
     pub(crate) const fn connection(&self) -> &Connection {
-        &self.0
+        &self.connection
     }
 
     pub(crate) async fn channel(&self) -> Result<Channel> {
-        let channel = self.0.create_channel().await;
+        let channel = self.connection.create_channel().await;
         channel.map_err(|error| cannot("open a channel", error))
     }
 
     /// Waits until the connection has ended, in whatever way.
     pub(crate) async fn close(&self) {
-        let _ = self.0.close(REPLY_SUCCESS, "OK".into()).await;
+        let _ = self.connection.close(REPLY_SUCCESS, "OK".into()).await;
     }
 }
 

@@ -1,9 +1,11 @@
 //! Converts deliveries.
 
+use std::fmt::Write;
 use std::sync::LazyLock;
 
 use inbox_consumer::{Fetched, IdSource};
 use inbox_core::{Error, ErrorKind};
+use lapin::types::DeliveryTag;
 
 use crate::deliveries::Receipt;
 use crate::properties::{MESSAGE_ID_HEADER, delivery_count, to_headers};
@@ -13,11 +15,12 @@ use crate::queue::Kind;
 pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Option<&IdSource>) -> Fetched<Receipt> {
     static PROPERTY: LazyLock<IdSource> = LazyLock::new(|| IdSource::header(MESSAGE_ID_HEADER));
 
+    // The receipt keeps the original, because a nack repeats it from memory.
     let mut message = IdSource::unidentified(receipt.delivery.data.clone());
     message.subject = receipt.delivery.routing_key.as_str().into();
     message.headers = to_headers(&receipt.delivery.properties);
     // A message without an id gets one from its origin. A hash of the content would drop the second of two equal ones.
-    message.origin = format!("{subscription}/{}", receipt.tag());
+    message.origin = origin(subscription, receipt.tag());
     let mut fetched = ids.unwrap_or(&PROPERTY).identify(message, receipt);
 
     let delivery = &fetched.receipt.delivery;
@@ -37,4 +40,13 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     }
     fetched.deliveries = fetched.deliveries.saturating_add(fetched.receipt.nacks);
     fetched
+}
+
+/// Allocates once, whereas `format!` would grow the text.
+fn origin(subscription: &str, tag: DeliveryTag) -> String {
+    const MAX_DIGITS: usize = 20;
+    let mut origin = String::with_capacity(subscription.len() + 1 + MAX_DIGITS);
+    origin.extend([subscription, "/"]);
+    let _ = write!(origin, "{tag}");
+    origin
 }

@@ -18,6 +18,8 @@ const DELIVERY_LIMIT: i32 = 1_000_000;
 pub struct Queue {
     pub(crate) name: String,
     pub(crate) kind: Kind,
+    /// Whether someone else declares it.
+    pub(crate) is_existing: bool,
     arguments: BTreeMap<String, AMQPValue>,
     /// Pairs of an exchange and a routing key.
     bindings: Vec<(String, String)>,
@@ -48,13 +50,26 @@ impl Queue {
     /// **Its settings cannot be checked**, so the consumer logs a warning. Make sure that it is durable, and that a
     /// quorum queue has a delivery limit of 1,000,000.
     pub fn existing(name: impl Into<String>) -> Self {
-        Self::new(name.into(), Kind::Unknown)
+        Self {
+            is_existing: true,
+            ..Self::new(name.into(), Kind::Unknown)
+        }
+    }
+
+    /// Like [`existing`](Self::existing), for a quorum queue. The consumer trusts its count of deliveries, so the store
+    /// does not take over all prefetched messages after a restart.
+    pub fn existing_quorum(name: impl Into<String>) -> Self {
+        Self {
+            kind: Kind::Quorum,
+            ..Self::existing(name)
+        }
     }
 
     const fn new(name: String, kind: Kind) -> Self {
         Self {
             name,
             kind,
+            is_existing: false,
             arguments: BTreeMap::new(),
             bindings: Vec::new(),
         }
@@ -85,19 +100,26 @@ impl Queue {
     /// - [`ErrorKind::Denied`] if the password is wrong or a permission is missing.
     /// - [`ErrorKind::Unavailable`] if the server does not answer.
     pub async fn declare(&self, endpoint: &Endpoint) -> Result<u32> {
-        let link = endpoint.connect("inbox setup").await?;
-        within_time(async {
-            let state = self.declare_on(&link.channel().await?).await?;
-            link.close().await;
-            Ok(state.message_count())
-        })
-        .await
+        let mut nodes_left = endpoint.node_count();
+        loop {
+            let link = endpoint.connect("inbox setup").await?;
+            nodes_left -= 1;
+            let declared = within_time(async {
+                let state = self.declare_on(&link.channel().await?).await?;
+                link.close().await;
+                Ok(state.message_count())
+            });
+            match declared.await {
+                Err(error) if error.is_retryable() && nodes_left > 0 => endpoint.pass_over(link.node),
+                result => return result,
+            }
+        }
     }
 
     pub(crate) async fn declare_on(&self, channel: &Channel) -> Result<lapin::Queue> {
         let name = self.short_name()?;
         let options = QueueDeclareOptions {
-            passive: self.kind == Kind::Unknown,
+            passive: self.is_existing,
             durable: true,
             ..QueueDeclareOptions::default()
         };
@@ -146,7 +168,7 @@ impl Queue {
             Kind::Unknown => {}
         }
         for (name, value) in &self.arguments {
-            if self.kind == Kind::Unknown || all.contains_key(name) {
+            if self.is_existing || all.contains_key(name) {
                 return Err(self.invalid(&format!("remove the argument {name}, which cannot be changed")));
             }
             all.insert(short("the name of an argument", name)?, value.clone());

@@ -1,22 +1,23 @@
 //! The two states of a consumer's connection: [`Standby`] and [`Subscription`].
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use futures_util::{FutureExt, StreamExt};
 use inbox_consumer::{FetchLimit, Fetched, IdSource};
 use inbox_core::Result;
-use lapin::Channel;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::protocol::constants::REPLY_SUCCESS;
 use lapin::types::FieldTable;
+use lapin::{Channel, ChannelStatus};
 use tokio::time::{sleep, timeout};
 
 use crate::deliveries::{Deliveries, Receipt};
 use crate::endpoint::{Endpoint, Link};
 use crate::error::{cannot, interrupted, unavailable};
 use crate::message::convert;
+use crate::order::Overtaking;
 use crate::queue::{Kind, Queue};
 
 /// How long a fetch waits for its first message.
@@ -25,6 +26,9 @@ const WAIT: Duration = Duration::from_millis(100);
 /// The server pushes messages one by one. While more keep coming, a fetch pauses this often, so that batches fill up.
 const PAUSES: usize = 5;
 const PAUSE: Duration = Duration::from_millis(1);
+
+/// How often to look whether the server has closed the channel.
+const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
 /// A connection that has declared the queue, and gets no messages yet.
 #[derive(Debug)]
@@ -41,7 +45,7 @@ impl Standby {
         Ok(Self { link, channel })
     }
 
-    pub(crate) async fn subscribe(self, queue: &Queue, prefetch: u16) -> Result<Subscription> {
+    pub(crate) async fn subscribe(self, queue: &Queue, prefetch: u16, is_ordered: bool) -> Result<Subscription> {
         let failed = |error| cannot(&format!("subscribe to the queue {}", queue.name), error);
         // Quorum queues refuse a global limit.
         let limit = self.channel.basic_qos(prefetch, BasicQosOptions { global: false });
@@ -54,28 +58,47 @@ impl Standby {
         );
         let stream = consume.await.map_err(failed)?;
         let random = RandomState::new().hash_one(SystemTime::now());
+        let link = Arc::new(self.link);
+        if is_ordered {
+            tokio::spawn(close_with_channel(Arc::downgrade(&link), self.channel.status().clone()));
+        }
         Ok(Subscription {
             deliveries: Deliveries::new(self.channel.clone()),
-            link: self.link,
+            link,
             channel: self.channel,
             stream,
             name: format!("{}/{random:016x}", queue.name),
             kind: queue.kind,
+            overtaking: is_ordered.then(|| Overtaking::new(queue.kind)),
             ready: Vec::new(),
         })
+    }
+}
+
+/// Frees the lock of an ordered consumer that has lost its channel. Without its database, it makes no fetch that would.
+async fn close_with_channel(link: Weak<Link>, channel: ChannelStatus) {
+    while channel.connected() && link.strong_count() > 0 {
+        sleep(WATCH_PAUSE).await;
+    }
+    // Lets the server's reason reach the stream first.
+    sleep(WATCH_PAUSE).await;
+    if let Some(link) = link.upgrade() {
+        link.close().await;
     }
 }
 
 /// A connection that gets messages. When it is dropped, the server takes back all that are not acknowledged.
 #[derive(Debug)]
 pub(crate) struct Subscription {
-    link: Link,
+    link: Arc<Link>,
     channel: Channel,
     stream: lapin::Consumer,
     deliveries: Arc<Deliveries>,
     /// Unique among all subscriptions, because each counts its delivery tags from 1.
     name: String,
     kind: Kind,
+    /// Only for an ordered consumer.
+    overtaking: Option<Overtaking>,
     /// Messages that no fetch has returned yet.
     ready: Vec<Fetched<Receipt>>,
 }
@@ -83,6 +106,11 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// Drop the subscription after an error. Cancel safe.
     pub(crate) async fn fetch(&mut self, limit: FetchLimit, ids: Option<&IdSource>) -> Result<Vec<Fetched<Receipt>>> {
+        while self.ready.len() < limit.messages
+            && let Some(receipt) = self.deliveries.take_due()
+        {
+            self.ready.push(convert(receipt, &self.name, self.kind, ids));
+        }
         if self.ready.is_empty() {
             timeout(WAIT, self.receive(ids)).await.unwrap_or(Ok(()))?;
         }
@@ -111,6 +139,8 @@ impl Subscription {
             bytes <= limit.bytes
         });
         let count = fitting.count().max(1).min(limit.messages).min(self.ready.len());
+        self.deliveries
+            .open(self.ready[..count].iter().map(|fetched| &fetched.receipt));
         self.ready.drain(..count).collect()
     }
 
@@ -125,17 +155,17 @@ impl Subscription {
     }
 
     async fn receive(&mut self, ids: Option<&IdSource>) -> Result<()> {
-        let receipt = self.next_receipt().await?;
-        self.ready.push(convert(receipt, &self.name, self.kind, ids));
-        Ok(())
-    }
-
-    async fn next_receipt(&mut self) -> Result<Receipt> {
-        if let Some(receipt) = self.deliveries.take_due() {
-            return Ok(receipt);
-        }
         match self.stream.next().await {
-            Some(Ok(delivery)) => Ok(self.deliveries.open(delivery)),
+            Some(Ok(delivery)) => {
+                let was_overtaken = self
+                    .overtaking
+                    .as_mut()
+                    .is_some_and(|order| order.was_overtaken(&delivery));
+                let mut fetched = convert(self.deliveries.receipt(delivery), &self.name, self.kind, ids);
+                fetched.is_out_of_order = was_overtaken;
+                self.ready.push(fetched);
+                Ok(())
+            }
             Some(Err(error)) => Err(interrupted(self.stream.queue().as_str(), error)),
             None => Err(unavailable(format!(
                 "RabbitMQ has cancelled the subscription to the queue {}; check whether the queue was deleted",

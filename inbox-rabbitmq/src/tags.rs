@@ -26,9 +26,14 @@ impl Tags {
 
     /// Ignores tags that are not open, because a second ack would close the channel. Returns the highest of the others.
     pub(crate) fn finish(&mut self, tags: impl IntoIterator<Item = DeliveryTag>) -> Option<DeliveryTag> {
-        let tags: Vec<_> = tags.into_iter().filter(|tag| self.open.remove(tag)).collect();
-        self.finished.extend(&tags);
-        tags.into_iter().max()
+        let mut tags: Vec<_> = tags.into_iter().filter(|tag| self.open.remove(tag)).collect();
+        let last = *tags.iter().max()?;
+        if self.open.first().is_none_or(|first| last < *first) {
+            // Its ack covers the others.
+            tags.retain(|tag| *tag == last);
+        }
+        self.finished.extend(tags);
+        Some(last)
     }
 
     /// Returns whether a tag is finished, and has no ack yet.

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use inbox_consumer::Publisher;
 use inbox_core::{ErrorKind, Message, Result};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use self::sender::Sender;
 use crate::endpoint::Endpoint;
@@ -53,7 +53,7 @@ impl RabbitMqPublisher {
 
     async fn sender(&self) -> Result<Arc<Sender>> {
         let mut current = self.sender.lock().await;
-        if let Some(sender) = current.as_ref().filter(|sender| sender.is_connected()) {
+        if let Some(sender) = current.as_ref().filter(|sender| sender.is_usable()) {
             return Ok(Arc::clone(sender));
         }
         let connected = Sender::connect(&self.endpoint, &self.exchange).await;
@@ -67,9 +67,15 @@ impl RabbitMqPublisher {
 
     /// Appends results in the order of the messages. An error applies to all messages that have no result yet.
     async fn publish_into(&self, results: &mut Vec<Result<()>>, messages: &[&Message]) -> Result<()> {
+        let deadline = Instant::now() + TIME_LIMIT;
         let mut size = messages.len();
         while let rest @ [_, ..] = &messages[results.len()..] {
-            match self.sender().await?.send(&rest[..size]).await {
+            let sender = timeout_at(deadline, self.sender()).await.map_err(|_| silent())??;
+            let Ok(sent) = timeout_at(deadline, sender.send(&rest[..size])).await else {
+                sender.timed_out(&self.endpoint);
+                return Err(silent());
+            };
+            match sent {
                 Ok(confirmed) => results.extend(confirmed),
                 Err(error) if !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Denied) => {
                     return Err(error);
@@ -87,8 +93,7 @@ impl RabbitMqPublisher {
 impl Publisher for RabbitMqPublisher {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
         let mut results = Vec::with_capacity(messages.len());
-        let ended = timeout(TIME_LIMIT, self.publish_into(&mut results, messages)).await;
-        if let Err(error) = ended.unwrap_or_else(|_| Err(silent())) {
+        if let Err(error) = self.publish_into(&mut results, messages).await {
             results.resize(messages.len(), Err(error));
         }
         results

@@ -1,6 +1,7 @@
 //! [`Sender`]: publishes batches on one connection, and reads the confirmations.
 
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
 use inbox_core::{Error, ErrorKind, Message, Result};
@@ -25,6 +26,7 @@ pub(super) struct Sender {
     exchange: ShortString,
     /// Channels without unconfirmed messages. Each batch has one to itself, so it sees only its own returns and errors.
     idle: Mutex<Vec<Channel>>,
+    is_abandoned: AtomicBool,
 }
 
 /// The routing key and the id, by which a returned message is recognized.
@@ -46,11 +48,20 @@ impl Sender {
             exchange: short("the exchange", exchange)?,
             link: endpoint.connect("inbox publisher").await?,
             idle: Mutex::default(),
+            is_abandoned: AtomicBool::new(false),
         })
     }
 
-    pub(super) fn is_connected(&self) -> bool {
-        self.link.connection().status().connected()
+    pub(super) fn is_usable(&self) -> bool {
+        self.link.connection().status().connected() && !self.is_abandoned.load(Ordering::Relaxed)
+    }
+
+    /// Makes the next batch connect to the next node, unless there is an alarm, which blocks the whole cluster.
+    pub(super) fn timed_out(&self, endpoint: &Endpoint) {
+        if !self.link.connection().status().blocked() {
+            endpoint.pass_over(self.link.node);
+            self.is_abandoned.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Returns one result per message. Fails as a whole if a confirmation is missing, because that one might have

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use inbox_consumer::{Broker, Publisher};
 use inbox_core::ErrorKind;
-use inbox_rabbitmq::{Endpoint, Queue, RabbitMq};
+use inbox_rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
 use inbox_test_servers as servers;
 
 use crate::server::SERVER;
@@ -32,6 +32,28 @@ async fn next_node_is_used_if_one_fails() {
 }
 
 #[tokio::test]
+async fn next_node_is_used_if_one_connects_and_then_sends_only_heartbeats() {
+    const CHANNEL_IS_OPEN: [u8; 16] = [1, 0, 1, 0, 0, 0, 8, 0, 20, 0, 11, 0, 0, 0, 0, 0xCE];
+    const HEARTBEAT: [u8; 8] = [8, 0, 0, 0, 0, 0, 0, 0xCE];
+    let orders = Orders::new(Queue::classic).await;
+    // Not clones, which would learn from each other.
+    let nodes = || endpoint(orders.proxy.port()).or(&SERVER.url()).unwrap();
+    let broker = RabbitMq::connect(nodes(), orders.queue.clone()).await.unwrap();
+    let (publisher, messages) = (RabbitMqPublisher::new(nodes()), [orders.message(0)]);
+    orders
+        .proxy
+        .replace_in_answers(CHANNEL_IS_OPEN.into(), HEARTBEAT.repeat(2));
+    let (started, results, fetched) = tokio::join!(
+        retry(async || RabbitMq::connect(nodes(), orders.queue.clone()).await),
+        publish(&publisher, &messages),
+        fetch(&broker, 1),
+    );
+    started.unwrap();
+    assert!(matches!(results[..], [Ok(())]));
+    assert_eq!(numbers(&fetched), [0]);
+}
+
+#[tokio::test]
 async fn heartbeats_end_a_silent_connection() {
     let orders = Orders::new(Queue::classic).await;
     orders.send_numbers(0..1).await;
@@ -50,12 +72,22 @@ async fn heartbeats_end_a_silent_connection() {
     assert_eq!(numbers(&fetch(&broker, 1).await), [0]);
 }
 
+async fn standby_takes_over_from_a_consumer_that_fetches_no_more(orders: Orders) {
+    orders.send_numbers(0..1).await;
+    let brokers = [orders.broker().await, orders.broker().await];
+    for broker in &brokers {
+        broker.keep_order();
+        assert_eq!(numbers(&fetch(broker, 1).await), [0]);
+    }
+}
+
 /// One test for both, because it needs a server of its own.
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_return_after_the_consumer_timeout_and_after_a_crash_of_the_server() {
     let mut server = servers::RabbitMq::start_with("consumer_timeout = 1000");
     let mut clients = Vec::new();
     for kind in KINDS {
+        standby_takes_over_from_a_consumer_that_fetches_no_more(Orders::on(&server, kind).await).await;
         let orders = Orders::on(&server, kind).await;
         let (broker, publisher) = (orders.broker().await, orders.publisher());
         publish(&publisher, &[orders.message(0)]).await.remove(0).unwrap();

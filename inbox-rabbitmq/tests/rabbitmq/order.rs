@@ -6,9 +6,10 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use inbox_consumer::{Broker, Consumer};
 use inbox_core::{BoxError, Inbox, MemoryInbox};
+use inbox_rabbitmq::{Queue, RabbitMq};
 use tokio::time::{sleep, timeout};
 
-use crate::support::{KINDS, Orders, PATIENCE, eventually, fetch, number, numbers};
+use crate::support::{KINDS, Orders, PATIENCE, ack, eventually, fetch, number, numbers};
 
 #[tokio::test]
 async fn one_of_several_simultaneous_consumers_gets_everything_and_the_next_takes_over() {
@@ -49,7 +50,7 @@ async fn keys_stay_in_order_while_three_consumers_lose_their_connections() {
         orders.send_numbers(0..MESSAGES).await;
         let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap();
         let calls = AtomicU32::new(0);
-        let consume = async |broker: inbox_rabbitmq::RabbitMq| {
+        let consume = async |broker: RabbitMq| {
             let seen = inbox.clone();
             let done = async move {
                 while seen.store().state(Vec::len) < MESSAGES as usize {
@@ -81,4 +82,55 @@ async fn keys_stay_in_order_while_three_consumers_lose_their_connections() {
         }
         assert_eq!(lists[0], lists[1]);
     }
+}
+
+#[tokio::test]
+async fn default_prefetch_keeps_the_order_whatever_the_size_of_the_first_fetch() {
+    let orders = Orders::new(Queue::quorum).await;
+    orders.send_numbers(0..110).await;
+    for size in [110, 1] {
+        let broker = orders.broker().await;
+        broker.keep_order();
+        fetch(&broker, size).await;
+    }
+    assert_eq!(orders.rest().await, (0..110).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn messages_that_are_overtaken_after_a_lower_prefetch_are_reported() {
+    let kept = [(0, false), (1, false), (2, false), (3, false), (4, false)];
+    let overtaken = [(2, false), (3, false), (0, true), (1, true), (4, false)];
+    for (kind, expected) in KINDS.into_iter().zip([kept, overtaken]) {
+        for description in [kind, Queue::existing] {
+            let orders = Orders::new(kind).await;
+            orders.send_numbers(0..5).await;
+            for prefetch in [4, 2] {
+                let broker = orders.broker().await.prefetch(prefetch);
+                broker.keep_order();
+                let fetched = fetch(&broker, prefetch.into()).await;
+                assert!(fetched.iter().all(|fetched| !fetched.is_out_of_order));
+            }
+            let broker = RabbitMq::connect(orders.endpoint.clone(), description(orders.name.clone())).await;
+            let broker = broker.unwrap().prefetch(2);
+            broker.keep_order();
+            let mut seen = Vec::new();
+            for _ in expected {
+                let fetched = fetch(&broker, 1).await.remove(0);
+                seen.push((number(&fetched.message), fetched.is_out_of_order));
+                ack(&broker, &fetched).await.unwrap();
+            }
+            assert_eq!(seen, expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn redelivery_is_not_reported_without_ordering_keys() {
+    let orders = Orders::new(Queue::quorum).await;
+    orders.send_numbers(0..2).await;
+    let (leaving, staying) = (orders.broker().await.prefetch(1), orders.broker().await);
+    fetch(&leaving, 1).await;
+    assert_eq!(numbers(&fetch(&staying, 1).await), [1]);
+    drop(leaving);
+    assert!(!fetch(&staying, 1).await[0].is_out_of_order);
 }

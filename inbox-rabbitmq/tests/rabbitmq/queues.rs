@@ -32,6 +32,22 @@ async fn quorum_queue_with_the_default_delivery_limit_is_refused() {
 }
 
 #[tokio::test]
+async fn clean_restart_makes_no_suspects_on_an_existing_quorum_queue() {
+    let mut orders = Orders::new(Queue::classic).await;
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+    orders.name = declare_by_hand(&orders, arguments).await;
+    orders.queue = Queue::existing_quorum(&orders.name);
+    orders.send_numbers(0..1).await;
+    for deliveries in 1..=2 {
+        let broker = orders.broker().await;
+        let fetched = fetch(&broker, 1).await.remove(0);
+        assert_eq!((fetched.deliveries, fetched.is_suspect), (deliveries, false));
+        broker.close().await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn queue_without_arguments_is_classic() {
     let orders = Orders::new(Queue::classic).await;
     let name = declare_by_hand(&orders, FieldTable::default()).await;
