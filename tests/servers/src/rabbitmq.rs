@@ -41,7 +41,7 @@ impl RabbitMq {
     ///
     /// # Panics
     ///
-    /// Panics if RabbitMQ is not installed or does not start within four minutes.
+    /// Panics if RabbitMQ is not installed or does not start within seven minutes.
     pub fn start() -> Self {
         Self::start_with("")
     }
@@ -50,7 +50,7 @@ impl RabbitMq {
     ///
     /// # Panics
     ///
-    /// Panics if RabbitMQ is not installed or does not start within four minutes.
+    /// Panics if RabbitMQ is not installed or does not start within seven minutes.
     pub fn start_with(settings: &str) -> Self {
         Self::start_in(|_| settings.into())
     }
@@ -59,7 +59,7 @@ impl RabbitMq {
     ///
     /// # Panics
     ///
-    /// Panics if RabbitMQ is not installed or does not start within four minutes.
+    /// Panics if RabbitMQ is not installed or does not start within seven minutes.
     pub fn start_in(prepare: impl FnOnce(&Path) -> String) -> Self {
         let (epmd, epmd_port) = start_epmd();
         let (folder, port) = (Folder::new(), free_port());
@@ -90,11 +90,11 @@ impl RabbitMq {
     ///
     /// # Panics
     ///
-    /// Panics if it does not start within four minutes.
+    /// Panics if it does not start within seven minutes.
     pub fn start_again(&mut self) {
         self.shell.send("start");
         // A start takes several seconds of processor time, so a busy machine needs longer than for other servers.
-        let deadline = Instant::now() + Duration::from_secs(240);
+        let deadline = Instant::now() + Duration::from_secs(420);
         while greet(self.port).is_err() {
             let log = self.log();
             let is_starting = Instant::now() < deadline && !log.contains("BOOT FAILED");
