@@ -1,6 +1,6 @@
 //! Converts driver errors to inbox errors, by their [result code](https://www.sqlite.org/rescode.html).
 
-use inbox_core::{Error, ErrorKind, Result};
+use inbox_core::{EarlyEnd, Error, ErrorKind, Result};
 use rusqlite::{Connection, ErrorCode, ffi};
 
 /// Returns the kind of a driver error.
@@ -84,13 +84,20 @@ pub(crate) fn ensure_open(tx: &Connection) -> Result<()> {
 }
 
 /// Creates the error for a transaction that has already ended.
-pub(crate) fn ended() -> Error {
+fn ended() -> Error {
     Error::new(
         ErrorKind::TransactionEnded,
         "the transaction has already ended, because the handler ran COMMIT or ROLLBACK, or because SQLite rolled back \
          after an error that the handler ignored; leave COMMIT and ROLLBACK to the inbox, and return errors from the \
          handler",
     )
+}
+
+/// Creates the error for a transaction of the store that ended early. Its hooks have refused every commit.
+pub(crate) fn rolled_back_early() -> Error {
+    let message = "SQLite has rolled back, and nothing is stored: the handler sent COMMIT or ROLLBACK, or it ignored an \
+                   error; leave both statements to the inbox, and return errors from the handler";
+    Error::new(ErrorKind::TransactionEnded, message).with_early_end(EarlyEnd::RolledBack)
 }
 
 /// Creates the error for a database without the inbox's tables.

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{EarlyEnd, Result, blocking};
+use inbox_core::{Result, blocking};
 use rusqlite::Connection;
 use tokio::sync::OwnedMutexGuard;
 
@@ -109,7 +109,7 @@ impl SqliteTx {
         if self.0.hooks.state() == State::Open && !self.is_autocommit() {
             return Ok(());
         }
-        Err(error::ended().with_early_end(EarlyEnd::RolledBack))
+        Err(error::rolled_back_early())
     }
 
     pub(crate) fn limit_statements(&self, limit: Duration) {

@@ -1,6 +1,8 @@
 //! Messages that are enqueued between the application's own statements.
 
-use inbox_core::{BoxError, EarlyEnd, Enqueued, ErrorKind, Inbox, NewMessage, Outcome};
+use std::time::Duration;
+
+use inbox_core::{BoxError, EarlyEnd, Enqueued, ErrorKind, Inbox, NewMessage, Outcome, Pending};
 
 use super::{id, pool, process, proxy};
 use crate::database::sqlx::{AssertSqlSafe, raw_sql};
@@ -93,4 +95,27 @@ async fn message_that_is_too_large_leaves_no_record() {
     let error = inbox.enqueue(&mut tx, large).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
     assert_eq!(inbox.enqueue(&mut tx, message("a")).await.unwrap(), Enqueued::New);
+}
+
+/// A constraint keeps the store from revoking the expired lease of the later message.
+#[tokio::test]
+async fn take_that_fails_after_its_leases_costs_no_attempt() {
+    let database = Database::new(3).await;
+    let inbox = database.inbox().await;
+    let (mut slow, mut fast) = (
+        database.pool.begin().await.unwrap(),
+        database.pool.begin().await.unwrap(),
+    );
+    inbox.enqueue(&mut slow, message("first")).await.unwrap();
+    inbox.enqueue(&mut fast, message("second")).await.unwrap();
+    fast.commit().await.unwrap();
+    let take = || inbox.store().take(inbox.group(), 1, Duration::ZERO);
+    assert_eq!(take().await.unwrap().len(), 1);
+    slow.commit().await.unwrap();
+    database
+        .run("ALTER TABLE inbox_pending ADD CHECK (token <> 0 OR attempts = 0)")
+        .await;
+    take().await.unwrap_err();
+    let untouched = format!("{PENDING} WHERE state = 'waiting' AND attempts = 0");
+    assert_eq!(database.number(&untouched).await, 1);
 }

@@ -13,6 +13,9 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// An id is enqueued once, for as long as its record is kept. Payloads are not compared.
     ///
+    /// Each shard of Redis is a store of its own, and the message goes to that of `tx`. **Ids and ordering keys hold per
+    /// shard**: if transactions of two shards enqueue the same id, it is processed twice.
+    ///
     /// ```
     /// use inbox_core::{Enqueued, Inbox, MemoryInbox, MessageId, NewMessage, Outcome};
     ///

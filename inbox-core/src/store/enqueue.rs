@@ -69,6 +69,8 @@ impl NewMessage {
     ///
     /// The message runs after those that its transaction has enqueued earlier, and after those that were committed
     /// before it was enqueued. Messages of overlapping transactions run in either order.
+    ///
+    /// With the shards of Redis, all this holds per shard.
     pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
         self.ordering_key = Some(key.into());
         self

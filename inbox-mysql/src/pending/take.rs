@@ -31,7 +31,13 @@ pub(super) async fn take(store: &MySqlInbox, group: &ConsumerGroup, take: Take) 
         if taken.is_empty() {
             return Ok(taken);
         }
-        busy.extend(repeat_after_conflict(|| rivals::give_way(store, group, &taken)).await?);
+        let keys = repeat_after_conflict(|| rivals::give_way(store, group, &taken)).await;
+        if keys.is_err() {
+            // The leases are committed. If they expired, each message would lose an attempt.
+            let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
+            let _ = lease::release(store, group, &leases).await;
+        }
+        busy.extend(keys?);
         taken.retain(|pending| !rivals::is_busy(&busy, pending));
         if !taken.is_empty() {
             return Ok(taken);

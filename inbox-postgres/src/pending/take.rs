@@ -1,6 +1,6 @@
 //! Leases due messages. The module `sql::take` explains how they are found.
 
-use inbox_core::{ConsumerGroup, Lease, PendingMessage, Result, Take, Transactions, duration_to_micros};
+use inbox_core::{ConsumerGroup, Lease, Pending, PendingMessage, Result, Take, Transactions, duration_to_micros};
 
 use super::row::{read, state};
 use crate::backlog::Sweep;
@@ -17,7 +17,13 @@ impl<P: Pool> PostgresInbox<P> {
             if taken.is_empty() {
                 return Ok(taken);
             }
-            busy.extend(self.give_way(group, &taken).await?);
+            let keys = self.give_way(group, &taken).await;
+            if keys.is_err() {
+                // The leases are committed. If they expired, each message would lose an attempt.
+                let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
+                let _ = self.release_batch(group, &leases).await;
+            }
+            busy.extend(keys?);
             taken.retain(|pending| pending.ordering_key.as_ref().is_none_or(|key| !busy.contains(key)));
             if !taken.is_empty() {
                 return Ok(taken);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use inbox_core::{BoxError, EarlyEnd, ErrorKind, Outcome, Transactions};
+use inbox_core::{BoxError, EarlyEnd, ErrorKind, Message, Outcome, PendingMessage, PendingState, Transactions};
 use inbox_sqlite::SqliteInbox;
 use inbox_sqlite::rusqlite::Connection;
 
@@ -83,6 +83,9 @@ async fn handler_that_commits_and_then_fails_is_reported() {
         let error = inbox.process(id("a"), failing).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TransactionEnded, "{sql}");
         assert!(format!("{error:#}").contains("out of stock"), "{error:#}");
+        let mut dead = PendingMessage::new(inbox.group().clone(), Message::new(id("a"), ""), PendingState::Dead);
+        dead.error = error.details();
+        assert!(!dead.may_have_effects(), "{error:#}");
     }
 }
 
