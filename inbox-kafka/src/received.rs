@@ -17,7 +17,7 @@ const OVERHEAD_BYTES: usize = 1024;
 
 /// A message that has no id yet. Cheap to clone.
 ///
-/// It has one allocation, where a [`Message`] has eight or more. That matters, because one thread makes them, another
+/// It has one allocation, where a [`Message`] has five. That matters, because one thread makes them, another
 /// reads them, and a third frees them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Received {

@@ -19,22 +19,43 @@ use crate::{Error, ErrorKind, Result};
 /// # Ok::<_, inbox_core::Error>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Headers(Vec<(String, Vec<u8>)>);
+pub struct Headers {
+    /// Names and values in turn, each after its length. An allocation for each would be most of those of a message.
+    fields: Vec<u8>,
+    len: usize,
+}
+
+/// The bytes that the two lengths of a header take.
+const LENGTHS: usize = 2 * size_of::<usize>();
 
 impl Headers {
     /// Creates an empty list of headers.
     pub const fn new() -> Self {
-        Self(Vec::new())
+        Self {
+            fields: Vec::new(),
+            len: 0,
+        }
     }
 
     /// Appends a header.
     pub fn push(&mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) {
-        self.0.push((name.into(), value.into()));
+        if self.is_empty() {
+            // Room for an id and a key.
+            self.fields.reserve(112);
+        }
+        for field in [name.into().as_bytes(), &value.into()] {
+            self.fields.extend_from_slice(&field.len().to_ne_bytes());
+            self.fields.extend_from_slice(field);
+        }
+        self.len += 1;
     }
 
     /// Removes all values of a header. The name is not case-sensitive.
     pub fn remove(&mut self, name: &str) {
-        self.0.retain(|(other, _)| !other.eq_ignore_ascii_case(name));
+        let stays = |(other, _): &(&str, &[u8])| !other.eq_ignore_ascii_case(name);
+        if !self.iter().all(|header| stays(&header)) {
+            *self = self.iter().filter(stays).collect();
+        }
     }
 
     /// Returns the first text value of a header. The name is case-sensitive.
@@ -51,17 +72,29 @@ impl Headers {
 
     /// Returns all headers, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        self.0.iter().map(|(name, value)| (name.as_str(), value.as_slice()))
+        let mut rest = self.fields.as_slice();
+        let mut next_field = move || {
+            let (length, fields) = rest.split_first_chunk()?;
+            let field;
+            (field, rest) = fields.split_at(usize::from_ne_bytes(*length));
+            Some(field)
+        };
+        std::iter::from_fn(move || Some((std::str::from_utf8(next_field()?).ok()?, next_field()?)))
     }
 
     /// Returns the number of headers.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.len
+    }
+
+    /// Returns the number of bytes in the names and values.
+    pub(crate) fn size(&self) -> usize {
+        self.fields.len() - self.len * LENGTHS
     }
 
     /// Returns `true` if there are no headers.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.len == 0
     }
 
     /// Converts the headers to JSON for a store: `[["Nats-Msg-Id","order-17"],...]`. Values that are not text become
@@ -89,7 +122,7 @@ impl Headers {
                 };
                 Some((name, bytes))
             });
-            pairs.collect::<Option<_>>().map(Self)
+            pairs.collect()
         };
         read(json).ok_or_else(|| {
             Error::new(
@@ -103,15 +136,18 @@ impl Headers {
 
 impl<N: Into<String>, V: Into<Vec<u8>>> FromIterator<(N, V)> for Headers {
     fn from_iter<I: IntoIterator<Item = (N, V)>>(pairs: I) -> Self {
-        let pairs = pairs.into_iter().map(|(name, value)| (name.into(), value.into()));
-        Self(pairs.collect())
+        let mut headers = Self::new();
+        for (name, value) in pairs {
+            headers.push(name, value);
+        }
+        headers
     }
 }
 
 /// Omits values, because they may be secret.
 impl fmt::Debug for Headers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.iter().map(|(name, _)| name)).finish()
+        f.debug_list().entries(self.iter().map(|(name, _)| name)).finish()
     }
 }
 
@@ -126,7 +162,9 @@ mod tests {
 
         #[test]
         fn json_round_trip_preserves_headers(pairs: Vec<(String, Vec<u8>)>) {
-            let headers = Headers::from_iter(pairs);
+            let headers = Headers::from_iter(pairs.clone());
+            prop_assert!(headers.iter().eq(pairs.iter().map(|(name, value)| (&name[..], &value[..]))));
+            prop_assert_eq!(headers.size(), pairs.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>());
             prop_assert_eq!(Headers::from_json(&headers.to_json()).unwrap(), headers);
         }
     }

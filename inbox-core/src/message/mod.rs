@@ -82,8 +82,7 @@ impl Message {
 
     /// Returns the number of bytes in the payload and the headers.
     pub fn size(&self) -> usize {
-        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len());
-        self.payload.len() + headers.sum::<usize>()
+        self.payload.len() + self.headers.size()
     }
 
     /// Returns the lease on this message. Only valid if a store returned the message.
