@@ -138,9 +138,9 @@ fn compare_apps(name: &str, runtime: &Runtime, prepare: impl Fn(), ours: &Router
     );
 }
 
-/// Returns the message id for the request's key.
+/// Returns the message id for the request's key. It is a hash, as in the layer, so that both indexes fill alike.
 fn id_of(headers: &HeaderMap) -> MessageId {
-    MessageId::from_bytes(&headers["idempotency-key"]).unwrap()
+    MessageId::from_parts(["POST", "/orders", headers["idempotency-key"].to_str().unwrap()]).unwrap()
 }
 
 /// Returns what must be stored of a response to send it again.

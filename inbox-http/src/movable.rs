@@ -4,6 +4,7 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::FutureExt;
 use inbox_core::{
     Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Inbox, InboxStore, Key, PendingMessage, Result,
     Transactions,
@@ -46,7 +47,13 @@ impl<S: Transactions> Transactions for MovableStore<S> {
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(Self::Tx, bool)> {
-        let (tx, is_new) = self.0.store().begin_with_claim(group, delivery).await?;
+        let mut begin = self.0.store().begin_with_claim(group, delivery);
+        // SQLite yields before each transaction, so that a loop lets other tasks run. A server already yields between
+        // requests, and another yield would start a timer and wake a second thread. So poll once more before waiting.
+        let (tx, is_new) = match (&mut begin).now_or_never() {
+            Some(result) => result?,
+            None => begin.await?,
+        };
         Ok((Some(tx), is_new))
     }
 
