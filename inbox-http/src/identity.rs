@@ -21,8 +21,8 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Returns a response if the caller or the key is missing.
-    pub(crate) fn of(request: &Request<Bytes>, options: &Options) -> Result<Self, Response> {
+    /// Returns a response if the caller or the key is missing. `is_cut` means that this is only the start of the body.
+    pub(crate) fn of(request: &Request<Bytes>, is_cut: bool, options: &Options) -> Result<Self, Response> {
         let caller = match &options.caller {
             Some(caller) => Some(caller(request).ok_or_else(problem::unknown_caller)?),
             None => None,
@@ -32,12 +32,18 @@ impl Identity {
         let id = input::http_id(request.method().as_str(), path, caller.as_deref(), &key);
         let id = id.map_err(|_| problem::invalid_key())?;
 
-        let query = request.uri().query().unwrap_or_default();
+        let query = request
+            .uri()
+            .query()
+            .filter(|_| !options.ignores_query)
+            .unwrap_or_default();
         let canonical_query = Fingerprint::of(content::form(query.as_bytes()));
         let body = Fingerprint::of(request.body());
+        // Of two uploads that differ after the cut, the boundary is the only visible difference.
+        let canonical_body = if is_cut { None } else { content::body(request) };
         // Bytes that merely look like a canonical form must not get its fingerprint.
-        let canonical_body = content::body(request).map_or_else(|| both(body, body), Fingerprint::of);
-        let recorded = if options.compares_events || key::is_of_client(&key, request.headers(), options) {
+        let canonical_body = canonical_body.map_or_else(|| both(body, body), Fingerprint::of);
+        let recorded = if options.compares_events || key::is_of_client(request.headers(), options) {
             both(Fingerprint::of(query), body)
         } else {
             canonical_query // providers can change the body of an event

@@ -23,12 +23,11 @@ pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String
     }
 }
 
-/// Returns whether a client has chosen this key for one request. Otherwise, it is the id of an event.
-pub(crate) fn is_of_client(key: &str, headers: &HeaderMap, options: &Options) -> bool {
-    matches!(options.key, KeySource::Header(_))
-        || headers
-            .iter()
-            .any(|(name, value)| name.as_str().contains("idempotency") && value == key)
+/// Returns whether a client has chosen the key for one request. Otherwise, it is the id of an event.
+///
+/// The value of the header does not matter, because a function may add a tenant to it, or change its case.
+pub(crate) fn is_of_client(headers: &HeaderMap, options: &Options) -> bool {
+    matches!(options.key, KeySource::Header(_)) || headers.keys().any(|name| name.as_str().contains("idempotency"))
 }
 
 /// Returns the value of the header with the key, or a response if it is invalid.

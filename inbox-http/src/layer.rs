@@ -88,7 +88,7 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     ///
     /// A request with the same key and another query gets the status 422. One with **another body gets the first
     /// response**, and the layer logs a warning, because some providers change an event when they send it again. It gets
-    /// the status 422 instead if you call [`compare_bodies`](Self::compare_bodies), or if the key is the value of a
+    /// the status 422 instead if you call [`compare_bodies`](Self::compare_bodies), or if the request has a
     /// header with `idempotency` in its name.
     pub fn key(mut self, key: impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static) -> Self {
         self.options.key = KeySource::Function(Arc::new(key));
@@ -99,6 +99,17 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// [function](Self::key).
     pub fn compare_bodies(mut self) -> Self {
         self.options.compares_events = true;
+        self
+    }
+
+    /// Does not compare the queries of requests with the same key. Use this for a webhook whose provider puts a new time
+    /// or signature into the query of each delivery.
+    ///
+    /// **A request that differs only in its query gets the first response.** So if the query names a shop or an account,
+    /// return that from [`caller`](Self::caller). Requests from before you changed this setting can get the status 422
+    /// if they are repeated.
+    pub fn ignore_query(mut self) -> Self {
+        self.options.ignores_query = true;
         self
     }
 
@@ -178,8 +189,8 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Passes large bodies on instead of refusing them.
     ///
     /// - If a request's body is larger than [`max_request_body`](Self::max_request_body), the layer compares only its
-    ///   beginning with other requests. The layer cannot run the handler again after a conflict between transactions,
-    ///   so the client must repeat the request.
+    ///   beginning with other requests, byte for byte. The layer cannot run the handler again after a conflict between
+    ///   transactions, so the client must repeat the request.
     /// - If a response has more than [1 MiB](Inbox::MAX_ANSWER_BYTES), or is a stream that does not end within a
     ///   second (or a tenth of the [time limit](Self::time_limit), if that is less), the layer
     ///   commits the changes and sends the response, but does not store it. Repeated requests get a response with the

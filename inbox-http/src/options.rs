@@ -17,6 +17,7 @@ const INVITE_A_RETRY: [u16; 16] = [
 ];
 
 #[derive(Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "the settings are independent")]
 pub(crate) struct Options {
     pub(crate) methods: Vec<Method>,
     pub(crate) lease: Option<Duration>,
@@ -24,6 +25,7 @@ pub(crate) struct Options {
     pub(crate) caller: Option<TextOf>,
     pub(crate) requires_key: bool,
     pub(crate) compares_events: bool,
+    pub(crate) ignores_query: bool,
     pub(crate) stores_error: Option<fn(StatusCode) -> bool>,
     pub(crate) wait: Duration,
     pub(crate) time_limit: Duration,
@@ -50,6 +52,7 @@ impl Default for Options {
             caller: None,
             requires_key: true,
             compares_events: false,
+            ignores_query: false,
             stores_error: None,
             wait: Duration::ZERO,
             time_limit: Duration::from_secs(10),

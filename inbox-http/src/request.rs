@@ -37,7 +37,7 @@ impl<H: Handler> Repeatable<H> {
         let start = http::Request::from_parts(parts, start);
         Ok(Self {
             handler,
-            identity: Identity::of(&start, options)?,
+            identity: Identity::of(&start, large.is_some(), options)?,
             start,
             is_large: large.is_some(),
             large: Shared::new(large),

@@ -142,3 +142,41 @@ async fn key_in_another_header_keeps_the_comparison() {
     }
     assert_eq!(changes(&inbox), ["pay 10"; 3]);
 }
+
+#[tokio::test]
+async fn key_that_is_derived_from_an_idempotency_header_keeps_the_comparison() {
+    let key = header("idempotency-key");
+    let app = counting(IdempotencyLayer::new(inbox()).key(move |request| Some(format!("shop/{}", key(request)?))));
+    for (body, status) in [("pay 10", 201), ("pay 9000", 422), ("pay 10", 201)] {
+        assert_eq!(send(&app, request("a", body)).await.status, status, "{body}");
+    }
+}
+
+#[tokio::test]
+async fn signature_in_the_query_can_be_ignored() {
+    let inbox = inbox();
+    let layer = IdempotencyLayer::new(inbox.clone()).key(header("event"));
+    let app = counting(layer.ignore_query().compare_bodies());
+    for (signature, body, status) in [("a", "paid", 201), ("b", "paid", 201), ("c", "refunded", 422)] {
+        let event = Request::post(format!("/orders?signature={signature}")).header("event", "1");
+        assert_eq!(send(&app, event.body(body.into()).unwrap()).await.status, status);
+    }
+    assert_eq!(changes(&inbox), ["paid"]);
+}
+
+#[tokio::test]
+async fn boundary_counts_if_an_upload_is_too_large_to_compare() {
+    let inbox = inbox();
+    let app = counting(
+        IdempotencyLayer::new(inbox.clone())
+            .max_request_body(16)
+            .pass_large_bodies(),
+    );
+    for (boundary, last_row, status) in [("one", 1, 201), ("two", 2, 422), ("one", 1, 201)] {
+        let body = format!("--{boundary}\r\n\r\nthe same first rows\n{last_row}\r\n--{boundary}--\r\n");
+        let format = format!("multipart/form-data; boundary={boundary}");
+        let upload = with_header(request("a", body), "content-type", &format);
+        assert_eq!(send(&app, upload).await.status, status);
+    }
+    assert_eq!(changes(&inbox).len(), 1);
+}

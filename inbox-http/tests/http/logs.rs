@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Extension;
-use axum::http::Method;
+use axum::http::{Method, Request};
 use axum::routing::post;
 use inbox_core::{Error, Inbox, Lease, Pending};
 use inbox_http::{Failure, IdempotencyLayer};
@@ -131,7 +131,8 @@ async fn changed_event_is_logged() {
         IdempotencyLayer::new(inbox()).key(|_| Some("event-1".into())),
         post("received"),
     );
-    send(&app, request("a", "attempt 1")).await;
-    assert!(send(&app, request("a", "attempt 2")).await.is_replayed());
+    let event = |body: &'static str| Request::post("/orders").body(body.into()).unwrap();
+    send(&app, event("attempt 1")).await;
+    assert!(send(&app, event("attempt 2")).await.is_replayed());
     log.assert_contains(&["WARN", "/orders", "compare_bodies"]);
 }
