@@ -64,7 +64,8 @@ impl Correction {
     /// Returns `false` if the message is no longer as it was shown.
     async fn apply<S: Pending>(&self, inbox: &Inbox<S>, message: &PendingMessage) -> Result<bool> {
         let payload = self.bytes()?;
-        input::check_payload(&payload, &message.message.payload)?;
+        // Compared with the original, so that a wrong repair can always be taken back.
+        input::check_payload(&payload, message.original_payload().unwrap_or(&message.message.payload))?;
         Ok(self.shown == revision(message) && patiently(inbox.repair(message, payload)).await?)
     }
 

@@ -6,6 +6,11 @@ const TIMEOUT = 30000;
 
 const idOf = (node) => (node.nodeType === Node.ELEMENT_NODE ? node.getAttribute("id") : null);
 const isSame = (a, b) => a.nodeName === b.nodeName && idOf(a) === idOf(b);
+const orderOf = (list) => [...list.children].map(idOf).join();
+
+// Errors are sorted by their count. Another one must not take the place of the button that is about to be clicked.
+const wouldMoveButton = (node, fresh) =>
+  node.matches("#errors ul") && node.querySelector("button:hover") && orderOf(node) !== orderOf(fresh);
 
 // Changes only what is different, so that focus, selection and scroll position stay.
 function update(node, fresh) {
@@ -14,6 +19,7 @@ function update(node, fresh) {
     node.data = fresh.data;
     return;
   }
+  if (wouldMoveButton(node, fresh)) return;
   for (const { name } of [...node.attributes]) if (!fresh.hasAttribute(name)) node.removeAttribute(name);
   for (const { name, value } of fresh.attributes) if (node.getAttribute(name) !== value) node.setAttribute(name, value);
 

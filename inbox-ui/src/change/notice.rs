@@ -1,11 +1,11 @@
 //! [`Notice`] says what the last button did.
 
-use inbox_core::{Inbox, Pending, PendingChange, PendingState, Result};
+use inbox_core::{Inbox, Pending, PendingChange, PendingState, Result, Selection};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::buttons::{CHANGES, in_state};
-use super::target::Target;
+use super::target::{MAX_IDS, Target};
 use crate::app::App;
 use crate::html::{count, link, number};
 use crate::patience::patiently;
@@ -87,6 +87,7 @@ impl Notice {
                     .filter(|_| change == PendingChange::Discard)
                     .map(|changed| Target {
                         all: true,
+                        messages: ids_for_form(&changed),
                         shown: Some(changed.snapshot()),
                         confirmed: Some(*entry),
                         ..in_state(group, PendingState::Discarded, here)
@@ -118,6 +119,14 @@ impl Notice {
             }
         }
     }
+}
+
+/// Returns the ids, so that another process finds the same messages. If they do not fit, that process has to ask.
+fn ids_for_form(selection: &Selection) -> Vec<String> {
+    if selection.len() > MAX_IDS {
+        return Vec::new();
+    }
+    selection.ids().iter().map(ToString::to_string).collect()
 }
 
 fn result(change: PendingChange, changed: u64) -> String {

@@ -13,7 +13,7 @@ use crate::patience::{in_time, patiently};
 use crate::problem::Problem;
 
 /// The most ids in one form.
-const MAX_IDS: usize = 1_000;
+pub(super) const MAX_IDS: usize = 1_000;
 
 /// The messages to change, as the fields of a form.
 #[derive(Clone, Default)]

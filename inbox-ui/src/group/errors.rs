@@ -1,6 +1,6 @@
 //! The dead letters by error.
 
-use inbox_core::{ErrorCount, ErrorGroups, input};
+use inbox_core::{ErrorCount, ErrorGroups, Fingerprint, input};
 use maud::{Markup, html};
 
 use super::view::View;
@@ -35,7 +35,8 @@ fn row(error: &ErrorCount, view: &View) -> Markup {
         ..view.filter.clone()
     };
     html! {
-        li {
+        // Without an id, an update of the page could give a focused button to another error.
+        li id={ "error-" (Fingerprint::of(&error.pattern)) } {
             div {
                 a.error href=(view.first_page(&filter)) { @if pattern.is_empty() { "No error text" } @else { (pattern) } }
                 p.quiet {

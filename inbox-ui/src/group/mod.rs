@@ -107,6 +107,9 @@ async fn matching_errors<S: Pending>(
             shared
                 .groups
                 .retain(|error| error.pattern == *only || input::printable(&error.pattern) == *only);
+            if shared.groups.is_empty() {
+                shared = app::errors(inbox, filter).await?; // the link may have the pattern of an earlier version
+            }
             Ok(Some(shared))
         }
         _ => app::errors(inbox, filter).await.map(Some),

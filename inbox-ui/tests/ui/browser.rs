@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use fantoccini::actions::{InputSource, MouseActions, PointerAction};
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
 use inbox_consumer::{Consumer, MemoryBroker};
@@ -228,5 +229,43 @@ async fn ticks_and_typed_text_survive_updates_of_the_page() {
     see(&client, "button", "Undo").await.click().await.unwrap();
     see(&client, "p", "Restored 2 messages").await;
     assert_eq!(inbox.count_pending().await.unwrap().dead, 4);
+    client.close().await.unwrap();
+}
+
+async fn point_at(client: &Client, selector: &str) {
+    let movement = PointerAction::MoveToElement {
+        element: field(client, selector).await,
+        duration: None,
+        x: 0.into(),
+        y: 0.into(),
+    };
+    client
+        .perform_actions(MouseActions::new("mouse".into()).then(movement))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn button_keeps_its_error_when_another_error_overtakes_it() {
+    let inbox = billing();
+    park(&inbox, &dead(&inbox, "order-1", "no amount")).await;
+    let browser = tokio::task::spawn_blocking(Browser::start).await.unwrap();
+    let client = open(&browser, inbox.clone()).await;
+    client.set_window_size(1200, 2000).await.unwrap();
+    see(&client, "a", "billing").await.click().await.unwrap();
+    see(&client, "body[@class='has-script']//button", "Retry 1").await;
+    let run = async |script| client.execute(script, Vec::new()).await.unwrap();
+    run("window.chosen = document.querySelector('#errors button')").await;
+    point_at(&client, "#errors button").await;
+    for id in ["order-2", "order-3"] {
+        park(&inbox, &dead(&inbox, id, "no customer")).await;
+    }
+    see(&client, "button", "Retry 3").await;
+    assert_eq!(field(&client, "#errors a").await.text().await.unwrap(), "no amount");
+
+    point_at(&client, "h1").await;
+    return_to_tab(&client).await;
+    see(&client, "section[@id='errors']//li[1]", "no customer").await;
+    assert_eq!(run("return chosen.form.elements.error.value").await, "no amount");
     client.close().await.unwrap();
 }

@@ -159,3 +159,29 @@ async fn slow_change_shows_its_progress_and_continues() {
     };
     tokio::time::timeout(PATIENCE, done).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn undo_works_after_a_restart() {
+    let inbox = billing();
+    die(&inbox, 0..3).await;
+    assert!(inbox.discard(MessageId::new("order-0").unwrap()).await.unwrap());
+    let (router, page) = open(&inbox).await;
+    let question = press(&router, &page, "Discard…", &[]).await;
+    let done = press(&router, &question, "Discard 2 messages", &[]).await;
+    press(&inbox_ui::router(inbox.clone()), &done, "Undo", &[]).await;
+    assert_eq!(dead_waiting_discarded(&inbox).await, [2, 0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pattern_of_an_earlier_version_selects_the_same_messages() {
+    let inbox = billing();
+    for name in ["ann", "joann"] {
+        park(&inbox, &dead(&inbox, name, &format!("{name}@example.com is full"))).await;
+    }
+    let (router, error) = (inbox_ui::router(inbox.clone()), "error=ann%40example.com+is+full");
+    get(&router, &format!("/group?name=billing&{error}"))
+        .await
+        .assert_shows("1 matching message");
+    post(&router, "/retry", &format!("group=billing&{error}")).await;
+    assert_eq!(dead_waiting_discarded(&inbox).await, [1, 1, 0]);
+}

@@ -62,3 +62,13 @@ async fn second_operator_does_not_overwrite_a_correction_unseen() {
         .assert_shows("has changed in the meantime");
     assert_eq!(download(&router, "payload").await, "[1]");
 }
+
+#[tokio::test]
+async fn repair_from_text_to_json_can_be_taken_back() {
+    let (router, _) = open(b"text").await;
+    for typed in ["{}", "text"] {
+        let form = get(&router, "/repair?group=billing&id=order-1").await;
+        submit(&router, &form, typed).await;
+        assert_eq!(download(&router, "payload").await, typed);
+    }
+}

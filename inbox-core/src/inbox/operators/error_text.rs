@@ -44,8 +44,12 @@ impl PendingMessage {
     }
 }
 
+pub(super) fn may_have_address(line: &str) -> bool {
+    line.contains(['@', '/'])
+}
+
 fn without_addresses(line: &str) -> Cow<'_, str> {
-    if !line.contains(['@', '/']) {
+    if !may_have_address(line) {
         return line.into();
     }
     let is_separator = |c: char| c.is_whitespace() || "\"`<>()[]{},;".contains(c);

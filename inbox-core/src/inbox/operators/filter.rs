@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::SystemTime;
 
-use super::error_text::without_ids;
+use super::error_text::{may_have_address, without_ids};
 use crate::input::printable;
 use crate::{PendingMessage, PendingState, stored_ordering_key};
 
@@ -24,7 +24,7 @@ use crate::{PendingMessage, PendingState, stored_ordering_key};
 pub struct PendingFilter {
     /// The message has one of these states. Empty for any state.
     pub states: Vec<PendingState>,
-    /// Its error has exactly this [pattern](PendingMessage::error_pattern).
+    /// Its error has exactly this [pattern](PendingMessage::error_pattern), in which the addresses may be spelled out.
     pub error_group: Option<String>,
     /// Its error contains this text, or has it as its pattern.
     pub error: Option<String>,
@@ -112,7 +112,7 @@ impl PendingFilter {
     /// Checks the conditions that need no payload.
     pub(super) fn matches_summary(&self, pending: &PendingMessage) -> bool {
         let has_key = |key| pending.ordering_key.as_deref().map(stored_ordering_key) == Some(stored_ordering_key(key));
-        let is_in_group = |pattern| printable(&pending.error_pattern()) == printable(pattern);
+        let is_in_group = |group| patterns(pending).any(|pattern| pattern == printable(group));
         let was_discarded = |period: &Range<SystemTime>| {
             pending.state == PendingState::Discarded && pending.available_at.is_some_and(|at| period.contains(&at))
         };
@@ -155,11 +155,16 @@ impl PendingFilter {
 /// Compares printable text, because that is what people copy.
 fn has_error(pending: &PendingMessage, text: &str) -> bool {
     let text = printable(text);
-    let is_same = |pattern: String| printable(&pattern).trim() == text;
-    printable(&pending.error).contains(&text)
-        || is_same(pending.error_pattern())
-        // Scripts may contain the patterns of earlier versions, which kept addresses.
-        || is_same(without_ids(pending.error_line()))
+    printable(&pending.error).contains(&text) || patterns(pending).any(|pattern| pattern.trim() == text)
+}
+
+/// Returns the error's pattern, and that of earlier versions, which kept addresses. Scripts may still contain it.
+fn patterns(pending: &PendingMessage) -> impl Iterator<Item = String> {
+    let line = pending.error_line();
+    let earlier = may_have_address(line).then(|| without_ids(line));
+    std::iter::once(pending.error_pattern())
+        .chain(earlier)
+        .map(|pattern| printable(&pattern))
 }
 
 /// Rewrites JSON without the needless escapes that some producers use, such as `\u00fc` and `\/`.
