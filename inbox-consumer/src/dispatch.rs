@@ -32,6 +32,8 @@ pub(crate) struct Dispatcher<'p, B: Broker, S: Transactions, T> {
     requests: FuturesUnordered<BoxFuture<'p, Result<Answer<B::Receipt>>>>,
     is_fetching: bool,
     taking: Taking,
+    /// The takes that have no answer yet.
+    open_takes: usize,
     polling: Polling,
     /// The shard that the next take asks first.
     next_shard: usize,
@@ -49,7 +51,8 @@ enum Answer<R> {
 enum Taking {
     /// At this time, or earlier if a message is known to be due.
     At(Instant),
-    Now,
+    /// Now, even beside another take, because the last one got all that it asked for.
+    Backlog,
     /// After a suspect has run. If it crashes the process, that would cost other taken messages an attempt.
     AfterSuspect,
 }
@@ -64,6 +67,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             scheduler: Scheduler::new(&parts.options),
             requests: FuturesUnordered::new(),
             is_fetching: false,
+            open_takes: 0,
             taking: Taking::At(Instant::now()),
             polling: Polling::new(parts.options.poll_interval, wakeups),
             next_shard: 0,
@@ -143,18 +147,20 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
     fn take(&mut self, now: Instant) -> Option<Instant> {
         let parts = self.parts;
         let time = match self.taking {
-            Taking::Now => return None,
+            Taking::Backlog if self.open_takes < parts.options.parallel_takes() => Some(parts.due.next(now)),
+            Taking::Backlog => return None,
+            _ if self.open_takes > 0 => return None,
             Taking::At(poll) => Some(parts.due.next(poll)),
             Taking::AfterSuspect => (self.scheduler.held(Source::Store).messages == 0).then_some(now),
         };
         let draining = self.scheduler.draining();
-        let limit = store::limit(parts, &self.scheduler).filter(|_| self.is_active());
+        let limit = store::limit(parts, &self.scheduler, self.open_takes).filter(|_| self.is_active());
         let Some(take) = limit.filter(|_| time.is_some_and(|time| time <= now)) else {
             self.scheduler.resume(draining);
             return limit.and(time);
         };
         parts.due.forget_until(now);
-        self.taking = Taking::Now;
+        self.open_takes += 1;
         let first = self.next_shard;
         self.requests.push(Box::pin(async move {
             Ok(Answer::Taken(store::take(parts, first, take).await?, draining))
@@ -171,12 +177,12 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                 }
             }
             Answer::Taken(Taken { shard, messages }, draining) => {
-                let pause = if messages.is_empty() {
-                    self.polling.pause()
-                } else {
-                    Duration::ZERO
+                self.open_takes -= 1;
+                self.taking = match messages.len() {
+                    0 => Taking::At(Instant::now() + self.polling.pause()),
+                    taken if taken < self.parts.options.take_size() => Taking::At(Instant::now()),
+                    _ => Taking::Backlog,
                 };
-                self.taking = Taking::At(Instant::now() + pause);
                 self.next_shard = shard + 1;
                 for pending in messages {
                     let job = store::job(self.parts, shard, pending);

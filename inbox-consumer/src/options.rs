@@ -97,10 +97,25 @@ impl Options {
         if self.step.is_quick() { self.batch } else { 1 }
     }
 
+    /// Returns the most messages in one request to the store.
+    pub(crate) fn take_size(&self) -> usize {
+        self.batch.max(self.concurrency)
+    }
+
+    /// Returns how many of these requests may be open. Taking is most of a relay's work. Other consumers must see each
+    /// answer first, because it may be a message that has to run alone.
+    pub(crate) fn parallel_takes(&self) -> usize {
+        if self.step == Step::Publish {
+            self.concurrency
+        } else {
+            1
+        }
+    }
+
     /// Returns how many messages from the store may wait for a worker. Another consumer could start a slow step sooner.
     pub(crate) fn store_prefetch(&self) -> usize {
         if self.step.is_quick() {
-            self.batch.max(self.concurrency)
+            self.take_size().saturating_mul(self.parallel_takes())
         } else {
             0
         }

@@ -53,7 +53,7 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         self
     }
 
-    /// Works on up to this many batches at the same time, and holds one more in memory. The default is 2.
+    /// Works on up to this many batches at the same time, and takes as many more in advance. The default is 2.
     pub fn concurrency(mut self, batches: usize) -> Self {
         self.consumer = self.consumer.concurrency(batches);
         self

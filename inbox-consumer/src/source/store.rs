@@ -19,11 +19,16 @@ pub(crate) struct Taken {
 }
 
 /// Returns how much to take now, or `None` if there is no room.
-pub(crate) fn limit<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, scheduler: &Scheduler<T>) -> Option<Take> {
+pub(crate) fn limit<B: Broker, S: Transactions, T>(
+    parts: &Parts<B, S>,
+    scheduler: &Scheduler<T>,
+    open_takes: usize,
+) -> Option<Take> {
     let options = &parts.options;
     let room = scheduler.room(Source::Store);
     let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
-    let limit = room.messages.min(options.batch.max(options.concurrency));
+    let promised = options.take_size().saturating_mul(open_takes);
+    let limit = room.messages.saturating_sub(promised).min(options.take_size());
     let take = Take::new(count(limit), options.lease).per_key(count(options.store_batch()));
     (limit > 0 && room.bytes > 0).then_some(take)
 }

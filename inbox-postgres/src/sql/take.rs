@@ -82,7 +82,7 @@ fn take(pending: &str) -> String {
              EXCEPT SELECT event_id FROM chosen EXCEPT SELECT event_id FROM next_in_line
          ), unblocked AS ({unblock}), blocked AS ({block}), taken AS (
              UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {NEXT_TOKEN},
-                 available_at = clock_timestamp() + $4 * interval '1 microsecond', is_behind = false
+                 available_at = (SELECT clock_timestamp() + $4 * interval '1 microsecond'), is_behind = false
              WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(SELECT event_id FROM chosen)) RETURNING p.*
          )
          SELECT {COLUMNS}, p.headers, p.payload, coalesce((SELECT 'running' FROM interrupted), 'waiting')
