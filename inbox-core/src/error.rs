@@ -118,7 +118,8 @@ impl fmt::Display for ErrorKind {
 pub enum EarlyEnd {
     /// The transaction's claims are undone, for example because a statement failed.
     RolledBack,
-    /// The handler rolled back, so the claims are undone. But the database may have committed what it wrote after that.
+    /// The claims are undone, but effects may be stored: those that a handler wrote after its own rollback, or those beside
+    /// a command that failed in a commit on Redis.
     PartlyRolledBack,
     /// The handler committed. The claims are stored, and so is everything that the handler wrote.
     Committed,
@@ -222,7 +223,7 @@ impl Error {
         self
     }
 
-    /// Returns what is stored of the transaction, if the kind is [`ErrorKind::TransactionEnded`] and the store knows it.
+    /// Returns what is stored of the transaction, if it did not end as a whole and the store knows that.
     pub const fn early_end(&self) -> Option<EarlyEnd> {
         self.early_end
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use inbox_core::{Error, ErrorKind, Key, Result};
+use inbox_core::{EarlyEnd, Error, ErrorKind, Key, Result};
 use redis::{Arg, Cmd, Pipeline, Value as Reply};
 
 use crate::error;
@@ -115,10 +115,12 @@ async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply], failure: Error) -> 
     // This frees the connection, so that the undo needs no new one.
     drop(tx);
     match shared.undo(&keys).await {
-        Ok(()) => failure,
+        Ok(()) => failure.with_early_end(EarlyEnd::PartlyRolledBack),
         Err(error) => {
             let message = format!("{failure}; the inbox could not undo its own changes: {error}");
-            Error::new(error.kind(), message).with_source(failure)
+            Error::new(error.kind(), message)
+                .with_early_end(EarlyEnd::PartlyRolledBack)
+                .with_source(failure)
         }
     }
 }

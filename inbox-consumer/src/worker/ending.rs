@@ -27,6 +27,10 @@ pub(super) async fn diagnose<S: Transactions, T>(
 ) -> Result<Ending> {
     let ending = match abort {
         Abort::Messages => Ending::Stopped,
+        // Effects are stored without their records, so running the handlers again would repeat them.
+        Abort::Store(error) if error.early_end() == Some(EarlyEnd::PartlyRolledBack) => {
+            ended_early(health, inbox, jobs, error).await?
+        }
         Abort::Application(error) | Abort::Store(error) if error.kind() == ErrorKind::Conflict => {
             Ending::Conflict(error)
         }

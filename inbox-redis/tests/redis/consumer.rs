@@ -74,3 +74,25 @@ async fn survives(refuse: &str, accept: &str) {
     assert_eq!([counts.processed, counts.failed, counts.dead], [1, 0, 0], "{refuse}");
     assert_eq!(database.count_effects("a").await, 1);
 }
+
+#[tokio::test]
+async fn commands_beside_a_failed_one_are_not_repeated() {
+    let database = Database::new().await;
+    let run = consumer_of(&database, "a").run(async |tx: &mut RedisTx, _: &Message| {
+        tx.pipe()
+            .incr(database.effect("a"), 1)
+            .lpush(database.effect("a"), "not a list");
+        Ok::<_, BoxError>(())
+    });
+    assert_eq!(run.await.unwrap().dead, 1);
+    assert_eq!(database.count_effects("a").await, 1);
+    assert!(
+        database
+            .inbox
+            .find_pending(id("a"))
+            .await
+            .unwrap()
+            .unwrap()
+            .may_have_effects()
+    );
+}
