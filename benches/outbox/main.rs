@@ -51,8 +51,8 @@ async fn main() {
     if is_wanted("by-hand") {
         compare(
             &setup,
-            7,
-            20_000,
+            5,
+            50_000,
             &[Program::ByHandWithLeases, Program::Relay, Program::ByHandWithBareTable],
         )
         .await;

@@ -1,13 +1,14 @@
 //! Parts of several statements on pending messages. In them, `p` is a pending message, and `$1` is the group.
 
 /// The columns of a message, without its headers and payload. Times are in microseconds since 1970.
+/// `date_part` is faster than `extract`, and exact until the year 2100.
 pub(super) const COLUMNS: &str = "\
 p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
-    (extract(epoch FROM p.published_at) * 1000000)::bigint, (extract(epoch FROM p.created_at) * 1000000)::bigint,
-    (extract(epoch FROM p.available_at) * 1000000)::bigint";
+    (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
+    (date_part('epoch', p.available_at) * 1000000)::bigint";
 
 /// A token that is greater than all earlier tokens of the message, even if its row was deleted in between.
-pub(super) const NEXT_TOKEN: &str = "greatest(p.token + 1, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint)";
+pub(super) const NEXT_TOKEN: &str = "greatest(p.token + 1, (date_part('epoch', clock_timestamp()) * 1000000)::bigint)";
 
 /// Compares the group of a message that is looked up by its id. `IS TRUE` keeps the planner from using an index for
 /// this condition: with statistics from before a backlog, it would expect a tiny group, and read all of it.
