@@ -21,7 +21,7 @@ use self::by_hand::Records;
 use self::consumers::Slow;
 use self::setup::Setup;
 
-const ROUNDS: usize = 7;
+const ROUNDS: usize = 9;
 
 #[derive(Debug, Clone, Copy)]
 enum Program {

@@ -29,6 +29,7 @@ groups:
           description: >-
             Messages fail faster than their retries succeed. First, look for the most frequent error in the
             consumer's warnings "the message failed". Usually, a service or a table that the handler needs is missing.
+            For an outbox, check its relay and the broker. Messages that were enqueued with a delay also count.
 
       - alert: InboxNothingSucceeds
         # A single bad message fails ten times at most, and must not wake anybody.

@@ -88,7 +88,7 @@ impl<S: Transactions> Outbox<S> {
         NewMessage::from(message).subject(subject)
     }
 
-    /// Stores a message in `tx`, which is a handler's transaction or one that you began with your database driver.
+    /// Stores a message in `tx`, which is a transaction of the store, or of your driver for PostgreSQL or MySQL.
     /// An id is sent once, for as long as its record is [kept](Relay::retention).
     ///
     /// The [ordering key](NewMessage::ordering_key()) is also published as the message's [key](Message::key). With the

@@ -11,6 +11,8 @@ impl<S: InboxStore> Inbox<S> {
     /// `tx` is a handler's transaction, or one that you began with your database driver. To enqueue for another group,
     /// call this method on [`for_group`](Self::for_group).
     ///
+    /// SQLite's driver is synchronous, so enqueue in your own SQLite transactions with `SqliteTable` instead.
+    ///
     /// An id is enqueued once, for as long as its record is kept. Payloads are not compared.
     ///
     /// Each shard of Redis is a store of its own, and the message goes to that of `tx`. **Ids and ordering keys hold per
