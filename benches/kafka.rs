@@ -63,7 +63,8 @@ impl Topics {
 impl Bench for Topics {
     type Broker = Kafka;
 
-    const MESSAGES: u32 = 100_000;
+    // Many, so that joining the group does not count.
+    const MESSAGES: u32 = 300_000;
     const BACKLOGS: [u32; 2] = [100_000, 1_000_000];
 
     async fn connect(address: &str) -> Self {
