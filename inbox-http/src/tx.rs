@@ -8,7 +8,7 @@ use axum::extract::FromRequestParts;
 use axum::http::Extensions;
 use axum::http::request::Parts;
 use axum::response::Response;
-use inbox_core::InboxStore;
+use inbox_core::{InboxStore, Result};
 
 use crate::on_demand::Demand;
 use crate::problem;

@@ -19,35 +19,27 @@ use crate::{Error, ErrorKind, Result};
 /// # Ok::<_, inbox_core::Error>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Headers {
+pub struct Headers(
     /// Names and values in turn, each after its length. An allocation for each would be most of those of a message.
-    fields: Vec<u8>,
-    len: usize,
-}
-
-/// The bytes that the two lengths of a header take.
-const LENGTHS: usize = 2 * size_of::<usize>();
+    Vec<u8>,
+);
 
 impl Headers {
     /// Creates an empty list of headers.
     pub const fn new() -> Self {
-        Self {
-            fields: Vec::new(),
-            len: 0,
-        }
+        Self(Vec::new())
     }
 
     /// Appends a header.
     pub fn push(&mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) {
         if self.is_empty() {
             // Room for an id and a key.
-            self.fields.reserve(112);
+            self.0.reserve(112);
         }
         for field in [name.into().as_bytes(), &value.into()] {
-            self.fields.extend_from_slice(&field.len().to_ne_bytes());
-            self.fields.extend_from_slice(field);
+            self.0.extend_from_slice(&field.len().to_ne_bytes());
+            self.0.extend_from_slice(field);
         }
-        self.len += 1;
     }
 
     /// Removes all values of a header. The name is not case-sensitive.
@@ -72,29 +64,33 @@ impl Headers {
 
     /// Returns all headers, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        let mut rest = self.fields.as_slice();
-        let mut next_field = move || {
+        let mut fields = self.fields();
+        std::iter::from_fn(move || Some((std::str::from_utf8(fields.next()?).ok()?, fields.next()?)))
+    }
+
+    fn fields(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = self.0.as_slice();
+        std::iter::from_fn(move || {
             let (length, fields) = rest.split_first_chunk()?;
             let field;
             (field, rest) = fields.split_at(usize::from_ne_bytes(*length));
             Some(field)
-        };
-        std::iter::from_fn(move || Some((std::str::from_utf8(next_field()?).ok()?, next_field()?)))
+        })
     }
 
     /// Returns the number of headers.
     pub fn len(&self) -> usize {
-        self.len
+        self.fields().count() / 2
     }
 
     /// Returns the number of bytes in the names and values.
     pub(crate) fn size(&self) -> usize {
-        self.fields.len() - self.len * LENGTHS
+        self.fields().map(<[u8]>::len).sum()
     }
 
     /// Returns `true` if there are no headers.
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.0.is_empty()
     }
 
     /// Converts the headers to JSON for a store: `[["Nats-Msg-Id","order-17"],...]`. Values that are not text become
