@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::sync::LazyLock;
 
 use inbox_consumer::{Fetched, IdSource};
-use inbox_core::{Error, ErrorKind};
+use inbox_core::{Error, ErrorKind, PendingMessage};
 use lapin::types::DeliveryTag;
 
 use crate::deliveries::Receipt;
@@ -34,7 +34,11 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
         fetched.deliveries = earlier.unwrap_or(1).saturating_add(1);
         fetched.is_suspect = earlier.is_none();
         fetched.invalid = fetched.invalid.map(|cause| {
-            let text = "this redelivery may be a copy of another dead letter, so compare them before you retry it";
+            // With this advice, the command and the page hold it back. Retrying both would repeat the effect.
+            let text = format!(
+                "this redelivery may be a copy of another dead letter; {}",
+                PendingMessage::CHECK_EFFECTS
+            );
             Error::new(cause.kind(), text).with_source(cause)
         });
     }

@@ -24,7 +24,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     let (one, id) = (cx.consumer("repair").await?, cx.new_id());
     cx.case(
         format!("message {id}, which dies, is repaired, and is processed"),
-        "the token is not compared, or the message is parked anew",
+        "the token is not compared, or the message is parked again",
     );
     let queue = [id, cx.new_id()].map(|id| {
         let mut pending = one.message(id, Waiting);

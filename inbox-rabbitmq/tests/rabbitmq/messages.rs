@@ -127,6 +127,7 @@ async fn redelivery_without_an_id_says_that_it_may_be_a_copy() {
     fetch(&orders.broker().await, 1).await;
     let error = fetch(&orders.broker().await, 1).await.remove(0).invalid.unwrap();
     assert_says(&error, "may be a copy");
+    assert_says(&error, inbox_core::PendingMessage::CHECK_EFFECTS);
     assert_says(&error, "no property message_id");
 }
 
