@@ -7,13 +7,15 @@ use std::time::Duration;
 use async_nats::connection::State;
 use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::jetstream::context::{GetStreamByNameErrorKind, PublishError, PublishErrorKind};
+use async_nats::jetstream::message::StreamMessage;
 use async_nats::jetstream::publish::PublishAck;
+use async_nats::jetstream::stream::RawMessageErrorKind;
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use inbox_consumer::Publisher;
-use inbox_core::{Error, ErrorKind, Message, Result};
+use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 use tokio::time::{sleep, timeout};
 
 /// The server closes the connection if a line of the protocol exceeds 4,096 bytes.
@@ -94,18 +96,31 @@ impl JetStreamPublisher {
                 "the cluster knows the id of the message, but has not stored it yet".into(),
             ));
         }
-        let first = async {
-            let stream = self.context.get_stream_no_info(&ack.stream).await.ok()?;
-            stream.get_raw_message(ack.sequence).await.ok()
-        };
-        match timeout(LOOKUP_TIMEOUT, first).await {
-            Ok(Some(first)) if first.subject.as_str() != message.subject => Err(rejected(format!(
-                "a message on {} has the same id, so the stream {} drops this one; give each message its own id, and \
-                 retry this one after the stream's duplicate window",
-                first.subject, ack.stream
-            ))),
-            // A work queue has often deleted the first copy by now.
-            _ => Ok(()),
+        let first = timeout(LOOKUP_TIMEOUT, self.find(ack)).await;
+        match first.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(Some(first)) if first.subject.as_str() != message.subject || first.payload != message.payload => {
+                Err(rejected(format!(
+                    "a different message on {} has the same id, so the stream {} drops this one; send it again with an \
+                     id of its own",
+                    first.subject, ack.stream
+                )))
+            }
+            Ok(_) => Ok(()),
+            Err(cause) => Err(unavailable(format!(
+                "cannot compare the message with the one that has its id; if this repeats, check that this user may \
+                 publish to $JS.API.STREAM.MSG.GET.{}",
+                ack.stream
+            ))
+            .with_source(cause)),
+        }
+    }
+
+    /// Returns the message that `ack` refers to. A work queue has often deleted it by now.
+    async fn find(&self, ack: &PublishAck) -> Result<Option<StreamMessage>, BoxError> {
+        let stream = self.context.get_stream_no_info(&ack.stream).await?;
+        match stream.get_raw_message(ack.sequence).await {
+            Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => Ok(None),
+            found => Ok(Some(found?)),
         }
     }
 

@@ -113,8 +113,24 @@ async fn restart_of_the_server_rejects_nothing() {
 #[tokio::test]
 async fn other_message_with_a_recent_id_is_not_dropped_silently() {
     let server = Server::start().await;
-    let events = [event("17"), event("17").subject("orders.billed")];
-    assert_eq!(publish(&server, &events).await, [None, Some(ErrorKind::InvalidInput)]);
+    let other_payload = NewMessage::new("17", "300").unwrap().subject("orders.a");
+    let events = [
+        event("17"),
+        event("17").subject("orders.billed"),
+        other_payload,
+        event("17"),
+    ];
+    let rejected = Some(ErrorKind::InvalidInput);
+    assert_eq!(publish(&server, &events).await, [None, rejected, rejected, None]);
+}
+
+#[tokio::test]
+async fn copy_of_a_deleted_message_is_confirmed() {
+    let server = Server::start().await;
+    assert_eq!(publish(&server, &[event("17")]).await, [None]);
+    let stream = server.context.get_stream("ORDERS").await.unwrap();
+    assert!(stream.delete_message(1).await.unwrap());
+    assert_eq!(publish(&server, &[event("17")]).await, [None]);
 }
 
 #[tokio::test]
