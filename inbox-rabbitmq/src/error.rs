@@ -52,7 +52,8 @@ pub(crate) fn interrupted(queue: &str, error: lapin::Error) -> Error {
         // Not retryable, because each try would bring all prefetched messages closer to the delivery limit.
         let text = format!(
             "the queue {queue} has a message that is not valid AMQP: its routing key, a property or a header name is \
-             not UTF-8, or its headers exceed one frame; move it to another queue with a different client"
+             not UTF-8, or its headers exceed one frame; move it to another queue with a different client \
+             before you restart, because each start counts towards the queue's delivery limit"
         );
         return Error::new(ErrorKind::InvalidInput, text).with_source(error);
     }

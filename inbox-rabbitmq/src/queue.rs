@@ -128,7 +128,10 @@ impl Queue {
             .await;
         let state = declared.map_err(|error| match reply_code(&error) {
             Some(PRECONDITION_FAILED) => self
-                .invalid("if it exists with other arguments, pass the same ones or use `Queue::existing`")
+                .invalid(
+                    "if it exists with other arguments, pass the same ones or use `Queue::existing`; for a quorum \
+                     queue, first raise its delivery limit with a policy, or RabbitMQ can delete messages",
+                )
                 .with_source(error),
             _ => cannot(&format!("declare the queue {name}"), error),
         })?;

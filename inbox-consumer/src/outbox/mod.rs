@@ -116,7 +116,16 @@ impl<S: Transactions> Outbox<S> {
             message.headers.push(Message::KEY_HEADER, key.as_str());
         }
         message.continue_trace(None);
-        self.inbox.enqueue(tx, outgoing).await
+        let message_id = message.id;
+        let sent = self.inbox.enqueue(tx, outgoing).await?;
+        if sent == Enqueued::Duplicate {
+            tracing::warn!(
+                group = %self.inbox.group(),
+                %message_id,
+                "not sending a message whose id was sent before; if it is a different one, give it its own id"
+            );
+        }
+        Ok(sent)
     }
 
     /// Creates a relay that publishes this outbox's messages. Any number of relays can share the work, in any processes.

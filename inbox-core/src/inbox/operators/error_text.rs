@@ -23,8 +23,8 @@ impl PendingMessage {
     }
 
     /// Returns whether a retry of this dead or discarded message could repeat an effect: its handler has ended the
-    /// transaction by itself, Redis has run only some of its commands, or a migration has found that a later delivery was
-    /// processed.
+    /// transaction by itself, Redis has run only some of its commands, it may be a copy of another dead letter, or a
+    /// migration has found that a later delivery was processed.
     pub fn may_have_effects(&self) -> bool {
         const SIGNS: [&str; 6] = [
             PendingMessage::CHECK_EFFECTS,
