@@ -150,11 +150,12 @@ impl fmt::Debug for Headers {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(16))]
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(16) })]
 
         #[test]
         fn json_round_trip_preserves_headers(pairs: Vec<(String, Vec<u8>)>) {

@@ -2,6 +2,7 @@
 
 use inbox_core::{ConsumerGroup, ErrorKind, Inbox, MemoryInbox};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 #[test]
 fn an_invalid_name_is_refused_with_a_short_error() {
@@ -23,7 +24,7 @@ fn an_invalid_name_is_refused_with_a_short_error() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(256) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(256) })]
 
     #[test]
     fn a_name_has_1_to_255_bytes_and_no_control_characters(name in prop_oneof!["\\PC{0,100}", ".{0,300}"]) {

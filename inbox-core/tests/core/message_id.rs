@@ -4,6 +4,7 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ErrorKind, MessageId};
 use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 /// These ids were computed with Python 3.12, because programs in other languages must get the same ids:
 ///
@@ -89,7 +90,7 @@ fn part() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(256) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(256) })]
 
     #[test]
     fn different_texts_are_different_messages(one in "[ aA\u{e9}\0]{0,3}a", other in "[ aA\u{e9}\0]{0,3}a") {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, MessageId, Outcome, Result};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use tokio::time::Instant;
 
 use crate::store::{
@@ -148,7 +149,7 @@ async fn run(events: Vec<Event>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(200) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(200) })]
 
     #[test]
     fn each_message_is_processed_once_whatever_happens(events in prop::collection::vec(event(), 0..30)) {
