@@ -60,6 +60,7 @@ mod order;
 mod publisher;
 mod pull;
 mod receipt;
+mod replies;
 
 /// The NATS client.
 #[doc(no_inline)]

@@ -25,7 +25,7 @@ pub(crate) fn convert(
     let mut message = IdSource::unidentified(delivery.payload.to_vec());
     message.subject = delivery.subject.as_str().into();
     message.headers = headers(delivery);
-    message.origin = format!("{}/{}", info.stream, info.stream_sequence);
+    message.origin = [info.stream, "/", itoa::Buffer::new().format(info.stream_sequence)].concat();
     message.published_at = Some(SystemTime::from(info.published));
     let mut fetched = ids.identify(message, receipt);
     fetched.deliveries = u32::try_from(info.delivered).unwrap_or(u32::MAX);
@@ -33,14 +33,17 @@ pub(crate) fn convert(
 }
 
 fn headers(delivery: &jetstream::Message) -> Headers {
-    let headers = delivery.headers.iter().flat_map(|headers| headers.iter());
-    let pairs = headers.flat_map(|(name, values)| {
-        values
-            .iter()
-            .map(move |value| (AsRef::<str>::as_ref(name), value.as_str()))
-    });
-    let mut pairs: Vec<_> = pairs.collect();
+    let Some(original) = &delivery.headers else {
+        return Headers::new();
+    };
     // async-nats preserves the order of one header's values, but not the order of the headers.
-    pairs.sort_by_key(|(name, _)| *name);
-    Headers::from_iter(pairs)
+    let mut sorted: Vec<_> = original.iter().collect();
+    sorted.sort_unstable_by_key(|(name, _)| AsRef::<str>::as_ref(*name));
+    let mut headers = Headers::new();
+    for (name, values) in sorted {
+        for value in values {
+            headers.push(AsRef::<str>::as_ref(name), value.as_str());
+        }
+    }
+    headers
 }

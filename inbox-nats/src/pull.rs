@@ -5,9 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_nats::Client;
+use async_nats::jetstream::consumer::pull::BatchConfig;
 use async_nats::jetstream::consumer::{Config, Info, PullConsumer};
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
-use futures_util::StreamExt;
 use inbox_consumer::{FetchLimit, Fetched, IdSource};
 use inbox_core::{BoxError, Error, ErrorKind, Result};
 use parking_lot::Mutex;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::message::convert;
 use crate::receipt::{REPLY, Receipt};
+use crate::replies::Replies;
 
 /// How long a request waits for a message. It is short, because at `max_ack_pending` the server keeps a request open
 /// that already has some messages.
@@ -29,6 +30,8 @@ pub(crate) struct Puller {
     pub(crate) ids: IdSource,
     /// Known from the first message on.
     client: OnceLock<Arc<Client>>,
+    /// Kept only after a request that the server has ended, so that no message can arrive unnoticed.
+    replies: Mutex<Option<Replies>>,
     limits: Mutex<Limits>,
     unreadable: Mutex<Unreadable>,
     last_delivery: Mutex<Option<u64>>,
@@ -96,6 +99,7 @@ impl Puller {
             consumer,
             ids: IdSource::header("Nats-Msg-Id"),
             client: OnceLock::new(),
+            replies: Mutex::new(None),
             limits,
             unreadable: Mutex::new(Unreadable::NoSign),
             last_delivery: Mutex::new(None),
@@ -163,32 +167,35 @@ impl Puller {
     }
 
     async fn request(&self, limits: Limits, messages: &mut Vec<Fetched<Receipt>>) -> End {
-        let bytes = if limits.messages == 1 { 0 } else { limits.bytes };
-        let request = self
-            .consumer
-            .fetch()
-            .max_messages(limits.messages)
-            .max_bytes(bytes)
-            .expires(limits.wait);
-        let mut batch = match timeout(REPLY, request.messages()).await {
-            Ok(Ok(batch)) => batch,
-            Ok(Err(error)) => return End::Refused(error.into()),
+        let request = BatchConfig {
+            batch: limits.messages,
+            max_bytes: if limits.messages == 1 { 0 } else { limits.bytes },
+            expires: Some(limits.wait),
+            no_wait: true,
+            ..BatchConfig::default()
+        };
+        let earlier = self.replies.lock().take();
+        let mut replies = match timeout(REPLY, Replies::request(earlier, &self.consumer, request)).await {
+            Ok(Ok(replies)) => replies,
+            Ok(Err(error)) => return End::Refused(error),
             Err(_elapsed) => return End::Silent,
         };
         loop {
             // The timers start only if no message is ready.
             let next = tokio::select! {
                 biased;
-                next = batch.next() => next,
+                next = replies.next() => next,
                 () = async { sleep(limits.wait + REPLY).await } => return End::Silent,
                 true = async { Box::pin(self.has_expired(limits.wait, messages.last())).await } => return End::Complete,
             };
             match next {
-                Some(Ok(message)) => messages.extend(convert(&message, &self.ids, &self.client)),
-                Some(Err(error)) => return End::Refused(error),
-                None => return End::Complete,
+                Ok(Some(message)) => messages.extend(convert(message, &self.ids, &self.client)),
+                Ok(None) => break,
+                Err(error) => return End::Refused(error),
             }
         }
+        *self.replies.lock() = Some(replies);
+        End::Complete
     }
 
     /// Returns whether an overdue request is gone without losing a delivery. nats-server 2.9 sends no answer if a request

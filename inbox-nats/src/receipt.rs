@@ -56,7 +56,13 @@ impl Receipt {
         };
         last.within_time(async {
             for receipt in others {
-                receipt.client.publish(receipt.reply.clone(), kind.into()).await?;
+                // An empty payload also means ack, and the server does not have to copy it.
+                let payload = if matches!(kind, AckKind::Ack) {
+                    "".into()
+                } else {
+                    kind.into()
+                };
+                receipt.client.publish(receipt.reply.clone(), payload).await?;
             }
             // Do not use `double_ack`, because it treats the server's "no responders" as a confirmation.
             last.client

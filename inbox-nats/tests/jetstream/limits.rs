@@ -58,6 +58,23 @@ async fn fetches_are_limited_in_bytes() {
     }
 }
 
+/// Newer servers send a status after a full batch, which must not end the next request.
+#[tokio::test]
+async fn each_request_gets_its_own_answers() {
+    let server = Server::start().await;
+    server.publish_orders(0..200).await;
+    let broker = JetStream::new(server.consumer(Config::default()).await).unwrap();
+    let mut origins = Vec::new();
+    while origins.len() < 200 {
+        let limit = 1 + origins.len() % 4;
+        let fetched = broker.fetch(limit).await.unwrap();
+        assert!(fetched.len() <= limit);
+        origins.extend(fetched.into_iter().map(|fetched| fetched.message.origin));
+        assert_eq!(server.deliveries().await.0, origins.len() as u64);
+    }
+    assert_eq!(origins, (1..=200).map(|n| format!("ORDERS/{n}")).collect::<Vec<_>>());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_continue_after_a_full_window_and_a_restart() {
     let mut server = Server::start().await;

@@ -1,0 +1,127 @@
+//! [`Replies`]: receives the answers to one request for messages after another.
+//!
+//! async-nats subscribes and unsubscribes for each request, and clones its client for each message. With small batches,
+//! that costs more than the delivery itself.
+
+use async_nats::jetstream::consumer::PullConsumer;
+use async_nats::jetstream::consumer::pull::{Batch, BatchConfig};
+use async_nats::{StatusCode, Subject, Subscriber, jetstream};
+use futures_util::StreamExt;
+use inbox_core::BoxError;
+
+/// Requests take turns with this many reply subjects, because the server can send a status after a request's last
+/// message. They are few, so that the server can cache their routes.
+const SUBJECTS: u64 = 16;
+
+/// The answers to the latest request. Dropping this unsubscribes, and the server then forgets the request.
+pub(crate) struct Replies {
+    route: Route,
+    /// The last message, which is also the only way from a consumer to its client.
+    last: Option<jetstream::Message>,
+}
+
+enum Route {
+    /// Until the client is known.
+    OneRequest(Box<Batch>),
+    Lasting(Subscription),
+}
+
+struct Subscription {
+    subscriber: Subscriber,
+    prefix: String,
+    requests: u64,
+    /// The reply subject of the latest request.
+    subject: Subject,
+    /// How many more messages the request can get.
+    missing: usize,
+}
+
+impl Replies {
+    /// Sends a request. `earlier` must have returned all its messages.
+    pub(crate) async fn request(
+        earlier: Option<Self>,
+        consumer: &PullConsumer,
+        request: BatchConfig,
+    ) -> Result<Self, BoxError> {
+        let Some(Self {
+            route,
+            last: Some(last),
+        }) = earlier
+        else {
+            let fetch = consumer
+                .fetch()
+                .max_messages(request.batch)
+                .max_bytes(request.max_bytes);
+            let batch = fetch.expires(request.expires.unwrap_or_default()).messages().await?;
+            return Ok(Self {
+                route: Route::OneRequest(Box::new(batch)),
+                last: None,
+            });
+        };
+        let mut subscription = match route {
+            Route::Lasting(subscription) => subscription,
+            Route::OneRequest(_) => Subscription::new(&last.context).await?,
+        };
+        subscription.request(consumer, request).await?;
+        Ok(Self {
+            route: Route::Lasting(subscription),
+            last: Some(last),
+        })
+    }
+
+    /// Returns the next message, or `None` at the end of the request. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Option<&jetstream::Message>, BoxError> {
+        match &mut self.route {
+            Route::OneRequest(batch) => Ok(batch.next().await.transpose()?.map(|next| &*self.last.insert(next))),
+            Route::Lasting(subscription) => {
+                Ok(subscription.next().await?.zip(self.last.as_mut()).map(|(next, last)| {
+                    last.message = next;
+                    &*last
+                }))
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for Replies {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Replies").finish_non_exhaustive()
+    }
+}
+
+impl Subscription {
+    async fn new(context: &jetstream::Context) -> Result<Self, BoxError> {
+        let client = context.client();
+        let prefix = client.new_inbox();
+        Ok(Self {
+            subscriber: client.subscribe(format!("{prefix}.*")).await?,
+            subject: prefix.as_str().into(),
+            prefix,
+            requests: 0,
+            missing: 0,
+        })
+    }
+
+    async fn request(&mut self, consumer: &PullConsumer, request: BatchConfig) -> Result<(), BoxError> {
+        self.requests += 1;
+        self.subject = format!("{}.{}", self.prefix, self.requests % SUBJECTS).into();
+        self.missing = request.batch;
+        Ok(consumer.request_batch(request, self.subject.clone()).await?)
+    }
+
+    async fn next(&mut self) -> Result<Option<async_nats::Message>, BoxError> {
+        while self.missing > 0 {
+            let reply = self.subscriber.next().await.ok_or("the connection is closed")?;
+            match reply.status.unwrap_or(StatusCode::OK) {
+                StatusCode::OK => {
+                    self.missing -= 1;
+                    return Ok(Some(reply));
+                }
+                _ if reply.subject != self.subject => {}
+                StatusCode::NOT_FOUND | StatusCode::TIMEOUT => self.missing = 0,
+                status => return Err(format!("{status} {}", reply.description.unwrap_or_default()).into()),
+            }
+        }
+        Ok(None)
+    }
+}
