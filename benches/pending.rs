@@ -23,7 +23,8 @@ type Result<T = ()> = std::result::Result<T, BoxError>;
 
 const SMALL: u32 = 1_000;
 const BATCH: u32 = 100;
-const ROUNDS: u32 = 30;
+/// Enough for several of SQLite's checkpoints.
+const ROUNDS: u32 = 300;
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Parser)]

@@ -48,6 +48,7 @@ mod deprecated;
 mod error;
 mod files;
 mod hooks;
+mod log;
 mod park;
 mod pending;
 mod renewals;

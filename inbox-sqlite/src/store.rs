@@ -11,15 +11,12 @@ use rusqlite::Connection;
 use rusqlite::limits::Limit;
 use tokio::sync::Mutex;
 
-use crate::error;
 use crate::files::Files;
 use crate::hooks::Hooks;
 use crate::renewals::Renewals;
 use crate::table::{DEFAULT_NAME, SqliteTable};
 use crate::tx::{Session, SqliteTx};
-
-/// After a checkpoint, SQLite truncates the write-ahead log to this size.
-pub(crate) const LOG_SIZE_LIMIT: u64 = 16 << 20;
+use crate::{error, log};
 
 /// A store that keeps its records in a SQLite database. See the [crate's page](crate) for an example.
 ///
@@ -296,11 +293,10 @@ impl Builder {
     pub(crate) fn make_durable(&self, connection: Connection, what: &str) -> Result<Connection> {
         let configure = || {
             // Without `fullfsync`, macOS leaves commits in the disk's cache. Other systems ignore it.
-            connection.execute_batch(&format!(
-                "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA journal_size_limit = {LOG_SIZE_LIMIT}"
-            ))?;
+            connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
             let mode = self.set_wal_mode(&connection)?;
             connection.execute_batch("PRAGMA schema_version")?; // the first read creates the write-ahead log
+            log::set_sizes(&connection)?;
             Ok(mode)
         };
         let mode = configure().map_err(|error| error::of_statement(what, error))?;

@@ -11,8 +11,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::schema::{SETUP, Step};
 use crate::sql::MILLISECOND;
-use crate::store::LOG_SIZE_LIMIT;
-use crate::{SqliteInbox, SqliteTable};
+use crate::{SqliteInbox, SqliteTable, log};
 
 /// The maximum number of records to count. Counting more can take longer than a second.
 const MAX_COUNTED: i64 = 500_000;
@@ -103,7 +102,7 @@ impl Upkeep for SqliteInbox {
                 "the database is in memory, so its records are lost when the program ends",
                 "use a database file in production",
             ),
-            Some(size) if size > 4 * LOG_SIZE_LIMIT => health.warning(
+            Some(size) if size > log::ALARMING_SIZE => health.warning(
                 format!(
                     "the write-ahead log has grown to {} MiB, because a connection has kept a read transaction open",
                     size >> 20

@@ -65,21 +65,29 @@ fn heads(names: &Names) -> String {
     } = names;
     let due = names.of_pending("heads_due");
     let [inserted, updated, deleted, replaced] = TRIGGERS.map(|suffix| names.of_pending(suffix));
-    let head_of = |row: &str| {
+    let first_with_key_of = |row: &str| {
         format!(
-            "CASE WHEN {row}.ordering_key IS NULL THEN {row}.position ELSE (
-        SELECT min(position) FROM {pending} INDEXED BY {by_key}
+            "SELECT min(position) FROM {pending} INDEXED BY {by_key}
         WHERE consumer_group = {row}.consumer_group AND ordering_key = {row}.ordering_key
-            AND state IN ('waiting', 'running')) END"
+            AND state IN ('waiting', 'running')"
         )
     };
+    let head_of = |row: &str| {
+        let first = first_with_key_of(row);
+        format!("CASE WHEN {row}.ordering_key IS NULL THEN {row}.position ELSE (\n        {first}) END")
+    };
+    // A change of one row can only make or unmake two heads: that row, and the next one with its key. Finding them by
+    // position saves an index on the key, in which each change of a large backlog would write another page.
     let [refresh_new, refresh_old] = ["NEW", "OLD"].map(|row| {
         format!(
             "DELETE FROM {heads} WHERE position = {row}.position;
-    DELETE FROM {heads} WHERE consumer_group = {row}.consumer_group AND ordering_key = {row}.ordering_key;
+    DELETE FROM {heads} WHERE position = (
+        {first} AND position > {row}.position);
     INSERT INTO {heads} SELECT position, consumer_group, ordering_key, state, available_at FROM {pending}
-    WHERE state IN ('waiting', 'running') AND position = {};",
-            head_of(row)
+    WHERE state IN ('waiting', 'running') AND position = {head}
+    ON CONFLICT (position) DO NOTHING;",
+            first = first_with_key_of(row),
+            head = head_of(row),
         )
     });
     let head = head_of("message");
@@ -89,8 +97,7 @@ fn heads(names: &Names) -> String {
     consumer_group TEXT NOT NULL,
     ordering_key   TEXT,
     state          TEXT NOT NULL,
-    available_at   INTEGER,
-    UNIQUE (ordering_key, consumer_group)
+    available_at   INTEGER
 ) STRICT;
 CREATE INDEX IF NOT EXISTS {due} ON {heads} (consumer_group, state, available_at);
 CREATE TRIGGER IF NOT EXISTS {inserted} AFTER INSERT ON {pending} BEGIN

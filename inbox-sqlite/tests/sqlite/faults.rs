@@ -165,6 +165,22 @@ async fn log_shrinks_after_a_long_read_transaction() {
         assert!(process(&inbox, name).await.unwrap().may_acknowledge());
     }
     let size = fs::metadata(database.folder.path().join("test.db-wal")).unwrap().len();
-    assert!(size <= 16 * MIB, "{size}");
+    assert!(size <= 48 * MIB, "{size}");
     assert_eq!(inbox.check().await.unwrap().findings(), []);
+}
+
+#[tokio::test]
+async fn checkpoints_follow_the_page_size_and_the_setting_of_the_application() {
+    for (setting, expected) in [
+        ("", 10_240),
+        ("PRAGMA page_size = 65536", 640),
+        ("PRAGMA wal_autocheckpoint = 0", 0),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let builder = SqliteInbox::builder().on_connect(move |connection| connection.execute_batch(setting));
+        let store = builder.open(folder.path().join("test.db")).await.unwrap();
+        let tx = store.begin().await.unwrap();
+        let pages = tx.pragma_query_value(None, "wal_autocheckpoint", |row| row.get::<_, u32>(0));
+        assert_eq!(pages.unwrap(), expected, "{setting}");
+    }
 }

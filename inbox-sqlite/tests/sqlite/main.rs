@@ -5,6 +5,7 @@
 mod conformance;
 mod enqueue;
 mod faults;
+mod heads;
 mod locks;
 mod pending;
 mod schema;
