@@ -26,6 +26,12 @@ enum Owner<'a> {
     Store(&'a mut Option<Identity>),
 }
 
+/// The messages of a batch that had no record.
+enum Inserted {
+    All,
+    Only(Vec<Uuid>),
+}
+
 /// Claims messages of one group in one transaction.
 struct Claimer<'a, P, C> {
     store: &'a PostgresInbox<P>,
@@ -105,7 +111,10 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
             if open.is_empty() {
                 break;
             }
-            for id in self.insert_batch(&open).await? {
+            let Inserted::Only(new) = self.insert_batch(&open).await? else {
+                return Ok(claims.into_iter().map(|claim| claim.unwrap_or(Claim::New)).collect());
+            };
+            for id in new {
                 if let Ok(position) = position(id) {
                     claims[position] = Some(Claim::New);
                 }
@@ -124,8 +133,8 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
         claims.ok_or_else(|| error::record_missing(&self.store.sql.names.table))
     }
 
-    /// Inserts the records that do not exist yet, and returns their ids.
-    async fn insert_batch(&mut self, deliveries: &[Delivery]) -> Result<Vec<Uuid>> {
+    /// Inserts the records that do not exist yet.
+    async fn insert_batch(&mut self, deliveries: &[Delivery]) -> Result<Inserted> {
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
         let sql = &self.store.sql.claim;
         let query = |sql| self.store.query(sql).bind(self.group.as_str()).bind(ids);
@@ -141,7 +150,10 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
         if let Owner::Store(identity) = &mut self.owner {
             Identity::remember(identity, &mut row)?;
         }
-        row.take(3)
+        if usize::try_from(row.take::<i64>(3)?) == Ok(deliveries.len()) {
+            return Ok(Inserted::All);
+        }
+        row.take(4).map(Inserted::Only)
     }
 
     /// Sets a savepoint and a lock timeout for the next claim.

@@ -43,13 +43,10 @@ impl<S: InboxStore> Inbox<S> {
         S: ClaimIn<T>,
     {
         // The store gets each id once and in ascending order, so that two batches cannot deadlock.
-        let mut distinct = deliveries.to_vec();
-        distinct.sort_by_key(Delivery::id);
-        distinct.dedup_by_key(|delivery| delivery.id());
+        let (distinct, indexes) = sorted_and_distinct(deliveries);
         let claims = self.claim_distinct(tx, &distinct).await;
         let mut claims = claims.inspect_err(|_| self.counters.add_errors(deliveries.len()))?;
-        let answers = deliveries.iter().map(|delivery| {
-            let index = distinct.partition_point(|other| other.id() < delivery.id());
+        let answers = deliveries.iter().zip(indexes).map(|(delivery, index)| {
             // A later occurrence of this id in the batch is a duplicate.
             let next = match &claims[index] {
                 Claim::New => Claim::Duplicate(Processed::new(None, distinct[index].fingerprint())),
@@ -124,4 +121,24 @@ impl<S: InboxStore> Inbox<S> {
         tracing::debug!(group = %self.group, message_id = %delivery.id(), claim = answer, "claimed");
         claim
     }
+}
+
+/// Returns the first delivery of each id in ascending order, and the index of each delivery's id among these.
+fn sorted_and_distinct(deliveries: &[Delivery]) -> (Vec<Delivery>, Vec<usize>) {
+    // Numbers have the same order as ids, and compare faster.
+    let mut order: Vec<(u128, usize)> = deliveries
+        .iter()
+        .map(|delivery| delivery.id().as_uuid().as_u128())
+        .zip(0..)
+        .collect();
+    order.sort_unstable();
+    let mut distinct = Vec::with_capacity(deliveries.len());
+    let mut indexes = vec![0; deliveries.len()];
+    for same_id in order.chunk_by(|one, next| one.0 == next.0) {
+        for (_, position) in same_id {
+            indexes[*position] = distinct.len();
+        }
+        distinct.push(deliveries[same_id[0].1]);
+    }
+    (distinct, indexes)
 }

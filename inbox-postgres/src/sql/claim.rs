@@ -25,7 +25,7 @@ pub(crate) struct Inserts {
     pub(crate) one: String,
     /// Returns the transaction's identity if the message is new.
     pub(crate) one_with_identity: String,
-    /// Returns one row: the transaction's identity, and the bytes of all new ids.
+    /// Returns one row: the transaction's identity, the number of new ids, and their bytes unless all are new.
     pub(crate) batch: String,
 }
 
@@ -84,7 +84,8 @@ impl Inserts {
             // Inserts the records in the order of the array, so that overlapping batches cannot deadlock.
             batch: format!(
                 "WITH claimed AS (INSERT INTO {target} {many_rows} {UNLESS_IT_EXISTS} RETURNING event_id)
-                 SELECT {IDENTITY}, string_agg(uuid_send(event_id), '') FROM claimed"
+                 SELECT {IDENTITY}, count(*), CASE WHEN count(*) < cardinality($2::uuid[])
+                     THEN (SELECT string_agg(uuid_send(event_id), '') FROM claimed) END FROM claimed"
             ),
         }
     }
