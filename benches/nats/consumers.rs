@@ -45,10 +45,14 @@ fn consumer(
     (consumer.until(done), time)
 }
 
-pub(crate) async fn one_by_one(work: &Work, batch: usize, prefetch: usize) -> Duration {
+pub(crate) async fn one_by_one(work: &Work, batch: usize, prefetch: Option<usize>) -> Duration {
     let (consumer, time) = consumer(work, |counts| counts.processed);
-    let consumer = consumer.batch(batch).prefetch(prefetch);
+    let consumer = match prefetch {
+        Some(messages) => consumer.prefetch(messages),
+        None => consumer,
+    };
     consumer
+        .batch(batch)
         .run(async |tx, message| write_effect(tx, &message.payload).await)
         .await
         .unwrap();

@@ -21,7 +21,11 @@ use self::by_hand::Records;
 use self::consumers::Slow;
 use self::setup::Setup;
 
-const ROUNDS: usize = 9;
+/// Single rounds differ by a tenth, and the programs by less.
+const ROUNDS: usize = 45;
+
+/// For programs that mostly wait, and therefore vary little.
+const FEW_ROUNDS: usize = 9;
 
 #[derive(Debug, Clone, Copy)]
 enum Program {
@@ -30,7 +34,7 @@ enum Program {
     Pipeline(Records),
     Consumer {
         batch: usize,
-        prefetch: usize,
+        prefetch: Option<usize>,
     },
     BatchConsumer,
     SlowConsumer(Slow),
@@ -56,35 +60,45 @@ async fn main() {
     let loops = |batch| {
         [
             Program::Loop(batch),
-            Program::Consumer { batch, prefetch: batch },
-            Program::Consumer { batch, prefetch: 200 },
+            Program::Consumer { batch, prefetch: None },
+            Program::Consumer {
+                batch,
+                prefetch: Some(200),
+            },
         ]
     };
 
     if is_wanted("pipeline") {
-        compare(&setup, 50_000, &pipelines).await;
+        compare(&setup, ROUNDS, 50_000, &pipelines).await;
     }
     if is_wanted("loop") {
-        compare(&setup, 10_000, &loops(100)).await;
-        compare(&setup, 2_000, &loops(1)).await;
+        compare(&setup, ROUNDS, 10_000, &loops(100)).await;
+        compare(&setup, ROUNDS, 2_000, &loops(1)).await;
     }
     if is_wanted("order") {
         compare(
             &setup,
+            FEW_ROUNDS,
             2_000,
             &[Slow::Unordered, Slow::Ordered].map(Program::SlowConsumer),
         )
         .await;
     }
     if is_wanted("retries") {
-        compare(&setup, 320, &[Slow::New, Slow::Retries].map(Program::SlowConsumer)).await;
+        compare(
+            &setup,
+            FEW_ROUNDS,
+            320,
+            &[Slow::New, Slow::Retries].map(Program::SlowConsumer),
+        )
+        .await;
     }
     if is_wanted("latency") {
         println!("with 1 ms of latency to the database\n");
         let remote = Setup::connect(&nats.url(), &latency::url_of(&postgres)).await;
-        compare(&remote, 50_000, &pipelines).await;
-        compare(&remote, 500, &loops(100)).await;
-        compare(&remote, 100, &loops(1)).await;
+        compare(&remote, ROUNDS, 50_000, &pipelines).await;
+        compare(&remote, FEW_ROUNDS, 500, &loops(100)).await;
+        compare(&remote, FEW_ROUNDS, 100, &loops(1)).await;
     }
     if is_wanted("memory") {
         memory::compare(&setup, &nats.url(), &postgres.url()).await;
@@ -92,9 +106,9 @@ async fn main() {
 }
 
 /// Prints the rate of each program, and its ratio to that of the first one.
-async fn compare(setup: &Setup, messages: u32, programs: &[Program]) {
+async fn compare(setup: &Setup, rounds: usize, messages: u32, programs: &[Program]) {
     setup.publish(messages).await;
-    let mut rounds = vec![vec![0.0; programs.len()]; ROUNDS];
+    let mut rounds = vec![vec![0.0; programs.len()]; rounds];
     for (round, rates) in rounds.iter_mut().enumerate() {
         for turn in 0..programs.len() {
             let which = (round + turn) % programs.len();
@@ -113,7 +127,7 @@ async fn compare(setup: &Setup, messages: u32, programs: &[Program]) {
     for (which, program) in programs.iter().enumerate() {
         let rate = median(rounds.iter().map(|rates| rates[which]));
         let ratio = median(rounds.iter().map(|rates| rates[which] / rates[0]));
-        println!("{:<42} {rate:>8.0}/s {ratio:>6.2}", format!("{program:?}"));
+        println!("{:<46} {rate:>8.0}/s {ratio:>6.2}", format!("{program:?}"));
     }
     println!();
 }

@@ -9,7 +9,7 @@ use futures_util::future::{join, join_all};
 use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::Span;
 
 use crate::broker::{Broker, Committed};
@@ -18,6 +18,9 @@ use crate::job::DeliveryNumber;
 
 /// How long acks wait for more acks, if other messages are being processed.
 const LINGER: Duration = Duration::from_millis(2);
+
+/// How long they wait if the workers have enough messages, so that nothing waits for the broker.
+const BUSY_LINGER: Duration = Duration::from_millis(10);
 
 /// This many acks are sent without waiting for more.
 const FULL_BATCH: usize = 100;
@@ -44,6 +47,7 @@ pub(crate) struct Acknowledger<B: Broker> {
     counts: LiveCounts,
     state: Mutex<State<B::Receipt>>,
     has_replies: Notify,
+    is_urgent: Notify,
     backlog_drained: Notify,
     /// Held while replies are on their way.
     sending: tokio::sync::Mutex<()>,
@@ -69,6 +73,7 @@ impl<B: Broker> Acknowledger<B> {
             counts,
             state: Mutex::new(state),
             has_replies: Notify::new(),
+            is_urgent: Notify::new(),
             backlog_drained: Notify::new(),
             sending: tokio::sync::Mutex::new(()),
         }
@@ -114,6 +119,14 @@ impl<B: Broker> Acknowledger<B> {
         if state.acks.len() + state.nacks.len() > 0 {
             self.has_replies.notify_one();
         }
+        if state.acks.len() >= FULL_BATCH {
+            self.hurry();
+        }
+    }
+
+    /// Shortens the wait for more acks. A broker may deliver nothing until it has them.
+    pub(crate) fn hurry(&self) {
+        self.is_urgent.notify_one();
     }
 
     /// Sends the queued replies, in an endless loop.
@@ -121,7 +134,9 @@ impl<B: Broker> Acknowledger<B> {
         loop {
             self.has_replies.notified().await;
             if self.expects_more() {
-                sleep(LINGER).await;
+                let earliest = Instant::now() + LINGER;
+                let _ = timeout(BUSY_LINGER, self.is_urgent.notified()).await;
+                sleep_until(earliest).await;
             }
             self.flush().await;
         }

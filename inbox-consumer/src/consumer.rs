@@ -137,7 +137,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     }
 
     /// Fetches up to this many messages more than the workers can process at the same time. The default is one
-    /// [batch](Self::batch).
+    /// [batch](Self::batch), and a commit already fetches the next.
     ///
     /// A larger prefetch needs fewer requests, and lets other [ordering keys](Self::in_order_of) pass a busy one. But
     /// other consumers cannot process these messages, and a crash raises the delivery count of each.
@@ -156,6 +156,9 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     }
 
     /// Makes a message a dead letter after this many failed attempts. The default is 10.
+    ///
+    /// If a message crashes its process, its first two deliveries may not count. The attempt that finds the last crash
+    /// counts, although it does not run the handler.
     pub fn attempts(mut self, attempts: u32) -> Self {
         let attempts = NonZeroU32::new(attempts).unwrap_or(NonZeroU32::MIN);
         self.options.retry = self.options.retry.with_attempts(attempts);

@@ -91,6 +91,9 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                     workers.push(start_worker(batch));
                 }
                 self.parts.head_start.set_wanted(self.scheduler.has_ready_jobs());
+                if !self.scheduler.has_ready_jobs() {
+                    self.parts.acks.hurry();
+                }
                 self.fetch();
                 let wake = next_take
                     .into_iter()
@@ -112,6 +115,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                 () = &mut shutdown, if is_running => Ok(()),
                 () = &mut timer, if is_running => Ok(()),
                 () = self.parts.acks.drained(), if is_running => Ok(()),
+                () = self.parts.commits.begun(), if is_running => Ok(()),
                 Ok(()) = self.role.changed(), if is_running => self.role.borrow().clone().map(drop),
                 Some(delay) = self.polling.woken(), if is_running => {
                     self.parts.due.add(delay);

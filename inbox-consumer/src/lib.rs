@@ -29,6 +29,7 @@
 // Messages move one way: `source` → `scheduler` → `worker` → `acks`. `run` connects these parts.
 mod acks;
 mod broker;
+mod commits;
 mod consumer;
 mod counts;
 mod decision;

@@ -92,6 +92,11 @@ impl Options {
         self.prefetch.unwrap_or(self.batch)
     }
 
+    /// Returns how many messages may be replaced while they are still being committed. An explicit prefetch is exact.
+    pub(crate) const fn early_fetch(&self) -> usize {
+        if self.prefetch.is_some() { 0 } else { self.batch }
+    }
+
     /// Returns the batch size for messages from the store. A step can be slow, and must not delay other retries.
     pub(crate) fn store_batch(&self) -> usize {
         if self.step.is_quick() { self.batch } else { 1 }

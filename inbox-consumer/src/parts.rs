@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::acks::Acknowledger;
 use crate::broker::Broker;
+use crate::commits::Commits;
 use crate::counts::LiveCounts;
 use crate::due_times::DueTimes;
 use crate::head_start::HeadStart;
@@ -21,6 +22,7 @@ pub(crate) struct Parts<B: Broker, S: Transactions> {
     /// At least one.
     pub(crate) shards: Vec<Shard<S>>,
     pub(crate) head_start: HeadStart<S::Tx>,
+    pub(crate) commits: Commits,
     pub(crate) due: DueTimes,
     pub(crate) health: StoreHealth,
     pub(crate) broker_health: Arc<BrokerHealth>,
@@ -52,6 +54,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: inboxes.into_iter().map(shard).collect(),
             head_start: HeadStart::new(),
+            commits: Commits::default(),
             due: DueTimes::default(),
             health: StoreHealth::new(group.clone(), shutdown.clone()),
             broker_health: Arc::new(BrokerHealth::new(group)),

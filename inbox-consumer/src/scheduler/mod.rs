@@ -10,12 +10,12 @@
 
 mod key_queue;
 mod load;
+mod ready;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use self::key_queue::KeyQueue;
 use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
+use self::ready::{Entry, Key, Ready};
 use crate::job::{Company, Job, Task};
 use crate::options::Options;
 
@@ -32,33 +33,24 @@ const DELAYED_ALLOWANCE: Load = Load {
     bytes: 256 << 20,
 };
 
-type Key = Arc<str>;
-
-/// Entries that can run now, for each shard, by their arrival. No shard's map is empty.
-type Ready<T> = BTreeMap<usize, BTreeMap<u64, Entry<T>>>;
-
 /// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Turn`], or a [`Draining`].
 pub(crate) struct Scheduler<T> {
     workers: usize,
+    batch: usize,
     capacity: BySource<Load>,
     /// The jobs that wait or run.
     held: BySource<Load>,
     arrivals: u64,
     keys: HashMap<Key, KeyQueue<T>>,
-    ready: BySource<Ready<T>>,
-    delayed: BTreeMap<(Instant, u64), Entry<T>>,
+    /// For each shard that has any.
+    ready: BySource<BTreeMap<usize, Ready<T>>>,
+    delayed: BTreeMap<(Instant, u64), Entry<Job<T>>>,
     draining: Draining,
     /// The numbers of running batches.
     running: BySource<usize>,
     /// How long each source has used workers while the other one waited.
     worked: BySource<Duration>,
     solo: Solo<T>,
-}
-
-enum Entry<T> {
-    /// A job without an ordering key.
-    Job(Box<Job<T>>),
-    Key(Key),
 }
 
 /// The state of a batch that runs alone.
@@ -122,6 +114,7 @@ impl<T> Scheduler<T> {
         capacity[Source::Store] = capacity_for(options.store_batch(), options.store_prefetch());
         Self {
             workers: options.concurrency,
+            batch: options.batch,
             capacity,
             held: BySource::default(),
             arrivals: 0,
@@ -137,7 +130,13 @@ impl<T> Scheduler<T> {
 
     /// Returns how much a source may add.
     pub(crate) fn room(&self, source: Source) -> Load {
+        self.room_without(source, 0)
+    }
+
+    /// Returns how much a source may add if this many of its messages are about to leave. Their bytes still count.
+    pub(crate) fn room_without(&self, source: Source, leaving: usize) -> Load {
         let mut room = self.capacity[source];
+        room.messages = room.messages.saturating_add(leaving);
         if source == Source::Broker {
             let loads = self.delayed.values().map(|entry| match entry {
                 Entry::Job(_) => Load::default(),
@@ -269,7 +268,7 @@ impl<T> Scheduler<T> {
     fn insert(&mut self, job: Job<T>) {
         self.held[Source::of(&job)] += Load::of(&job);
         let Some(key) = job.key() else {
-            return self.offer(Entry::Job(Box::new(job)));
+            return self.offer(Entry::Job(job));
         };
         if let Some(queue) = self.keys.get_mut(key) {
             let delay = queue.next().and_then(|next| Some((next.not_before?, next.arrival)));
@@ -285,26 +284,26 @@ impl<T> Scheduler<T> {
         self.offer(Entry::Key(key));
     }
 
-    fn offer(&mut self, entry: Entry<T>) {
+    fn offer(&mut self, entry: Entry<Job<T>>) {
         self.offer_at(entry, None);
     }
 
     /// Makes an entry ready, or delays it if its next job is not known to be due. Forgets a key without jobs.
-    fn offer_at(&mut self, entry: Entry<T>, now: Option<Instant>) {
+    fn offer_at(&mut self, entry: Entry<Job<T>>, now: Option<Instant>) {
         let job = match &entry {
-            Entry::Job(job) => &**job,
+            Entry::Job(job) => job,
             Entry::Key(key) => match self.keys[key].next() {
                 Some(job) => job,
                 None => return drop(self.keys.remove(key)),
             },
         };
         match job.not_before {
-            Some(time) if now.is_none_or(|now| now < time) => self.delayed.insert((time, job.arrival), entry),
+            Some(time) if now.is_none_or(|now| now < time) => drop(self.delayed.insert((time, job.arrival), entry)),
             _ => self.ready[Source::of(job)]
                 .entry(job.shard)
                 .or_default()
                 .insert(job.arrival, entry),
-        };
+        }
     }
 
     fn wake(&mut self, now: Instant) {
@@ -325,20 +324,21 @@ impl<T> Scheduler<T> {
     fn collect(&mut self, source: Source, now: Instant) -> Option<Batch<T>> {
         let idle_workers = self.idle_workers();
         let shards = self.ready[source].iter_mut();
-        let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.keys().next().copied())?;
+        let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(arrival, _)| arrival))?;
         // A batch blocks its keys, so it leaves some to the other workers.
         let most_keys = ready.len().div_ceil(idle_workers);
         let mut batch = Batch::new(source, shard);
-        while let Some(first) = ready.first_entry() {
-            let job = match first.get() {
-                Entry::Job(job) => Some(&**job),
+        batch.jobs.reserve(ready.len().min(self.batch));
+        while let Some((_, first)) = ready.first() {
+            let job = match first {
+                Entry::Job(job) => Some(job),
                 Entry::Key(key) => self.keys[key].first(source),
             };
             if batch.turn.keys.len() == most_keys || !job.is_some_and(|job| batch.accepts(job, now)) {
                 break;
             }
-            match first.remove() {
-                Entry::Job(job) => batch.push(*job),
+            match ready.pop()? {
+                Entry::Job(job) => batch.push(job),
                 Entry::Key(key) => {
                     let queue = self.keys.get_mut(&key)?;
                     while queue.first(source).is_some_and(|job| batch.accepts(job, now)) {
@@ -348,7 +348,7 @@ impl<T> Scheduler<T> {
                 }
             }
         }
-        if ready.is_empty() {
+        if ready.first().is_none() {
             self.ready[source].remove(&shard);
         }
         Some(batch)

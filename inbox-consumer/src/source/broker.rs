@@ -27,7 +27,7 @@ pub(crate) fn limit<B: Broker, S: Transactions, T>(
     scheduler: &Scheduler<T>,
 ) -> Option<FetchLimit> {
     let options = &parts.options;
-    let room = scheduler.room(Source::Broker);
+    let room = scheduler.room_without(Source::Broker, parts.commits.messages().min(options.early_fetch()));
     let enough = match scheduler.idle_workers() {
         0 => options.batch.max(options.prefetch() / 2).min(options.prefetch()).max(1),
         _ => 1,

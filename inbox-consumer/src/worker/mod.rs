@@ -13,7 +13,7 @@ use crate::decision::{Context, Ending, decide};
 use crate::handler::application::Application;
 use crate::job::Progress;
 use crate::parts::Parts;
-use crate::scheduler::{Batch, Finished};
+use crate::scheduler::{Batch, Finished, Source};
 
 /// Runs one transaction for a batch, and carries out the decision for each message. An error stops the consumer.
 pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
@@ -37,7 +37,8 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
         match work.await {
             Ok(()) => {
                 parts.head_start.committing();
-                steps::commit(inbox, tx, &jobs).await
+                let fetched = if turn.source == Source::Broker { jobs.len() } else { 0 };
+                parts.commits.run(fetched, steps::commit(inbox, tx, &jobs)).await
             }
             Err(abort) => Err(steps::roll_back(inbox, tx, abort).await),
         }
@@ -55,6 +56,7 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
         retry: parts.options.retry,
     };
     let mut results = Results::new(parts, shard);
+    results.replies.reserve(jobs.len());
     let mut applied = Ok(());
     for job in jobs {
         let decision = decide(&job, &context);

@@ -15,7 +15,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const UNREACHABLE: Duration = Duration::from_secs(7);
 
 /// A broker that needs a second to confirm an ack, and takes the message at position 99 back.
-struct Other(MemoryBroker, DeliveryOrder);
+pub(crate) struct Other(MemoryBroker, DeliveryOrder);
 
 #[async_trait]
 impl Broker for Other {
@@ -54,7 +54,7 @@ impl Broker for Other {
     }
 }
 
-fn consumer(setup: &Setup, order: DeliveryOrder, seconds: u32) -> Consumer<Other, Store> {
+pub(crate) fn consumer(setup: &Setup, order: DeliveryOrder, seconds: u32) -> Consumer<Other, Store> {
     Consumer::new(Other(setup.broker.clone(), order), setup.inbox.clone()).until(sleep(seconds * SECOND))
 }
 

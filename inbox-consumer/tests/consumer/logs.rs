@@ -92,3 +92,20 @@ async fn log_events_contain_the_original_message_id() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn broken_order_lost_lease_and_refused_message_are_logged() {
+    let log = Log::default();
+    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
+    crate::troubles::cause_each_once().await;
+    let log = log.0.lock().unwrap();
+    for (level, text, id) in [
+        (Level::WARN, "out of order", "a 0"),
+        (Level::WARN, "the lease is lost", "slow"),
+        (Level::ERROR, "cannot store the message", "bad huge"),
+    ] {
+        let lines = log.iter().filter(|(_, fields)| fields["message"].contains(text));
+        let lines: Vec<_> = lines.map(|(level, fields)| (*level, &*fields["message_id"])).collect();
+        assert_eq!(lines, [(level, id)], "{text}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Tests of the consumer with an in-memory store and broker, and a paused clock.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod acks;
 mod batches;
 mod brokers;
 mod chaos;
@@ -20,4 +21,5 @@ mod retention;
 mod shards;
 mod shutdown;
 mod store;
+mod troubles;
 mod workers;

@@ -128,3 +128,15 @@ fn outage_of_the_store_is_reported_while_it_lasts() {
         consumer.abort();
     });
 }
+
+#[test]
+fn broken_order_lost_lease_and_refused_message_are_counted() {
+    let ((), text) = record(crate::troubles::cause_each_once());
+    for metric in [
+        "inbox_out_of_order_total",
+        "inbox_lost_leases_total",
+        "inbox_not_stored_total",
+    ] {
+        assert_eq!(sum(&text, metric, ""), 1, "{metric}: {text}");
+    }
+}

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_consumer::Handler;
+use inbox_consumer::{Consumer, Handler};
 use inbox_core::{BoxError, Message};
 use tokio::sync::Barrier;
 
 use crate::order::key;
-use crate::store::{Setup, Tx};
+use crate::store::{Commit, Setup, Tx, handle};
 
 #[tokio::test(start_paused = true)]
 async fn different_keys_use_all_workers() {
@@ -99,6 +99,23 @@ async fn prefetch_is_limited_in_messages_and_bytes() {
         assert!(
             (expected.max(2) - 1..=expected).contains(&fetched),
             "{fetched} of {messages}, {bytes}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_default_prefetch_grows_during_a_commit() {
+    for (prefetch, expected) in [(None, 3), (Some(1), 2), (Some(0), 1)] {
+        let setup = Setup::new();
+        setup.publish((0..10).map(|n| n.to_string()));
+        setup.store().next_commits([Commit::Hangs]);
+        let consumer = prefetch.into_iter().fold(setup.consumer(), Consumer::prefetch);
+        let run = tokio::time::timeout(Duration::from_secs(1), consumer.run(handle));
+        run.await.unwrap_err();
+        assert_eq!(
+            (0..10).map(|n| setup.deliveries(n)).sum::<usize>(),
+            expected,
+            "{prefetch:?}"
         );
     }
 }

@@ -1,0 +1,65 @@
+//! [`Ready`]: the jobs and ordering keys that wait only for a worker.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use crate::job::Job;
+
+pub(super) type Key = Arc<str>;
+
+/// A job without an ordering key, or a key that stands for its jobs.
+pub(super) enum Entry<J, K = Key> {
+    Job(J),
+    Key(K),
+}
+
+/// Entries in the order of their arrival.
+pub(super) struct Ready<T> {
+    /// New jobs belong at the end, and those that run again near the start. Both are cheap in this queue.
+    jobs: VecDeque<Job<T>>,
+    /// By the arrival of their next job, which can be anywhere.
+    keys: BTreeMap<u64, Key>,
+}
+
+impl<T> Default for Ready<T> {
+    fn default() -> Self {
+        Self {
+            jobs: VecDeque::new(),
+            keys: BTreeMap::new(),
+        }
+    }
+}
+
+impl<T> Ready<T> {
+    pub(super) fn len(&self) -> usize {
+        self.jobs.len() + self.keys.len()
+    }
+
+    pub(super) fn insert(&mut self, arrival: u64, entry: Entry<Job<T>>) {
+        match entry {
+            Entry::Job(job) if self.jobs.back().is_none_or(|last| last.arrival < arrival) => self.jobs.push_back(job),
+            Entry::Job(job) => self
+                .jobs
+                .insert(self.jobs.partition_point(|other| other.arrival < arrival), job),
+            Entry::Key(key) => drop(self.keys.insert(arrival, key)),
+        }
+    }
+
+    /// Returns the oldest entry, and its arrival.
+    pub(super) fn first(&self) -> Option<(u64, Entry<&Job<T>, &Key>)> {
+        let job = self.jobs.front().map(|job| (job.arrival, Entry::Job(job)));
+        let key = self
+            .keys
+            .first_key_value()
+            .map(|(arrival, key)| (*arrival, Entry::Key(key)));
+        job.into_iter().chain(key).min_by_key(|(arrival, _)| *arrival)
+    }
+
+    /// Removes the oldest entry.
+    pub(super) fn pop(&mut self) -> Option<Entry<Job<T>>> {
+        match self.first()?.1 {
+            Entry::Job(_) => self.jobs.pop_front().map(Entry::Job),
+            Entry::Key(_) => self.keys.pop_first().map(|(_, key)| Entry::Key(key)),
+        }
+    }
+}
