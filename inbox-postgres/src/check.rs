@@ -68,6 +68,12 @@ fn rules() -> [Rule; 6] {
 impl<P: Pool> PostgresInbox<P> {
     pub(crate) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
+        if !self.guard.is_declared() {
+            health.note(
+                "unless the application sets `strict_transactions`, a handler that sends its own COMMIT or ROLLBACK can \
+                 lose or repeat effects; set that option, or use only savepoints in handlers",
+            );
+        }
         let mut tx = self.begin_read_committed().await?;
         match self.examine(&mut tx, &mut health).await {
             // The server answered, so this is not an outage.

@@ -64,6 +64,10 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// dereferences to.
     type Connection: Connection + 'static;
 
+    /// Whether [`close`](Self::close) always keeps the connection from returning to the pool.
+    /// [Strict transactions](crate::Builder::strict_transactions) need that.
+    const ALWAYS_CLOSES: bool = true;
+
     /// Waits for a free connection.
     fn acquire(&self) -> impl Future<Output = Result<Self::Connection, BoxError>> + Send;
 

@@ -225,13 +225,13 @@ pub(crate) fn of_early_end<C: Connection>(error: Error, was_committed: bool) -> 
     }
 }
 
-/// Completes the error of a batch's commit or rollback. The guard's work looks like any other broken connection.
+/// Completes the error of a guarded commit or rollback. The guard's work looks like any other broken connection.
 pub(crate) fn of_guarded_end(error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown) {
         return error;
     }
     let message =
-        format!("{error}; if the server is up, check that no handler sends COMMIT, which ends a batch's connection");
+        format!("{error}; if the server is up, check that no handler sends COMMIT, which ends the connection");
     Error::new(error.kind(), message).with_source(error)
 }
 

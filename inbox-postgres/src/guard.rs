@@ -1,4 +1,4 @@
-//! Keeps a handler's own `COMMIT` from storing the records of a batch's messages that have not run yet.
+//! Keeps a handler's own `COMMIT` from storing the records of messages that are not complete.
 //!
 //! At a commit, the server runs the query of each open cursor `WITH HOLD`. The guard is such a cursor, which the store
 //! closes before its own commit. Its query ends the session. A mere error would also undo the transaction, but if the
@@ -11,10 +11,47 @@ pub(crate) const DECLARE: &str = "\
 DECLARE inbox_guard NO SCROLL CURSOR WITH HOLD FOR \
 SELECT query_to_xml('SELECT pg_terminate_backend(pg_backend_pid()) AS handlers_must_not_commit', false, false, '')";
 
-/// Whether a transaction has the guard. It costs a round trip, which a single message does not pay.
+/// Makes the session read-only outside this transaction, so that a handler cannot write after its own `ROLLBACK`. The
+/// setting must be committed first, or that rollback would undo it. The chained transaction can still write.
+pub(crate) const READ_ONLY_OUTSIDE: &str = "SET default_transaction_read_only = on; COMMIT AND CHAIN";
+
+/// Whether a transaction has the guard. A single message has none by default, because its handler may commit as its last
+/// step without harm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Guard {
     NoMessage,
     OneMessage,
     Declared,
+    /// Declared from the beginning, and together with [`READ_ONLY_OUTSIDE`].
+    Strict,
+}
+
+// The statements first use the savepoint that `begin` set. That fails if the handler ended the transaction, and `RELEASE`
+// also fails after a failed statement. Without this check, `COMMIT` of a failed transaction would roll back without an
+// error. After any error, the connection is closed, so a read-only session never returns to the pool.
+impl Guard {
+    pub(crate) const fn is_declared(self) -> bool {
+        matches!(self, Self::Declared | Self::Strict)
+    }
+
+    /// Returns the statements that remove the guard and commit.
+    pub(crate) const fn commit(self) -> &'static str {
+        match self {
+            Self::NoMessage | Self::OneMessage => "RELEASE SAVEPOINT inbox; COMMIT",
+            Self::Declared => "RELEASE SAVEPOINT inbox; CLOSE ALL; COMMIT",
+            Self::Strict => "RELEASE SAVEPOINT inbox; CLOSE ALL; RESET default_transaction_read_only; COMMIT",
+        }
+    }
+
+    /// Returns the statements that roll back and remove the guard.
+    pub(crate) const fn rollback(self) -> &'static str {
+        match self {
+            Self::NoMessage | Self::OneMessage | Self::Declared => "ROLLBACK TO SAVEPOINT inbox; ROLLBACK",
+            // Drivers recognize a rollback by its last statement.
+            Self::Strict => {
+                "ROLLBACK TO SAVEPOINT inbox; ROLLBACK AND CHAIN; \
+                 RESET default_transaction_read_only; COMMIT AND CHAIN; ROLLBACK"
+            }
+        }
+    }
 }

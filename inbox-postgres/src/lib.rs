@@ -131,6 +131,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod backlog;
+mod builder;
 mod check;
 mod claim;
 mod connection;
@@ -149,6 +150,7 @@ mod tx;
 mod upkeep;
 
 // The database drivers, re-exported so that applications can use the same versions as this crate.
+pub use builder::Builder;
 #[cfg(feature = "tokio-postgres")]
 #[doc(no_inline)]
 pub use deadpool_postgres::{self, tokio_postgres};
@@ -161,5 +163,5 @@ pub use sea_orm;
 #[cfg(feature = "sqlx")]
 #[doc(no_inline)]
 pub use sqlx;
-pub use store::{Builder, PostgresInbox};
+pub use store::PostgresInbox;
 pub use tx::PostgresTx;

@@ -1,4 +1,4 @@
-//! [`PostgresInbox`]: the store, its builder, begin and commit.
+//! [`PostgresInbox`]: the store, begin and commit.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use inbox_core::{
     ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, Pending, PendingMessage, Result, Transactions,
-    WaitPolicy, async_trait,
+    async_trait,
 };
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
@@ -16,9 +16,10 @@ use crate::backlog::Backlog;
 use crate::connection::{Spare, one};
 use crate::driver::{Cause, Connection, Pool, Query, Row};
 use crate::error;
+use crate::guard::Guard;
 use crate::identity::HAS_STANDBYS;
 use crate::interrupt::Interrupter;
-use crate::sql::{Names, PLAN_WITH_INDEXES, Statements};
+use crate::sql::Statements;
 use crate::standby::Standbys;
 use crate::tx::PostgresTx;
 
@@ -62,19 +63,21 @@ use crate::tx::PostgresTx;
 /// ```
 #[derive(Clone)]
 pub struct PostgresInbox<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sqlx"))] P> {
-    pool: P,
+    pub(crate) pool: P,
     pub(crate) sql: Arc<Statements>,
     pub(crate) shared: Arc<Shared>,
     /// How long a claim waits for another transaction before it returns `InFlight`. `None` if it never does.
     pub(crate) in_flight_after: Option<Duration>,
-    longest_wait: Duration,
-    prepared: bool,
+    pub(crate) longest_wait: Duration,
+    pub(crate) prepared: bool,
+    /// The guard with which a handler's transaction begins.
+    pub(crate) guard: Guard,
 }
 
 /// What the clones of a store share. Each task has its own spare connection, so that none waits for another.
 pub(crate) struct Shared {
     /// The statements at the beginning of a handler's transaction.
-    setup: String,
+    pub(crate) setup: String,
     /// The same for a task of the store itself.
     pub(crate) read_committed: String,
     /// The same for a task that changes pending messages.
@@ -84,33 +87,12 @@ pub(crate) struct Shared {
     /// The statements with the schemas in which the pool's connections find the tables.
     pub(crate) qualified: OnceLock<Arc<Statements>>,
     pub(crate) renewals: Spare,
-    interruptions: Spare,
+    pub(crate) interruptions: Spare,
     pub(crate) standbys: Standbys,
     pub(crate) backlog: Backlog,
 }
 
 impl<P: Pool> PostgresInbox<P> {
-    /// Creates a store that uses the table `inbox_events` in the first schema of the connection's `search_path`.
-    pub fn new(pool: P) -> Self {
-        match Self::builder(pool).build() {
-            Ok(store) => store,
-            Err(_) => unreachable!("the default names are valid"),
-        }
-    }
-
-    /// Returns a builder, with which you can set the schema, the table, and other options.
-    pub fn builder(pool: P) -> Builder<P> {
-        Builder {
-            pool,
-            schema: None,
-            table: "inbox_events".into(),
-            wait: WaitPolicy::Wait,
-            longest_wait: Duration::from_secs(5),
-            prepared: true,
-            partitions: 1,
-        }
-    }
-
     /// Returns the connection pool.
     pub const fn pool(&self) -> &P {
         &self.pool
@@ -134,7 +116,7 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
-        let tx = PostgresTx::begin(self.interrupter(), setup).await;
+        let tx = PostgresTx::begin(self.interrupter(), setup, Guard::NoMessage).await;
         tx.map_err(error::of_begin::<P::Connection>)
     }
 
@@ -162,7 +144,8 @@ impl<P: Pool> PostgresInbox<P> {
 #[async_trait]
 impl<P: Pool> Transactions for PostgresInbox<P> {
     async fn begin(&self) -> Result<PostgresTx<P>> {
-        self.begin_with(&self.shared.setup).await
+        let tx = PostgresTx::begin(self.interrupter(), &self.shared.setup, self.guard).await;
+        tx.map_err(error::of_begin::<P::Connection>)
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(PostgresTx<P>, bool)> {
@@ -170,7 +153,7 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
             return Ok((self.begin().await?, false));
         }
         let claim = self.sql.claim.with_values(group, delivery);
-        match PostgresTx::begin_with_claim(self.interrupter(), &self.shared.setup, &claim).await {
+        match PostgresTx::begin_with_claim(self.interrupter(), &self.shared.setup, self.guard, &claim).await {
             Ok(begun) => Ok(begun),
             // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
             Err(error) if matches!(P::Connection::cause(&*error), Some(Cause::Server(_))) => {
@@ -213,7 +196,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     fn can_begin_early(&self) -> bool {
-        true
+        // Declaring the guard takes a snapshot.
+        !self.guard.is_declared()
     }
 
     fn longest_wait(&self) -> Duration {
@@ -241,114 +225,5 @@ impl<P> fmt::Debug for PostgresInbox<P> {
             .field("longest_wait", &self.longest_wait)
             .field("prepared", &self.prepared)
             .finish_non_exhaustive()
-    }
-}
-
-/// Builds a [`PostgresInbox`]. Call [`PostgresInbox::builder`] to get one.
-#[derive(Debug, Clone)]
-#[must_use]
-pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sqlx"))] P> {
-    pool: P,
-    schema: Option<String>,
-    table: String,
-    wait: WaitPolicy,
-    longest_wait: Duration,
-    prepared: bool,
-    partitions: u16,
-}
-
-impl<P> Builder<P> {
-    /// Sets the schema of the table. By default, the connection's `search_path` determines the schema.
-    ///
-    /// The name is quoted in SQL, so it is case-sensitive and may contain dots.
-    pub fn schema(mut self, schema: impl Into<String>) -> Self {
-        self.schema = Some(schema.into());
-        self
-    }
-
-    /// Sets the name of the table. The default is `inbox_events`.
-    pub fn table(mut self, table: impl Into<String>) -> Self {
-        self.table = table.into();
-        self
-    }
-
-    /// Sets what a claim does if another open transaction has claimed the message. The default is [`WaitPolicy::Wait`].
-    ///
-    /// With the other policies, a claim takes three round trips instead of one.
-    pub const fn wait(mut self, wait: WaitPolicy) -> Self {
-        self.wait = wait;
-        self
-    }
-
-    /// Sets how long the store's transactions wait for a lock. The default is 5 seconds. After that, the statement
-    /// fails with [`ErrorKind::Busy`], which is retryable.
-    ///
-    /// This sets PostgreSQL's `lock_timeout` for the whole transaction, so it also applies to the handler's statements.
-    /// In transactions that you begin yourself, your own `lock_timeout` applies.
-    ///
-    /// It also takes this long, and ten seconds more, to notice that a connection is lost.
-    pub const fn longest_wait(mut self, longest: Duration) -> Self {
-        self.longest_wait = longest;
-        self
-    }
-
-    /// Sets whether to use prepared statements. The default is `true`.
-    ///
-    /// Set this to `false` if you use a pooler in transaction mode that does not support prepared statements, such as
-    /// PgBouncer with `max_prepared_statements = 0`. With sqlx, each statement then takes an additional round trip.
-    ///
-    /// SeaORM and diesel-async always prepare statements.
-    pub const fn prepared_statements(mut self, prepared: bool) -> Self {
-        self.prepared = prepared;
-        self
-    }
-
-    /// Sets into how many partitions `setup` divides a new table of records, by a hash of the message id. The default is
-    /// 1, which is a plain table. An existing table stays as it is, and works with any value.
-    ///
-    /// PostgreSQL can vacuum partitions in parallel, which helps with hundreds of millions of records.
-    pub const fn hash_partitions(mut self, partitions: u16) -> Self {
-        self.partitions = partitions;
-        self
-    }
-
-    /// Creates the store, without connecting to the database.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::InvalidInput`] if a name is empty, contains a control character, or is too long. The limit
-    /// is 63 bytes for a schema and 50 bytes for a table. Also if the number of partitions is not from 1 to 256.
-    pub fn build(self) -> Result<PostgresInbox<P>> {
-        let names = Names::new(self.schema.as_deref(), &self.table)?;
-        if !(1..=256).contains(&self.partitions) {
-            let given = self.partitions.to_string();
-            return Err(Error::invalid("number of partitions", &given, "use 1 to 256"));
-        }
-        // PostgreSQL takes 0 for no timeout.
-        let lock_timeout = self.longest_wait.as_millis().clamp(1, i32::MAX as u128);
-        let setup = format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox");
-        let read_committed = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {setup}");
-        Ok(PostgresInbox {
-            sql: Arc::new(Statements::new(names, self.partitions)),
-            shared: Arc::new(Shared {
-                with_indexes: format!("{read_committed}; {PLAN_WITH_INDEXES}"),
-                read_committed,
-                setup,
-                session: OnceLock::new(),
-                qualified: OnceLock::new(),
-                renewals: Spare::default(),
-                interruptions: Spare::default(),
-                standbys: Standbys::new(),
-                backlog: Backlog::default(),
-            }),
-            pool: self.pool,
-            in_flight_after: match self.wait {
-                WaitPolicy::Wait => None,
-                WaitPolicy::DontWait => Some(Duration::ZERO),
-                WaitPolicy::AtMost(longest) => Some(longest),
-            },
-            longest_wait: self.longest_wait,
-            prepared: self.prepared,
-        })
     }
 }

@@ -15,13 +15,6 @@ use crate::identity::Identity;
 use crate::interrupt::Interrupter;
 use crate::{error, standby};
 
-// These first use the savepoint that `begin` set. That fails if the handler ended the transaction, and `RELEASE` also
-// fails after a failed statement. Without this check, `COMMIT` of a failed transaction would roll back without an
-// error.
-const COMMIT: &str = "RELEASE SAVEPOINT inbox; COMMIT";
-const GUARDED_COMMIT: &str = "RELEASE SAVEPOINT inbox; CLOSE ALL; COMMIT";
-const ROLLBACK: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK";
-
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
 ///
 /// ```no_run
@@ -38,8 +31,8 @@ const ROLLBACK: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK";
 ///
 /// The transaction dereferences to a type of your database driver, such as sqlx's `PgConnection`. To set a savepoint
 /// with sqlx, call `begin` on it. **Do not send `COMMIT` or `ROLLBACK`**, because the store does that. If a handler
-/// sends one of them, the store returns [`ErrorKind::TransactionEnded`]. In a batch, a `COMMIT` stores nothing and ends
-/// the connection.
+/// sends one of them, the store returns [`ErrorKind::TransactionEnded`]. In a batch, and with
+/// [strict transactions](crate::Builder::strict_transactions), a `COMMIT` stores nothing and ends the connection.
 ///
 /// Dropping the transaction closes the connection, and the server then rolls back. If a message was claimed, this and a
 /// rollback also stop a statement that is still running.
@@ -55,9 +48,9 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
 }
 
 impl<P: Pool> PostgresTx<P> {
-    /// Begins a transaction, and runs `setup` in it, which must also set the savepoint `inbox`.
-    pub(crate) async fn begin(interrupter: Interrupter<P>, setup: &str) -> Result<Self, BoxError> {
-        let mut tx = Self::acquire(interrupter).await?;
+    /// Begins a transaction, and runs `setup` in it, which must also set the savepoint `inbox` and `guard`.
+    pub(crate) async fn begin(interrupter: Interrupter<P>, setup: &str, guard: Guard) -> Result<Self, BoxError> {
+        let mut tx = Self::acquire(interrupter, guard).await?;
         P::begin(tx.conn(), setup).await?;
         Ok(tx)
     }
@@ -67,22 +60,23 @@ impl<P: Pool> PostgresTx<P> {
     pub(crate) async fn begin_with_claim(
         interrupter: Interrupter<P>,
         setup: &str,
+        guard: Guard,
         claim: &str,
     ) -> Result<(Self, bool), BoxError> {
-        let mut tx = Self::acquire(interrupter).await?;
+        let mut tx = Self::acquire(interrupter, guard).await?;
         let Some(mut row) = P::begin_with_query(tx.conn(), setup, claim).await? else {
             return Ok((tx, false));
         };
         Identity::remember(&mut tx.identity, &mut row)?;
-        tx.guard = Guard::OneMessage;
+        tx.add_messages(1).await?;
         Ok((tx, true))
     }
 
-    async fn acquire(interrupter: Interrupter<P>) -> Result<Self, BoxError> {
+    async fn acquire(interrupter: Interrupter<P>, guard: Guard) -> Result<Self, BoxError> {
         Ok(Self {
             conn: Borrowed::acquire(&interrupter.pool).await?,
             identity: None,
-            guard: Guard::NoMessage,
+            guard,
             interrupter: AssertUnwindSafe(Box::new(interrupter)),
             broken: false,
         })
@@ -91,7 +85,7 @@ impl<P: Pool> PostgresTx<P> {
     /// Notes that the transaction has claimed or settled this many more messages, and [guards](guard) a batch.
     pub(crate) async fn add_messages(&mut self, count: usize) -> Result<()> {
         self.guard = match (self.guard, count) {
-            (Guard::Declared, _) | (_, 0) => return Ok(()),
+            (Guard::Declared | Guard::Strict, _) | (_, 0) => return Ok(()),
             (Guard::NoMessage, 1) => Guard::OneMessage,
             _ => {
                 let declared = self.conn().run(guard::DECLARE).await;
@@ -105,10 +99,7 @@ impl<P: Pool> PostgresTx<P> {
     pub(crate) async fn commit(mut self) -> Result<()> {
         // A commit is never interrupted, because that would make it visible before the standbys have it.
         let identity = self.identity.take();
-        let commit = match self.guard {
-            Guard::Declared => GUARDED_COMMIT,
-            Guard::NoMessage | Guard::OneMessage => COMMIT,
-        };
+        let commit = self.guard.commit();
         let ended = if identity.is_some_and(|identity| identity.has_standbys) {
             let ended = P::end(self.conn(), &standby::confirmed(commit)).await;
             ended.map_err(error::of_confirmed_commit::<P::Connection>)
@@ -121,10 +112,10 @@ impl<P: Pool> PostgresTx<P> {
     }
 
     pub(crate) async fn rollback(mut self) -> Result<()> {
-        let conn = self.conn.get_mut();
+        let (conn, statements) = (self.conn.get_mut(), self.guard.rollback());
         let roll_back = async {
-            match P::end(conn, ROLLBACK).await {
-                Err(error) if error::is_left_over::<P::Connection>(&*error) => P::end(conn, ROLLBACK).await,
+            match P::end(conn, statements).await {
+                Err(error) if error::is_left_over::<P::Connection>(&*error) => P::end(conn, statements).await,
                 ended => ended,
             }
         };
@@ -152,7 +143,7 @@ impl<P: Pool> PostgresTx<P> {
                     Err(Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause))
                 }
             },
-            Err(error) if self.guard == Guard::Declared => Err(error::of_guarded_end(error)),
+            Err(error) if self.guard.is_declared() => Err(error::of_guarded_end(error)),
             ended => ended,
         }
     }

@@ -1,5 +1,6 @@
 //! `inbox check`, `purge` and `forget`
 
+use std::io::{IsTerminal, stdout};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use console::style;
@@ -22,7 +23,11 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
         let findings = health.findings().iter().map(|finding| {
             json!({"severity": severity(finding.severity), "problem": finding.problem, "remedy": finding.remedy})
         });
-        print_json(&json!({"healthy": health.is_healthy(), "findings": findings.collect::<Vec<_>>()}))?;
+        let mut result = json!({"healthy": health.is_healthy(), "findings": findings.collect::<Vec<_>>()});
+        if !health.notes().is_empty() {
+            result["notes"] = health.notes().into();
+        }
+        print_json(&result)?;
     } else if health.findings().is_empty() {
         print("healthy\n")?;
     } else {
@@ -41,6 +46,12 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     }
     if session.json {
         return Ok(());
+    }
+    // Scripts compare the output with `healthy`.
+    if stdout().is_terminal() {
+        for note in health.notes() {
+            print(format!("note: {}\n", clean(note)))?;
+        }
     }
     let mut dead = 0;
     for inbox in session.inboxes().await? {

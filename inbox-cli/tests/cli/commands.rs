@@ -394,10 +394,10 @@ fn check_and_setup(store: &Store) {
         store.run(["check"]).success(),
         "healthy\n1 dead letter: see `inbox pending list --by-error`\n"
     );
-    assert_eq!(
-        store.run(["check", "--json"]).json(),
-        [json!({"healthy": true, "findings": []})]
-    );
+    let mut checked = store.run(["check", "--json"]).json();
+    let notes = checked[0].as_object_mut().unwrap().remove("notes");
+    assert_eq!(checked, [json!({"healthy": true, "findings": []})]);
+    assert_eq!(notes.is_some(), store.url.starts_with("postgres"));
     if store.is_redis() {
         return;
     }

@@ -9,12 +9,16 @@ use crate::{ConsumerGroup, Error, ErrorKind, Message, MessageId, Pending, Pendin
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Health {
     findings: Vec<Finding>,
+    notes: Vec<String>,
 }
 
 impl Health {
     /// Creates a result that contains no problems.
     pub const fn new() -> Self {
-        Self { findings: Vec::new() }
+        Self {
+            findings: Vec::new(),
+            notes: Vec::new(),
+        }
     }
 
     /// Adds a problem that prevents claims or breaks the exactly-once guarantee, and says how to fix it.
@@ -25,6 +29,16 @@ impl Health {
     /// Adds a problem that neither prevents claims nor breaks the exactly-once guarantee, and says how to fix it.
     pub fn warning(&mut self, problem: impl Into<String>, remedy: impl Into<String>) {
         self.add(Severity::Warning, problem.into(), remedy.into());
+    }
+
+    /// Adds a condition of the guarantee that the check cannot test, such as a rule for handlers.
+    pub fn note(&mut self, condition: impl Into<String>) {
+        self.notes.push(condition.into());
+    }
+
+    /// Returns the conditions of the guarantee that the check cannot test. They are not problems, and are not printed.
+    pub fn notes(&self) -> &[String] {
+        &self.notes
     }
 
     fn add(&mut self, severity: Severity, problem: String, remedy: String) {

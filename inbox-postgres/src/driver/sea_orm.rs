@@ -28,6 +28,8 @@ impl Deref for PoolTransaction {
 impl Pool for DatabaseConnection {
     type Connection = PoolTransaction;
 
+    const ALWAYS_CLOSES: bool = false;
+
     async fn acquire(&self) -> Result<PoolTransaction, BoxError> {
         Ok(PoolTransaction(TransactionTrait::begin(self).await?))
     }

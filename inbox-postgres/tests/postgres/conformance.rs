@@ -1,5 +1,5 @@
-//! Runs the conformance suite: on sqlx with default settings, without waiting at SERIALIZABLE, through PgBouncer, and
-//! with partitions, and on the other drivers with default settings.
+//! Runs the conformance suite: on sqlx with default settings, without waiting at SERIALIZABLE, through PgBouncer, with
+//! partitions, and with strict transactions, and on the other drivers with default settings.
 
 use inbox_core::WaitPolicy;
 use inbox_test_servers::postgres_url;
@@ -52,6 +52,21 @@ mod with_hash_partitions {
             postgres_url(),
             Setting {
                 partitions: Some(4),
+                ..Setting::default()
+            }
+        )
+        .await
+    );
+}
+
+mod with_strict_transactions {
+    use super::*;
+
+    inbox_conformance::laws!(
+        Schema::<PgPool>::on(
+            postgres_url(),
+            Setting {
+                is_strict: true,
                 ..Setting::default()
             }
         )

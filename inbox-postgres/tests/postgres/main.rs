@@ -15,6 +15,7 @@ mod pending;
 mod pooler;
 #[path = "../../../tests/sql/mod.rs"]
 mod sql;
+mod strict;
 #[path = "../support/mod.rs"]
 mod support;
 mod transactions;

@@ -18,6 +18,7 @@ pub(crate) struct Setting {
     pub(crate) wait: WaitPolicy,
     pub(crate) isolation: Option<&'static str>,
     pub(crate) pooler: bool,
+    pub(crate) is_strict: bool,
     pub(crate) partitions: Option<u16>,
 }
 
@@ -83,6 +84,7 @@ impl<D: Driver> Schema<D> {
         }
         let pool = D::connect(&url, &options, 4).await.map_err(failed)?;
         PostgresInbox::builder(pool)
+            .strict_transactions(self.setting.is_strict)
             .schema(&self.name)
             .table(table)
             .hash_partitions(self.setting.partitions.unwrap_or(1))
@@ -124,7 +126,9 @@ impl<D: Driver> Fixture for Schema<D> {
     }
 
     async fn end_in_handler(&self, _store: &PostgresInbox<D>, tx: &mut PostgresTx<D>) -> Result<bool> {
-        D::run(tx, "COMMIT").await.map(|()| true).map_err(failed)
+        // In a strict transaction, a commit would end the connection instead.
+        let end = if self.setting.is_strict { "ROLLBACK" } else { "COMMIT" };
+        D::run(tx, end).await.map(|()| true).map_err(failed)
     }
 
     async fn advance_clock(&self, _store: &PostgresInbox<D>, by: Duration) -> Result<()> {

@@ -1,0 +1,193 @@
+//! [`Builder`]: the options of a store.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result, WaitPolicy};
+#[cfg(feature = "sqlx")]
+use sqlx::PgPool;
+
+use crate::backlog::Backlog;
+use crate::connection::Spare;
+use crate::driver::Pool;
+use crate::guard::{self, Guard};
+use crate::sql::{Names, PLAN_WITH_INDEXES, Statements};
+use crate::standby::Standbys;
+use crate::store::{PostgresInbox, Shared};
+
+impl<P: Pool> PostgresInbox<P> {
+    /// Creates a store that uses the table `inbox_events` in the first schema of the connection's `search_path`.
+    pub fn new(pool: P) -> Self {
+        match Self::builder(pool).build() {
+            Ok(store) => store,
+            Err(_) => unreachable!("the default names are valid"),
+        }
+    }
+
+    /// Returns a builder, with which you can set the schema, the table, and other options.
+    pub fn builder(pool: P) -> Builder<P> {
+        Builder {
+            pool,
+            schema: None,
+            table: "inbox_events".into(),
+            wait: WaitPolicy::Wait,
+            longest_wait: Duration::from_secs(5),
+            prepared: true,
+            strictness: Strictness::Off,
+            partitions: 1,
+        }
+    }
+}
+
+/// Builds a [`PostgresInbox`]. Call [`PostgresInbox::builder`] to get one.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sqlx"))] P> {
+    pool: P,
+    schema: Option<String>,
+    table: String,
+    wait: WaitPolicy,
+    longest_wait: Duration,
+    prepared: bool,
+    strictness: Strictness,
+    partitions: u16,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Strictness {
+    Off,
+    On,
+    /// Asked for, but the driver could return a read-only session to the pool.
+    Unsupported,
+}
+
+impl<P> Builder<P> {
+    /// Sets the schema of the table. By default, the connection's `search_path` determines the schema.
+    ///
+    /// The name is quoted in SQL, so it is case-sensitive and may contain dots.
+    pub fn schema(mut self, schema: impl Into<String>) -> Self {
+        self.schema = Some(schema.into());
+        self
+    }
+
+    /// Sets the name of the table. The default is `inbox_events`.
+    pub fn table(mut self, table: impl Into<String>) -> Self {
+        self.table = table.into();
+        self
+    }
+
+    /// Sets what a claim does if another open transaction has claimed the message. The default is [`WaitPolicy::Wait`].
+    ///
+    /// With the other policies, a claim takes three round trips instead of one.
+    pub const fn wait(mut self, wait: WaitPolicy) -> Self {
+        self.wait = wait;
+        self
+    }
+
+    /// Sets how long the store's transactions wait for a lock. The default is 5 seconds. After that, the statement
+    /// fails with [`ErrorKind::Busy`], which is retryable.
+    ///
+    /// This sets PostgreSQL's `lock_timeout` for the whole transaction, so it also applies to the handler's statements.
+    /// In transactions that you begin yourself, your own `lock_timeout` applies.
+    ///
+    /// It also takes this long, and ten seconds more, to notice that a connection is lost.
+    pub const fn longest_wait(mut self, longest: Duration) -> Self {
+        self.longest_wait = longest;
+        self
+    }
+
+    /// Sets whether to use prepared statements. The default is `true`.
+    ///
+    /// Set this to `false` if you use a pooler in transaction mode that does not support prepared statements, such as
+    /// PgBouncer with `max_prepared_statements = 0`. With sqlx, each statement then takes an additional round trip.
+    ///
+    /// SeaORM and diesel-async always prepare statements.
+    pub const fn prepared_statements(mut self, prepared: bool) -> Self {
+        self.prepared = prepared;
+        self
+    }
+
+    /// Sets whether to keep a handler's own `COMMIT` or `ROLLBACK` from storing anything. The default is `false`, which
+    /// only refuses a `COMMIT` in a batch.
+    ///
+    /// With `true`, a handler's `COMMIT` ends the connection, and writes after its `ROLLBACK` fail. So a crash at
+    /// that moment cannot lose or repeat an effect. Each commit closes all cursors of its connection.
+    ///
+    /// **Do not use this with a pooler in transaction mode**, such as PgBouncer. It sets `default_transaction_read_only`
+    /// for the session, and after a failure, the pooler would pass that session to other clients. SeaORM could do the
+    /// same, so [`build`](Self::build) refuses it.
+    pub const fn strict_transactions(mut self, is_strict: bool) -> Self
+    where
+        P: Pool,
+    {
+        self.strictness = match (is_strict, P::ALWAYS_CLOSES) {
+            (false, _) => Strictness::Off,
+            (true, true) => Strictness::On,
+            (true, false) => Strictness::Unsupported,
+        };
+        self
+    }
+
+    /// Sets into how many partitions `setup` divides a new table of records, by a hash of the message id. The default is
+    /// 1, which is a plain table. An existing table stays as it is, and works with any value.
+    ///
+    /// PostgreSQL can vacuum partitions in parallel, which helps with hundreds of millions of records.
+    pub const fn hash_partitions(mut self, partitions: u16) -> Self {
+        self.partitions = partitions;
+        self
+    }
+
+    /// Creates the store, without connecting to the database.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if a name is empty, contains a control character, or is too long. The limit
+    /// is 63 bytes for a schema and 50 bytes for a table. Also if the number of partitions is not from 1 to 256.
+    /// Returns [`ErrorKind::Unsupported`] for strict transactions with SeaORM.
+    pub fn build(self) -> Result<PostgresInbox<P>> {
+        let names = Names::new(self.schema.as_deref(), &self.table)?;
+        if !(1..=256).contains(&self.partitions) {
+            let given = self.partitions.to_string();
+            return Err(Error::invalid("number of partitions", &given, "use 1 to 256"));
+        }
+        // PostgreSQL takes 0 for no timeout.
+        let lock_timeout = self.longest_wait.as_millis().clamp(1, i32::MAX as u128);
+        let setup = format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox");
+        let read_committed = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {setup}");
+        let (setup, guard) = match self.strictness {
+            Strictness::Off => (setup, Guard::NoMessage),
+            Strictness::On => (
+                format!("{}; {}; {setup}", guard::READ_ONLY_OUTSIDE, guard::DECLARE),
+                Guard::Strict,
+            ),
+            Strictness::Unsupported => {
+                let message = "this driver cannot close connections, so strict transactions could leave read-only \
+                               sessions in its pool; remove `strict_transactions`, or use another driver";
+                return Err(Error::new(ErrorKind::Unsupported, message));
+            }
+        };
+        Ok(PostgresInbox {
+            guard,
+            sql: Arc::new(Statements::new(names, self.partitions)),
+            shared: Arc::new(Shared {
+                with_indexes: format!("{read_committed}; {PLAN_WITH_INDEXES}"),
+                read_committed,
+                setup,
+                session: OnceLock::new(),
+                qualified: OnceLock::new(),
+                renewals: Spare::default(),
+                interruptions: Spare::default(),
+                standbys: Standbys::new(),
+                backlog: Backlog::default(),
+            }),
+            pool: self.pool,
+            in_flight_after: match self.wait {
+                WaitPolicy::Wait => None,
+                WaitPolicy::DontWait => Some(Duration::ZERO),
+                WaitPolicy::AtMost(longest) => Some(longest),
+            },
+            longest_wait: self.longest_wait,
+            prepared: self.prepared,
+        })
+    }
+}
