@@ -15,6 +15,7 @@ use crate::broker::{Broker, DeliveryOrder, Fetched};
 use crate::job::Company;
 use crate::options::Sources;
 use crate::parts::Parts;
+use crate::retention::AgeCheck;
 use crate::scheduler::{Batch, Draining, Finished, Scheduler, Source};
 use crate::source::polling::Polling;
 use crate::source::store::Taken;
@@ -28,6 +29,7 @@ pub(crate) struct Dispatcher<'p, B: Broker, S: Transactions, T> {
     parts: &'p Parts<B, S>,
     order: DeliveryOrder,
     role: watch::Receiver<Result<Role>>,
+    age_check: AgeCheck,
     scheduler: Scheduler<T>,
     requests: FuturesUnordered<BoxFuture<'p, Result<Answer<B::Receipt>>>>,
     is_fetching: bool,
@@ -58,12 +60,18 @@ enum Taking {
 }
 
 impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
-    pub(crate) fn new(parts: &'p Parts<B, S>, order: DeliveryOrder, role: watch::Receiver<Result<Role>>) -> Self {
+    pub(crate) fn new(
+        parts: &'p Parts<B, S>,
+        order: DeliveryOrder,
+        role: watch::Receiver<Result<Role>>,
+        age_check: AgeCheck,
+    ) -> Self {
         let wakeups = parts.shards.iter().map(|shard| for_consumers::wakeups(&shard.inbox));
         Self {
             parts,
             order,
             role,
+            age_check,
             scheduler: Scheduler::new(&parts.options),
             requests: FuturesUnordered::new(),
             is_fetching: false,
@@ -177,6 +185,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             Answer::Fetched(deliveries) => {
                 self.is_fetching = false;
                 for fetched in deliveries {
+                    self.age_check.look_at(&fetched.message);
                     self.scheduler.add(broker::job(self.parts, &self.order, fetched));
                 }
             }

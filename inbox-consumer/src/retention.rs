@@ -1,9 +1,9 @@
 //! [`Retention`]: how long a consumer keeps records.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use inbox_core::{Inbox, Purge, Result, Upkeep};
+use inbox_core::{Inbox, Message, Purge, Result, Upkeep};
 
 /// How often the consumer deletes old records.
 const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -27,6 +27,10 @@ impl<S> Retention<S> {
         }
     }
 
+    pub(crate) const fn age_check(&self) -> AgeCheck {
+        AgeCheck(Some(self.duration))
+    }
+
     /// Stops the store from deleting records earlier by itself.
     pub(crate) async fn keep_records(&self, inbox: &Inbox<S>) -> Result<()> {
         (self.keep)(inbox, self.duration).await
@@ -35,5 +39,25 @@ impl<S> Retention<S> {
     /// Returns a future that deletes old records until it is dropped, or an error if the retention is zero.
     pub(crate) fn purging(&self, inbox: &Inbox<S>) -> Result<BoxFuture<'static, ()>> {
         (self.purge)(inbox, Purge::older_than(self.duration))
+    }
+}
+
+/// Warns once if the broker keeps messages for longer than the consumer keeps records. Such a message still runs, because
+/// it looks the same as one from a long backlog.
+#[derive(Default)]
+pub(crate) struct AgeCheck(Option<Duration>);
+
+impl AgeCheck {
+    pub(crate) fn look_at(&mut self, message: &Message) {
+        let age = || SystemTime::now().duration_since(message.published_at?).ok();
+        if let Some(retention) = self.0.take_if(|retention| age() > Some(*retention)) {
+            tracing::warn!(
+                message_id = message.original_id,
+                origin = message.origin,
+                ?retention,
+                "the broker delivers messages that are older than the retention, so their effects can be repeated; keep \
+                 records for longer than the broker keeps messages"
+            );
+        }
     }
 }

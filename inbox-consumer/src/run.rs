@@ -96,7 +96,10 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             let role = background.elect(&parts, &order)?;
             // Let the tasks start, because other threads cannot take over the one that was spawned last.
             tokio::task::yield_now().await;
-            Dispatcher::new(&parts, order, role).run(start_worker, &stop).await;
+            let age_check = retention.as_ref().map(Retention::age_check).unwrap_or_default();
+            Dispatcher::new(&parts, order, role, age_check)
+                .run(start_worker, &stop)
+                .await;
             parts.acks.flush().await;
             Ok(())
         };

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use inbox_core::{Headers, Message};
+use inbox_consumer::{Consumer, MemoryBroker};
+use inbox_core::{Headers, Inbox, MemoryInbox, Message};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Subscriber};
@@ -107,5 +109,31 @@ async fn broken_order_lost_lease_and_refused_message_are_logged() {
         let lines = log.iter().filter(|(_, fields)| fields["message"].contains(text));
         let lines: Vec<_> = lines.map(|(level, fields)| (*level, &*fields["message_id"])).collect();
         assert_eq!(lines, [(level, id)], "{text}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_are_older_than_the_retention_cause_one_warning() {
+    const MOMENT: Duration = Duration::from_millis(1);
+    for (retention, expected) in [(MOMENT, 1), (Duration::from_secs(3_600), 0)] {
+        let log = Log::default();
+        let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
+        let broker = MemoryBroker::new();
+        broker.publish("orders", "a", "");
+        broker.publish("orders", "b", "");
+        // Messages age by the real clock.
+        std::thread::sleep(2 * MOMENT);
+        let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap();
+        let consumer = Consumer::new(broker.clone(), inbox).retention(retention);
+        consumer
+            .until(async move { broker.drained().await })
+            .run(handle)
+            .await
+            .unwrap();
+        let log = log.0.lock().unwrap();
+        let warnings = log
+            .iter()
+            .filter(|(_, fields)| fields["message"].contains("older than the retention"));
+        assert_eq!(warnings.count(), expected);
     }
 }

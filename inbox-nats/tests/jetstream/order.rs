@@ -112,3 +112,33 @@ async fn message_that_never_arrives_is_reported_and_skipped() {
     assert!(counts.out_of_order > 0);
     assert_in_order(&inbox, 3);
 }
+
+/// nats-server 2.9 empties a consumer's file before it writes the new state, and can crash in between.
+#[tokio::test(flavor = "multi_thread")]
+async fn server_that_forgets_all_acks_repeats_no_effect() {
+    let (mut server, inbox) = (Server::start().await, inbox());
+    server.publish_orders(0..20).await;
+    consumer(broker(&server, HOUR).await, &inbox, 20)
+        .run(write)
+        .await
+        .unwrap();
+    server.nats.kill();
+    std::fs::write(
+        server
+            .nats
+            .folder()
+            .join("store/jetstream/$G/streams/ORDERS/obs/billing/o.dat"),
+        "",
+    )
+    .unwrap();
+    server.nats.start_again();
+
+    server.context = async_nats::jetstream::new(async_nats::connect(server.nats.url()).await.unwrap());
+    server.publish_orders(20..30).await;
+    let counts = consumer(broker(&server, HOUR).await, &inbox, 30)
+        .run(write)
+        .await
+        .unwrap();
+    assert_eq!(counts.duplicates, 20);
+    assert_in_order(&inbox, 30);
+}

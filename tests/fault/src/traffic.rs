@@ -148,16 +148,36 @@ impl<S: Ledger> Traffic<S> {
                 }
             }
             if may_purge && has_positions {
-                add(&self.purged, inbox.purge(self.retention(acknowledged)).await?);
+                add(&self.purged, inbox.purge(self.retention(self.expire().await?)).await?);
             }
         }
         Ok(())
     }
 
+    /// Lets the broker delete old orders that all groups have acknowledged, and returns the last of their positions.
+    async fn expire(&self) -> Result<u64, BoxError> {
+        let readers = self.groups.iter().filter(|group| group.topic() == Topic::Orders);
+        let acknowledged = readers
+            .map(|group| self.acknowledged.borrow().get(group).copied())
+            .min()
+            .flatten();
+        let old = self
+            .sent
+            .borrow()
+            .iter()
+            .rfind(|(_, start)| start.elapsed() > PATIENCE)
+            .map(|(published, _)| published.position);
+        let position = acknowledged.min(old).unwrap_or(0);
+        if position > 0 {
+            self.client.expire(position).await?;
+        }
+        Ok(position)
+    }
+
     /// Returns a retention that keeps the records of all messages that can still arrive, as the guide requires.
-    fn retention(&self, acknowledged: u64) -> Duration {
+    fn retention(&self, expired: u64) -> Duration {
         let sent = self.sent.borrow();
-        let done = sent.partition_point(|(published, _)| published.position <= acknowledged);
+        let done = sent.partition_point(|(published, _)| published.position <= expired);
         let oldest = sent.get(done.saturating_sub(DUPLICATE_WINDOW));
         // A process can still hold a delivery that another one has acknowledged.
         oldest.map_or(Duration::ZERO, |(_, start)| start.elapsed()) + PATIENCE

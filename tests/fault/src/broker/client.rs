@@ -17,6 +17,11 @@ pub(crate) trait Client {
     /// Returns the position up to which a subscription has acknowledged all orders.
     async fn acknowledged(&self, subscription: &str) -> Result<u64, BoxError>;
 
+    /// Deletes the orders up to this position, if the broker could otherwise deliver them again after their acks.
+    async fn expire(&self, _position: u64) -> Result<(), BoxError> {
+        Ok(())
+    }
+
     /// Returns whether a subscription has acknowledged all invoices.
     async fn is_drained(&self, subscription: &str) -> Result<bool, BoxError>;
 

@@ -80,6 +80,15 @@ impl Client for Streams {
         })
     }
 
+    /// A server that crashes while it writes a consumer's state forgets all its acks.
+    async fn expire(&self, position: u64) -> Result<(), BoxError> {
+        let stream = self.context.get_stream(Topic::Orders.name()).await?;
+        if stream.cached_info().state.first_sequence <= position {
+            stream.purge().sequence(position + 1).await?;
+        }
+        Ok(())
+    }
+
     async fn is_drained(&self, subscription: &str) -> Result<bool, BoxError> {
         let consumer = self.consumer(Topic::Invoices, subscription).await?;
         let info = consumer.cached_info();
