@@ -187,13 +187,25 @@ impl<B: Broker> Acknowledger<B> {
         };
         let pause = (deadline / 3).max(Duration::from_millis(10));
         loop {
-            sleep(pause).await;
-            let open: Vec<B::Receipt> = self.state.lock().open.values().cloned().collect();
+            // Skip the newest deliveries. A fast consumer has thousands, and finishes them long before their deadline.
+            sleep(pause / 10 * 9).await;
+            let newest = DeliveryNumber(self.state.lock().last_number);
+            sleep(pause / 10).await;
+            let open = self.open_up_to(newest);
             let extended = timeout(pause, join_all(open.iter().map(|receipt| self.broker.extend(receipt)))).await;
             if let Some(error) = extended.into_iter().flatten().find_map(Result::err) {
                 tracing::debug!(%error, "cannot extend the deadline of a message");
             }
         }
+    }
+
+    fn open_up_to(&self, newest: DeliveryNumber) -> Vec<B::Receipt> {
+        let state = self.state.lock();
+        state
+            .open
+            .range(..=newest)
+            .map(|(_, receipt)| receipt.clone())
+            .collect()
     }
 
     /// Sends the last replies, returns all open deliveries to the broker, and closes it.
