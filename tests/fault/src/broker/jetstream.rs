@@ -83,8 +83,9 @@ impl Client for Streams {
     /// A server that crashes while it writes a consumer's state forgets all its acks.
     async fn expire(&self, position: u64) -> Result<(), BoxError> {
         let stream = self.context.get_stream(Topic::Orders.name()).await?;
-        if stream.cached_info().state.first_sequence <= position {
-            stream.purge().sequence(position + 1).await?;
+        // One by one, because after any purge nats-server 2.9.10 never redelivers the unacknowledged messages.
+        for old in stream.cached_info().state.first_sequence..=position {
+            stream.delete_message(old).await?;
         }
         Ok(())
     }
