@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use inbox_test_servers::Proxy;
@@ -17,7 +17,7 @@ use crate::{broker, journal};
 pub(crate) struct Process {
     command: Command,
     child: Child,
-    has_ended: bool,
+    unexpected_end: Option<ExitStatus>,
     pub(crate) to_broker: Vec<Proxy>,
     pub(crate) to_store: Option<Proxy>,
 }
@@ -37,20 +37,20 @@ impl Process {
         Ok(Self {
             child: command.spawn()?,
             command,
-            has_ended: false,
+            unexpected_end: None,
             to_broker,
             to_store,
         })
     }
 
-    /// Returns whether the process has ever ended by itself, or with an error.
-    pub(crate) fn has_ended(&mut self) -> io::Result<bool> {
-        self.has_ended |= self.child.try_wait()?.is_some();
-        Ok(self.has_ended)
+    /// Returns how the process has first ended by itself, or with an error.
+    pub(crate) fn unexpected_end(&mut self) -> io::Result<Option<ExitStatus>> {
+        self.unexpected_end = self.unexpected_end.or(self.child.try_wait()?);
+        Ok(self.unexpected_end)
     }
 
     pub(crate) fn kill_and_restart(&mut self) -> io::Result<()> {
-        self.has_ended()?;
+        self.unexpected_end()?;
         self.child.kill()?;
         self.child.wait()?;
         self.child = self.command.spawn()?;
@@ -59,8 +59,8 @@ impl Process {
 
     /// Asks the process to shut down.
     pub(crate) fn leave(&mut self) -> io::Result<()> {
-        match (self.has_ended()?, &mut self.child.stdin) {
-            (false, Some(input)) => writeln!(input),
+        match (self.unexpected_end()?, &mut self.child.stdin) {
+            (None, Some(input)) => writeln!(input),
             _ => self.child.kill(),
         }
     }
@@ -74,7 +74,10 @@ impl Process {
             }
             std::thread::sleep(Duration::from_millis(50));
         }
-        self.has_ended |= !self.child.wait()?.success();
+        let status = self.child.wait()?;
+        if !status.success() {
+            self.unexpected_end.get_or_insert(status);
+        }
         self.child = self.command.spawn()?;
         Ok(())
     }

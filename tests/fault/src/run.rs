@@ -134,8 +134,8 @@ async fn test<S: Ledger>(
         violations += found.len();
     }
     for (number, process) in system.processes.iter_mut().enumerate() {
-        if process.has_ended()? {
-            println!("process {number} ended by itself");
+        if let Some(status) = process.unexpected_end()? {
+            println!("process {number} ended by itself ({status})");
             print_history(journal, &format!("process {number} ended"))?;
             violations += 1;
         }
