@@ -98,8 +98,9 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                 while let Some(batch) = self.scheduler.next_batch(now) {
                     workers.push(start_worker(batch));
                 }
-                self.parts.head_start.set_wanted(self.scheduler.has_ready_jobs());
-                if !self.scheduler.has_ready_jobs() {
+                let has_ready_jobs = self.scheduler.has_ready_jobs();
+                self.parts.head_start.set_wanted(has_ready_jobs);
+                if !has_ready_jobs {
                     self.parts.acks.hurry();
                 }
                 self.fetch();

@@ -1,7 +1,7 @@
 //! [`Replies`]: receives the answers to one request for messages after another.
 //!
 //! async-nats subscribes and unsubscribes for each request, and clones its client for each message. With small batches,
-//! that costs more than the delivery itself.
+//! that slows the consumer down.
 
 use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::consumer::pull::{Batch, BatchConfig};

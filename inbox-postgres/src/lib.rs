@@ -149,8 +149,9 @@ mod store;
 mod tx;
 mod upkeep;
 
-// The database drivers, re-exported so that applications can use the same versions as this crate.
 pub use builder::Builder;
+
+// The database drivers, re-exported so that applications can use the same versions as this crate.
 #[cfg(feature = "tokio-postgres")]
 #[doc(no_inline)]
 pub use deadpool_postgres::{self, tokio_postgres};

@@ -7,7 +7,7 @@ use crate::job::Job;
 
 pub(super) type Key = Arc<str>;
 
-/// A job without an ordering key, or a key that stands for its jobs.
+/// A job without an ordering key, or an ordering key whose jobs wait in its own queue.
 pub(super) enum Entry<J, K = Key> {
     Job(J),
     Key(K),

@@ -65,8 +65,9 @@ async fn each_request_gets_its_own_answers() {
     server.publish_orders(0..200).await;
     let broker = JetStream::new(server.consumer(Config::default()).await).unwrap();
     let mut origins = Vec::new();
+    let mut limits = (1..=4).cycle();
     while origins.len() < 200 {
-        let limit = 1 + origins.len() % 4;
+        let limit = limits.next().unwrap();
         let fetched = broker.fetch(limit).await.unwrap();
         assert!(fetched.len() <= limit);
         origins.extend(fetched.into_iter().map(|fetched| fetched.message.origin));
