@@ -13,6 +13,10 @@ use crate::Stop;
 use crate::programs::{asked_for, find};
 use crate::shell::{Folder, Shell, free_port};
 
+/// Servers in production write a binary log, for backups and replicas. These are the defaults of MySQL. MariaDB needs
+/// both options, because `check` reports a binary log that a crash can cut short.
+const BINARY_LOG: &str = "log-bin = binlog\nsync_binlog = 1";
+
 /// Returns the URL of a server that all tests of this process share: the one in `INBOX_TEST_MYSQL_URL`, or a private
 /// one. Create a database with a [unique name](crate::unique_name) for each test.
 ///
@@ -25,7 +29,8 @@ pub fn mysql_url() -> String {
 }
 
 /// A private server with the user `root`, without a password, and the empty database `test`. This is MySQL if the
-/// folder `INBOX_TEST_PROGRAMS` contains `mysqld`, and otherwise MariaDB.
+/// folder `INBOX_TEST_PROGRAMS` contains `mysqld`, and otherwise MariaDB. It writes a binary log, and has its maker's
+/// defaults otherwise, except that it accepts more connections.
 #[derive(Debug)]
 pub struct MySql {
     shell: Shell,
@@ -48,6 +53,19 @@ impl MySql {
     ///
     /// Panics if MariaDB is not installed or does not start within five minutes.
     pub fn start_with(options: &str) -> Self {
+        Self::start_with_only(&format!("{BINARY_LOG}\n{options}"))
+    }
+
+    /// Starts a server without a binary log. On such a MariaDB, the store uses XA transactions.
+    ///
+    /// # Panics
+    ///
+    /// Panics if MariaDB is not installed or does not start within five minutes.
+    pub fn start_without_binary_log() -> Self {
+        Self::start_with_only("skip-log-bin")
+    }
+
+    fn start_with_only(options: &str) -> Self {
         let mysql = asked_for()
             .map(|folder| folder.join("mysqld"))
             .filter(|program| program.is_file());
@@ -99,7 +117,7 @@ impl MySql {
 
     /// Sets the options for the next start.
     pub(crate) fn configure(&self, options: &str) {
-        let file = format!("[mysqld]\nmax-connections = 500\nskip-log-bin\n{options}\n");
+        let file = format!("[mysqld]\nmax-connections = 500\n{options}\n");
         write(&self.folder().join("my.cnf"), &file);
     }
 
