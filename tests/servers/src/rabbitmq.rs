@@ -5,11 +5,12 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::process::Command;
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::programs::{asked_for, find};
+use crate::programs::find;
 use crate::shell::{Folder, Shell, free_port};
 
 /// Erlang listens only on the loopback interface, and its idle threads sleep instead of spinning.
@@ -31,8 +32,15 @@ pub fn rabbitmq_url() -> String {
 #[derive(Debug)]
 pub struct RabbitMq {
     shell: Shell,
-    /// Erlang's name server. One that the node starts itself would outlive the test.
-    _epmd: Shell,
+    _epmd: Arc<Epmd>,
+    environment: Vec<String>,
+    port: u16,
+}
+
+/// Erlang's name server, through which nodes find each other. One that a node starts itself would outlive the test.
+#[derive(Debug)]
+pub(crate) struct Epmd {
+    _shell: Shell,
     port: u16,
 }
 
@@ -61,7 +69,10 @@ impl RabbitMq {
     ///
     /// Panics if RabbitMQ is not installed or does not start within seven minutes.
     pub fn start_in(prepare: impl FnOnce(&Path) -> String) -> Self {
-        let (epmd, epmd_port) = start_epmd();
+        Self::start_node("test@localhost", Epmd::start(), prepare)
+    }
+
+    pub(crate) fn start_node(name: &str, epmd: Arc<Epmd>, prepare: impl FnOnce(&Path) -> String) -> Self {
         let (folder, port) = (Folder::new(), free_port());
         let settings = format!("listeners.tcp.1 = 127.0.0.1:{port}\n{}\n", prepare(folder.path()));
         // The node looks for overdue acknowledgements at each tick, by default once a minute.
@@ -73,13 +84,14 @@ impl RabbitMq {
         ] {
             fs::write(folder.path().join(name), text).unwrap_or_else(|error| panic!("{name}: {error}"));
         }
-        let (environment, program) = (environment(folder.path(), epmd_port), program());
+        let (environment, program) = (environment(name, folder.path(), epmd.port), program("rabbitmq-server"));
         let mut command = vec![OsStr::new("env")];
         command.extend(environment.iter().map(OsStr::new));
         command.push(program.as_os_str());
         let mut server = Self {
             shell: folder.into_shell(&command, "KILL"),
             _epmd: epmd,
+            environment,
             port,
         };
         server.start_again();
@@ -112,6 +124,27 @@ impl RabbitMq {
         self.shell.send("KILL");
     }
 
+    /// Runs `rabbitmqctl` for this node, and returns its output. Each call takes about a second of processor time.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the command fails.
+    pub fn ctl(&self, arguments: &[&str]) -> String {
+        let output = Command::new("env")
+            .args(&self.environment)
+            // The default is a range of eleven ports, which parallel tests would use up.
+            .arg(format!("RABBITMQ_CTL_DIST_PORT_MIN={}", free_port()))
+            .arg(program("rabbitmqctl"))
+            .arg("--quiet")
+            .args(arguments)
+            .current_dir(self.folder())
+            .output()
+            .unwrap_or_else(|error| panic!("rabbitmqctl: {error}"));
+        let [text, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+        assert!(output.status.success(), "rabbitmqctl {arguments:?}: {text}{errors}");
+        text.into_owned()
+    }
+
     /// Returns the server's URL.
     pub fn url(&self) -> String {
         Self::url_at(self.port)
@@ -138,27 +171,28 @@ impl RabbitMq {
     }
 }
 
-fn start_epmd() -> (Shell, u16) {
-    let (program, port) = (find("epmd", "rabbitmq-server"), free_port());
-    let number = port.to_string();
-    let mut command = vec![program.as_os_str()];
-    command.extend(["-address", "127.0.0.1", "-port", &number].map(OsStr::new));
-    let mut shell = Folder::new().into_shell(&command, "KILL");
-    shell.send("start");
-    shell.wait_until("epmd", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-    (shell, port)
+impl Epmd {
+    pub(crate) fn start() -> Arc<Self> {
+        let (program, port) = (find("epmd", "rabbitmq-server"), free_port());
+        let number = port.to_string();
+        let mut command = vec![program.as_os_str()];
+        command.extend(["-address", "127.0.0.1", "-port", &number].map(OsStr::new));
+        let mut shell = Folder::new().into_shell(&command, "KILL");
+        shell.send("start");
+        shell.wait_until("epmd", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        Arc::new(Self { _shell: shell, port })
+    }
 }
 
-fn program() -> PathBuf {
-    // Debian's program on PATH is a wrapper that only runs the system's own node.
-    let folders = asked_for().into_iter().chain(["/usr/lib/rabbitmq/bin".into()]);
-    folders
-        .map(|folder| folder.join("rabbitmq-server"))
-        .find(|program| program.is_file())
-        .unwrap_or_else(|| find("rabbitmq-server", "rabbitmq-server"))
+/// Returns one of RabbitMQ's programs, from the same installation as the server.
+fn program(name: &str) -> PathBuf {
+    let found = find("rabbitmq-server", "rabbitmq-server").with_file_name("");
+    // Debian's programs in `sbin` are wrappers that only run the system's own node.
+    let wrapped = found.join("../lib/rabbitmq/bin").join(name);
+    if wrapped.is_file() { wrapped } else { found.join(name) }
 }
 
-fn environment(folder: &Path, epmd_port: u16) -> Vec<String> {
+fn environment(name: &str, folder: &Path, epmd_port: u16) -> Vec<String> {
     let folder = folder.display();
     let erlang = find("erl", "rabbitmq-server").with_file_name("");
     vec![
@@ -169,7 +203,7 @@ fn environment(folder: &Path, epmd_port: u16) -> Vec<String> {
         "ERL_EPMD_ADDRESS=127.0.0.1".into(),
         // With this, the script replaces itself with Erlang, so that a signal reaches the node.
         "RABBITMQ_ALLOW_INPUT=1".into(),
-        "RABBITMQ_NODENAME=test@localhost".into(),
+        format!("RABBITMQ_NODENAME={name}"),
         "RABBITMQ_LOGS=-".into(),
         format!("RABBITMQ_DIST_PORT={}", free_port()),
         format!("RABBITMQ_MNESIA_BASE={folder}/data"),
