@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+#[cfg(doc)]
+use inbox_core::ErrorKind;
 use inbox_core::{Error, Message, Result};
 
 /// A message broker that delivers each message at least once.
@@ -15,14 +17,19 @@ pub trait Broker: Send + Sync + 'static {
     /// Identifies a delivery when it is acknowledged.
     type Receipt: Clone + Send + Sync + 'static;
 
-    /// Waits briefly for messages, and returns at most `limit` of them. Returns an empty list if there are none.
+    /// Waits briefly for messages, and returns at most `limit` of them. Returns an empty list only if the broker works and
+    /// has none, because that ends an outage.
     ///
     /// The consumer always awaits the result, unless the shutdown times out.
     ///
     /// # Errors
     ///
-    /// Implementations return a [retryable](Error::is_retryable) error if the broker is unavailable. The consumer then
-    /// tries again after a pause. Any other error stops the consumer.
+    /// Implementations return the error for as long as the failure lasts, and create their client again if it is dead:
+    ///
+    /// - [`ErrorKind::Broker`] if the broker answers that the subscription is gone or unsuitable. This stops the consumer.
+    /// - [`ErrorKind::Denied`] if it refuses the login or a permission. This stops the consumer only if no fetch has worked
+    ///   yet, as does any other error that is not [retryable](Error::is_retryable).
+    /// - [`ErrorKind::Unavailable`] for any other failure, whatever its code. The consumer tries again after a pause.
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<Self::Receipt>>>;
 
     /// Acknowledges a message, and waits for the broker's confirmation if it sends one.
@@ -82,6 +89,12 @@ pub trait Broker: Send + Sync + 'static {
     fn is_current(&self, delivery: &Self::Receipt) -> bool {
         let _ = delivery;
         true
+    }
+
+    /// Names what this client reads, such as its topics or its queue, in the same words for all clients that share the work.
+    /// Consumers of one inbox warn if their sources differ. The default implementation returns `None`, for unknown.
+    fn source(&self) -> Option<String> {
+        None
     }
 
     /// Ends the subscription, after the consumer has acknowledged or returned all its messages. The default

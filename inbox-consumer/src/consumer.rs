@@ -51,12 +51,12 @@ use crate::run::Run;
 /// | the handler succeeds | the consumer commits the handler's effects and the message's record, then acknowledges the message |
 /// | the message was already processed | the consumer acknowledges it |
 /// | another consumer is processing it | the broker redelivers it after a moment |
-/// | the transaction conflicts with another one | it runs again immediately |
+/// | the transaction conflicts with another one | it runs again immediately. Only the third conflict in a row counts as an attempt |
 /// | the handler fails, panics, or takes too long | the store takes the message over from the broker, and a consumer retries it after a [pause](Self::backoff) |
-/// | it has no [attempts](Self::attempts) left, or the handler returns [`Error::poison`](inbox_core::Error::poison) | it becomes a dead letter: see [`Inbox::list_pending`], [`Inbox::retry`] and [`Inbox::discard`] |
+/// | it has no [attempts](Self::attempts) left, or the handler returns [`Error::poison`](inbox_core::Error::poison) | it becomes a dead letter: see [`Inbox::list_pending`], [`Inbox::retry_checked`] and [`Inbox::discard`] |
 /// | the broker has delivered it more than twice | it may have crashed its process. The store takes it over and counts its attempts, and it runs alone |
-/// | the store is unavailable | the consumer waits and fetches nothing. This does not count as an attempt |
-/// | the store cannot be used, because a table or a privilege is missing | [`run`](Self::run) returns the error |
+/// | the store is unavailable | the consumer waits and fetches nothing. This counts as an attempt only if it interrupts the same message five times |
+/// | the tables or the subscription are gone | [`run`](Self::run) returns the error |
 ///
 /// This requires a store that keeps [pending messages](inbox_core::Pending). With any other store, the broker
 /// redelivers failed messages after a pause, and they never become dead letters.
@@ -209,6 +209,18 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
+    /// Makes a dead letter of a delivery whose id was processed with another payload. By default, it is a duplicate.
+    ///
+    /// Records then have a [fingerprint](inbox_core::Fingerprint); those without one are not compared. The dead letter keeps
+    /// its [`original_id`](Message::original_id) but gets a new [`id`](Message::id), so a retry applies its effect once,
+    /// beside that of the first message.
+    ///
+    /// This requires a store that keeps [pending messages](inbox_core::Pending).
+    pub fn compare_payloads(mut self) -> Self {
+        self.options.compares_payloads = true;
+        self
+    }
+
     /// Sets how often an idle consumer asks the store for due messages, such as those that another process has enqueued.
     /// The default is 500 ms, and the minimum 1 ms.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
@@ -226,8 +238,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// [Enqueue](Inbox::enqueue) messages for a group of their own. Its consumer [without a broker](Self::from_store)
     /// processes them in the shard where they are, and does not call `shard`.
     ///
-    /// While one shard is unavailable, the consumer fetches nothing. [`run`](Self::run) returns an error if there are no
-    /// inboxes.
+    /// While one shard is unavailable, the others continue until its messages fill the [prefetch](Self::prefetch).
+    /// [`run`](Self::run) returns an error if there are no inboxes.
     pub fn sharded(
         mut self,
         inboxes: Vec<Inbox<S>>,
@@ -304,7 +316,12 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// # Errors
     ///
-    /// Returns errors of the store and the broker that are not [retryable](inbox_core::Error::is_retryable).
+    /// Until the store and the broker have worked, returns their errors that are not
+    /// [retryable](inbox_core::Error::is_retryable). After that, every failure is an outage that the consumer waits out,
+    /// unless the server answers that the tables ([`Schema`](inbox_core::ErrorKind::Schema)) or the subscription
+    /// ([`Broker`](inbox_core::ErrorKind::Broker)) are gone or unsuitable.
+    ///
+    /// Returns [`InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the group is that of an [`Outbox`](crate::Outbox).
     pub async fn run<H, E>(self, handler: H) -> Result<ConsumerCounts>
     where
         H: AsyncFnOnce(&mut S::Tx, &Message) -> Result<(), E> + Clone,

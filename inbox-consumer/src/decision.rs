@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{EarlyEnd, Error, ErrorKind, PendingMessage, RetryPolicy};
+use inbox_core::{Error, ErrorKind, RetryPolicy};
 
 use crate::job::{Job, Parking, Progress, Task};
 
@@ -15,13 +15,13 @@ const MAX_INTERRUPTIONS: u32 = 5;
 /// How long a message waits if another consumer is processing it.
 const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
 
-/// The advice in a dead letter whose handler ran in a transaction that ended early.
-pub(crate) const CHECK_EFFECTS: &str = PendingMessage::CHECK_EFFECTS;
+/// How long a message waits if the store refuses its transaction.
+const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// How the transaction of a batch ended.
 #[derive(Debug)]
 pub(crate) enum Ending {
-    /// Everything is stored, or there was nothing to store.
+    /// Its claims are stored, or there was nothing to store.
     Committed,
     /// It was rolled back because of certain messages. Their [`Progress`] says why.
     Stopped,
@@ -33,10 +33,8 @@ pub(crate) enum Ending {
     Busy,
     /// The store was unavailable. If that happened during the commit, the next claim shows its outcome.
     Outage(Error),
-    /// A handler committed it, and with it the records of all its messages.
-    CommittedEarly(Error),
-    /// A handler rolled it back, and later statements were committed by themselves, without a record.
-    RolledBackEarly(Error),
+    /// The store refused one of the inbox's own requests, for example for lack of a privilege.
+    Refused(Error),
 }
 
 /// What a decision depends on, besides the job.
@@ -64,8 +62,8 @@ pub(crate) enum Decision {
     Return(Duration),
     /// The store refuses to take it over, so it stays with the broker.
     NotStored(Error),
-    /// It has a record but is not processed, so it must become a pending message.
-    Rescue(Error, Rescue),
+    /// A redelivery cannot help it, so it must become a pending message.
+    Rescue(Error),
     /// It belongs to another consumer now.
     Abandon,
 }
@@ -85,36 +83,24 @@ pub(crate) enum Again {
     AfterConflict,
     AfterInterruption,
     After(Duration),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rescue {
-    /// Its handler never ran, so it can run now.
-    Run,
-    /// Some of its effects may be stored, so an operator has to decide.
-    Dead,
+    /// After a pause, and in a batch of at most this many messages, in case only one of them is refused.
+    AfterRefusal(Duration, usize),
 }
 
 pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
-    use Ending::{Busy, Committed, CommittedEarly, Conflict, Failed, Outage, RolledBackEarly, Stopped};
+    use Ending::{Busy, Committed, Conflict, Failed, Outage, Refused, Stopped};
 
     let is_involved = job.progress.has_run() || matches!(job.progress, Progress::Parked(_));
     match (&job.progress, &context.ending) {
         (Progress::Handled, Committed) => Decision::Done(Done::Processed),
-        (Progress::Duplicate, Committed | CommittedEarly(_)) | (Progress::AlreadySettled, _) => {
-            Decision::Done(Done::Duplicate)
-        }
-        (Progress::Parked(why), Committed | CommittedEarly(_)) => Decision::Done(Done::Parked(*why)),
+        (Progress::Duplicate, Committed) | (Progress::AlreadySettled, _) => Decision::Done(Done::Duplicate),
+        (Progress::Parked(why), Committed) => Decision::Done(Done::Parked(*why)),
         (Progress::InFlight(delay), _) => wait(job, delay.unwrap_or(IN_FLIGHT_DELAY)),
         (Progress::LeaseLost | Progress::Revoked, _) => Decision::Abandon,
+        (Progress::Stranded(error), _) => Decision::Rescue(error.clone()),
+        (Progress::Mismatch(error), _) => Decision::Dead(error.clone()),
 
-        (Progress::Handled, CommittedEarly(error)) if error.early_end() == Some(EarlyEnd::Committed) => {
-            Decision::Done(Done::Processed)
-        }
-        (Progress::Claimed, CommittedEarly(error)) => Decision::Rescue(error.clone(), Rescue::Run),
-        (Progress::Recorded(error), _) | (_, CommittedEarly(error)) => Decision::Rescue(error.clone(), Rescue::Dead),
-        (progress, RolledBackEarly(error)) if progress.has_run() => Decision::Dead(error.clone()),
-
+        (_, Refused(_)) => Decision::Again(Again::AfterRefusal(REFUSAL_DELAY, context.size.div_ceil(2))),
         (_, Busy) if job.can_return() || context.size == 1 => wait(job, IN_FLIGHT_DELAY),
         (_, Busy) => split(context),
         (progress, Conflict(_)) if !progress.has_run() => Decision::Again(Again::Unchanged),
@@ -127,7 +113,7 @@ pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
         (_, Failed(error) | Conflict(error) | Outage(error)) => fail(job, error, context.retry),
         // These get a transaction of their own, so that the next failure does not undo their work again.
         (Progress::Handled, Stopped) => Decision::Again(Again::AtMost(context.handled)),
-        (_, Stopped | Committed | RolledBackEarly(_)) => Decision::Again(Again::Unchanged),
+        (_, Stopped | Committed) => Decision::Again(Again::Unchanged),
     }
 }
 
@@ -148,9 +134,128 @@ fn fail<T>(job: &Job<T>, error: &Error, retry: RetryPolicy) -> Decision {
     let attempt = job.message().attempt;
     if matches!(job.task, Task::Park(_)) || matches!(job.progress, Progress::Parked(_)) {
         Decision::NotStored(error.clone())
-    } else if error.kind() == ErrorKind::Poison || attempt >= retry.attempts() {
+    } else if error.kind() == ErrorKind::Poison || error.may_have_effects() || attempt >= retry.attempts() {
         Decision::Dead(error.clone())
     } else {
         Decision::Retry(error.clone(), retry.pause_after(attempt))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use inbox_core::{ConsumerGroup, Message, MessageId, PendingMessage, PendingState};
+
+    use super::*;
+    use crate::job::{DeliveryNumber, Origin};
+
+    /// Describes the decision for a new message from the broker, in a batch of `size`.
+    fn decision(progress: &Progress, ending: Ending, size: usize, change: impl FnOnce(&mut Job<()>)) -> String {
+        let mut message = Message::new(MessageId::new("order-17").unwrap(), "");
+        message.attempt = 1;
+        let pending = PendingMessage::new(ConsumerGroup::new("billing").unwrap(), message, PendingState::Waiting);
+        let mut job = Job::new(pending, Origin::Broker(DeliveryNumber(0)), size);
+        job.progress = progress.clone();
+        change(&mut job);
+        let context = Context {
+            ending,
+            size,
+            handled: 1,
+            retry: RetryPolicy::default(),
+        };
+        match decide(&job, &context) {
+            Decision::Done(Done::Processed) => "processed".into(),
+            Decision::Done(Done::Duplicate) => "duplicate".into(),
+            Decision::Done(Done::Parked(_)) => "parked".into(),
+            Decision::Again(Again::Unchanged) => "again".into(),
+            Decision::Again(Again::AtMost(size)) => format!("of-{size}"),
+            Decision::Again(Again::AfterConflict) => "conflict".into(),
+            Decision::Again(Again::AfterInterruption) => "interrupted".into(),
+            Decision::Again(Again::After(_)) => "later".into(),
+            Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
+            Decision::Retry(..) => "retry".into(),
+            Decision::Dead(_) => "dead".into(),
+            Decision::Return(_) => "nack".into(),
+            Decision::NotStored(_) => "not-stored".into(),
+            Decision::Rescue(_) => "rescue".into(),
+            Decision::Abandon => "abandon".into(),
+        }
+    }
+
+    fn error() -> Error {
+        Error::new(ErrorKind::Handler, "test")
+    }
+
+    #[test]
+    fn each_progress_has_a_decision_for_each_ending() {
+        use Progress::{
+            AlreadySettled, Claimed, Duplicate, Failed, Handled, InFlight, LeaseLost, Mismatch, Parked, Revoked,
+            Started, Stranded, Untouched,
+        };
+        #[rustfmt::skip]
+        let table = [
+            //                        committed stopped failed  conflict busy    outage      refused
+            (Untouched,              "again     again   of-4    again    nack    again       later-4"),
+            (Duplicate,              "duplicate again   of-4    again    nack    again       later-4"),
+            (Claimed,                "again     again   of-4    again    nack    again       later-4"),
+            (Parked(Parking::Dead),  "parked    again   of-4    again    nack    interrupted later-4"),
+            (Started,                "again     again   of-4    conflict nack    interrupted later-4"),
+            (Handled,                "processed of-1    of-4    conflict nack    interrupted later-4"),
+            (Failed(error()),        "retry     retry   retry   conflict nack    interrupted later-4"),
+            (InFlight(None),         "nack      nack    nack    nack     nack    nack        nack"),
+            (LeaseLost,              "abandon   abandon abandon abandon  abandon abandon     abandon"),
+            (Revoked,                "abandon   abandon abandon abandon  abandon abandon     abandon"),
+            (Stranded(error()),      "rescue    rescue  rescue  rescue   rescue  rescue      rescue"),
+            (Mismatch(error()),      "dead      dead    dead    dead     dead    dead        dead"),
+            (AlreadySettled,         "duplicate duplicate duplicate duplicate duplicate duplicate duplicate"),
+        ];
+        for (progress, expected) in table {
+            let endings = [
+                Ending::Committed,
+                Ending::Stopped,
+                Ending::Failed(error()),
+                Ending::Conflict(error()),
+                Ending::Busy,
+                Ending::Outage(error()),
+                Ending::Refused(error()),
+            ];
+            let decisions = endings.map(|ending| decision(&progress, ending, 8, |_| {}));
+            assert_eq!(
+                decisions[..],
+                expected.split_whitespace().collect::<Vec<_>>(),
+                "{progress:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn last_chances_end_the_attempt() {
+        let alone = |progress, ending, change: fn(&mut Job<()>)| decision(&progress, ending, 1, change);
+        let failed = |error| Progress::Failed(error);
+        assert_eq!(alone(Progress::Handled, Ending::Failed(error()), |_| {}), "retry");
+        assert_eq!(
+            alone(Progress::Handled, Ending::Conflict(error()), |job| job.conflicts = 2),
+            "retry"
+        );
+        assert_eq!(
+            alone(Progress::Handled, Ending::Outage(error()), |job| job.interruptions = 4),
+            "retry"
+        );
+        assert_eq!(
+            alone(Progress::Parked(Parking::Dead), Ending::Failed(error()), |_| {}),
+            "not-stored"
+        );
+        assert_eq!(
+            alone(Progress::Untouched, Ending::Busy, |job| job.origin = Origin::Store),
+            "later"
+        );
+        assert_eq!(
+            alone(failed(error()), Ending::Stopped, |job| job.pending.message.attempt = 10),
+            "dead"
+        );
+        assert_eq!(alone(failed(Error::poison("test")), Ending::Stopped, |_| {}), "dead");
+        assert_eq!(
+            alone(failed(error().with_possible_effects()), Ending::Stopped, |_| {}),
+            "dead"
+        );
     }
 }

@@ -1,13 +1,13 @@
 //! The consumer's loop: it moves jobs from the sources to the scheduler, and batches from there to the workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use inbox_core::{Error, Lease, Result, Transactions, for_consumers};
+use inbox_core::{Error, Lease, Result, Take, Transactions, for_consumers};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -39,12 +39,16 @@ pub(crate) struct Dispatcher<'p, B: Broker, S: Transactions, T> {
     polling: Polling,
     /// The shard that the next take asks first.
     next_shard: usize,
+    /// The shards that have failed a take, which waits for them while the others continue.
+    stalled: BTreeSet<usize>,
 }
 
 /// The answer of a source.
 enum Answer<R> {
     Fetched(Vec<Fetched<R>>),
-    Taken(Taken, Draining),
+    Taken(Take, Taken, Draining),
+    /// A stalled shard has answered.
+    Recovered(Taken),
     Released,
 }
 
@@ -79,6 +83,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             taking: Taking::At(Instant::now()),
             polling: Polling::new(parts.options.poll_interval, wakeups),
             next_shard: 0,
+            stalled: BTreeSet::new(),
         }
     }
 
@@ -94,6 +99,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             let is_running = !self.parts.shutdown.is_cancelled();
             if is_running {
                 let now = Instant::now();
+                self.note_outages();
                 let next_take = self.take(now);
                 while let Some(batch) = self.scheduler.next_batch(now) {
                     workers.push(start_worker(batch));
@@ -138,6 +144,15 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
         }
     }
 
+    /// Keeps the workers for the shards that work. With only one, they wait for it.
+    fn note_outages(&mut self) {
+        if self.parts.shards.len() > 1 {
+            for (position, shard) in self.parts.shards.iter().enumerate() {
+                self.scheduler.set_available(position, shard.health.is_available());
+            }
+        }
+    }
+
     fn is_active(&self) -> bool {
         matches!(*self.role.borrow(), Ok(Role::Active))
     }
@@ -174,9 +189,13 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
         };
         parts.due.forget_until(now);
         self.open_takes += 1;
-        let first = self.next_shard;
+        let count = parts.shards.len();
+        let shards = (0..count).map(|turn| (self.next_shard + turn) % count);
+        let works =
+            |shard: &usize| count == 1 || parts.shards[*shard].health.is_available() && !self.stalled.contains(shard);
+        let shards = shards.filter(works).collect();
         self.requests.push(Box::pin(async move {
-            Ok(Answer::Taken(store::take(parts, first, take).await?, draining))
+            Ok(Answer::Taken(take, store::take(parts, shards, take).await?, draining))
         }));
         None
     }
@@ -190,24 +209,40 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                     self.scheduler.add(broker::job(self.parts, &self.order, fetched));
                 }
             }
-            Answer::Taken(Taken { shard, messages }, draining) => {
+            Answer::Taken(take, mut taken, draining) => {
                 self.open_takes -= 1;
-                self.taking = match messages.len() {
+                let parts = self.parts;
+                for shard in taken.failed.drain(..).filter(|shard| self.stalled.insert(*shard)) {
+                    self.requests.push(Box::pin(async move {
+                        store::take_after_outage(parts, shard, take)
+                            .await
+                            .map(Answer::Recovered)
+                    }));
+                }
+                self.taking = match taken.messages.len() {
                     0 => Taking::At(Instant::now() + self.polling.pause()),
                     taken if taken < self.parts.options.take_size() => Taking::At(Instant::now()),
                     _ => Taking::Backlog,
                 };
-                self.next_shard = shard + 1;
-                for pending in messages {
-                    let job = store::job(self.parts, shard, pending);
-                    if job.company == Company::Alone {
-                        self.taking = Taking::AfterSuspect;
-                    }
-                    self.scheduler.add(job);
-                }
+                self.next_shard = taken.shard + 1;
+                self.add_taken(taken);
                 self.scheduler.resume(draining);
             }
+            Answer::Recovered(taken) => {
+                self.stalled.remove(&taken.shard);
+                self.add_taken(taken);
+            }
             Answer::Released => {}
+        }
+    }
+
+    fn add_taken(&mut self, taken: Taken) {
+        for pending in taken.messages {
+            let job = store::job(self.parts, taken.shard, pending);
+            if job.company == Company::Alone {
+                self.taking = Taking::AfterSuspect;
+            }
+            self.scheduler.add(job);
         }
     }
 

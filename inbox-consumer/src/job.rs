@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_core::{Delivery, Error, Message, PendingMessage};
+use inbox_core::for_consumers::{HandlerProgress, meter};
+use inbox_core::{Delivery, Error, Fingerprint, Message, PendingMessage};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -30,6 +31,8 @@ pub(crate) struct Job<T> {
     pub(crate) conflicts: u32,
     /// How often the store failed in this attempt while it worked on the message.
     pub(crate) interruptions: u32,
+    /// Keeps the gauge up from a transaction that the store has failed to the next that it has not.
+    pub(crate) outage: Option<meter::Outage>,
     /// The span for all log events about the message.
     pub(crate) span: Span,
 }
@@ -97,8 +100,10 @@ pub(crate) enum Progress {
     LeaseLost,
     /// The lease has ended because the message is processed, for example by a commit whose answer was lost.
     AlreadySettled,
-    /// A handler ended the transaction, the message has a record, and the store cannot tell whose it is.
-    Recorded(Error),
+    /// A transaction has ended early, so that a redelivery would lose the message or repeat its effects.
+    Stranded(Error),
+    /// The id belongs to a message with another payload.
+    Mismatch(Error),
     /// The broker has taken the delivery back.
     Revoked,
 }
@@ -106,6 +111,16 @@ pub(crate) enum Progress {
 impl Progress {
     pub(crate) const fn has_run(&self) -> bool {
         matches!(self, Self::Started | Self::Handled | Self::Failed(_))
+    }
+
+    /// Returns `None` unless the message was claimed for its handler.
+    pub(crate) const fn of_handler(&self) -> Option<HandlerProgress> {
+        match self {
+            Self::Claimed => Some(HandlerProgress::NotStarted),
+            Self::Started | Self::Failed(_) => Some(HandlerProgress::Started),
+            Self::Handled => Some(HandlerProgress::Succeeded),
+            _ => None,
+        }
     }
 }
 
@@ -126,6 +141,7 @@ impl<T> Job<T> {
             is_begun: false,
             conflicts: 0,
             interruptions: 0,
+            outage: None,
         }
     }
 
@@ -137,9 +153,12 @@ impl<T> Job<T> {
         self.pending.ordering_key.as_deref()
     }
 
-    pub(crate) const fn delivery(&self) -> Delivery {
+    pub(crate) fn delivery(&self, compares_payloads: bool) -> Delivery {
         let delivery = Delivery::new(self.message().id);
         match self.origin {
+            Origin::Broker(_) if compares_payloads => {
+                delivery.with_fingerprint(Fingerprint::of(&self.message().payload))
+            }
             Origin::Broker(_) => delivery,
             Origin::Store => delivery.with_lease(self.message().token),
         }

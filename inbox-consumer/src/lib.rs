@@ -52,6 +52,7 @@ mod run;
 mod scheduler;
 mod source;
 mod standby;
+mod start;
 mod worker;
 
 pub use broker::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};

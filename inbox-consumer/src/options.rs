@@ -24,6 +24,7 @@ pub(crate) struct Options {
     /// The duration of the leases on messages from the store.
     pub(crate) lease: Duration,
     pub(crate) step: Step,
+    pub(crate) compares_payloads: bool,
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
     pub(crate) shard: Option<Selector<usize>>,
 }
@@ -76,6 +77,7 @@ impl Default for Options {
             poll_interval: Duration::from_millis(500),
             lease: Duration::from_secs(30),
             step: Step::None,
+            compares_payloads: false,
             ordering_key: None,
             shard: None,
         }

@@ -1,6 +1,7 @@
-//! Outages: [`StoreHealth`] waits for the store, and [`BrokerHealth`] knows how long the broker has failed.
+//! Outages: [`ends_run`] says which errors are none, [`StoreHealth`] waits for the store, and [`BrokerHealth`] knows how
+//! long the broker has failed.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
@@ -12,27 +13,87 @@ use tokio_util::sync::CancellationToken;
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
-/// A relay can fail with each batch, if one of its destinations is full.
-const WARNING_INTERVAL: Duration = Duration::from_millis(900);
+/// How often the cause of a store's outage is logged.
+const STORE_WARNINGS: Duration = Duration::from_secs(30);
 
+/// A relay can fail with each batch, if one of its destinations is full.
+const BROKER_WARNINGS: Duration = Duration::from_millis(900);
+
+/// The one rule for which errors of a store or broker end the consumer. All others are outages.
+///
+/// Before the server has worked, an error probably means a wrong setting. After that, the settings are right, and proxies
+/// and administrators produce errors that no list can foresee. So only the server's answer that the tables or the
+/// subscription are gone ends the consumer, because the program may create them when it starts again.
+fn ends_run(error: &Error, has_worked: bool) -> bool {
+    if has_worked {
+        matches!(error.kind(), ErrorKind::Schema | ErrorKind::Broker)
+    } else {
+        !error.is_retryable()
+    }
+}
+
+/// Lets a warning through at most once per interval.
+#[derive(Default)]
+struct Throttle(Mutex<Option<Instant>>);
+
+impl Throttle {
+    fn allows(&self, interval: Duration) -> bool {
+        let mut last = self.0.lock();
+        let is_due = last.is_none_or(|last| last.elapsed() >= interval);
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
+    }
+
+    fn reset(&self) {
+        *self.0.lock() = None;
+    }
+}
+
+/// The health of one shard.
 pub(crate) struct StoreHealth {
     group: ConsumerGroup,
+    has_started: AtomicBool,
     /// The number of requests that wait for the end of an outage.
     waiting: AtomicUsize,
+    warnings: Throttle,
     shutdown: CancellationToken,
 }
 
 impl StoreHealth {
-    pub(crate) const fn new(group: ConsumerGroup, shutdown: CancellationToken) -> Self {
+    pub(crate) fn new(group: ConsumerGroup, shutdown: CancellationToken) -> Self {
         Self {
             group,
+            has_started: AtomicBool::new(false),
             waiting: AtomicUsize::new(0),
+            warnings: Throttle::default(),
             shutdown,
         }
     }
 
+    /// Notes that the store has passed the checks at the start.
+    pub(crate) fn started(&self) {
+        self.has_started.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn is_available(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) == 0
+        self.has_started.load(Ordering::Relaxed) && self.waiting.load(Ordering::Relaxed) == 0
+    }
+
+    pub(crate) fn ends_run(&self, error: &Error) -> bool {
+        ends_run(error, self.has_started.load(Ordering::Relaxed))
+    }
+
+    /// Logs the cause of an outage, and raises its gauge until the result is dropped.
+    pub(crate) fn report(&self, error: &Error) -> meter::Outage {
+        if self.warnings.allows(STORE_WARNINGS) {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "the store is unavailable; the consumer waits for it"
+            );
+        }
+        meter::store_outage(&self.group)
     }
 
     /// Waits until the store can process messages.
@@ -40,7 +101,7 @@ impl StoreHealth {
         self.ask(|| for_consumers::answer(inbox, inbox.probe())).await
     }
 
-    /// Repeats a request until the store answers, the error is permanent, or the shutdown begins.
+    /// Repeats a request until the store answers, the error [ends the consumer](ends_run), or the shutdown begins.
     pub(crate) async fn ask<R, F: Future<Output = Result<R>>>(&self, request: impl Fn() -> F) -> Result<R> {
         self.repeat(request, &self.shutdown).await
     }
@@ -62,12 +123,13 @@ impl StoreHealth {
                 Ok(answer) => {
                     if waiting.is_some() && self.waiting.load(Ordering::Relaxed) == 1 {
                         tracing::info!("the store is available again");
+                        self.warnings.reset();
                     }
                     return Ok(answer);
                 }
-                Err(error) if !error.is_retryable() || stop.is_cancelled() => return Err(error),
-                Err(error) if error.kind() == ErrorKind::Conflict || waiting.is_some() => {}
-                Err(error) => waiting = Some((Waiting::new(&self.waiting, &error), meter::store_outage(&self.group))),
+                Err(error) if self.ends_run(&error) || stop.is_cancelled() => return Err(error),
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                Err(error) => waiting = Some((Waiting::new(&self.waiting), self.report(&error))),
             }
             let pause = (started.elapsed() / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
             stop.run_until_cancelled(sleep(pause)).await;
@@ -79,13 +141,8 @@ impl StoreHealth {
 struct Waiting<'h>(&'h AtomicUsize);
 
 impl<'h> Waiting<'h> {
-    fn new(count: &'h AtomicUsize, error: &Error) -> Self {
-        if count.fetch_add(1, Ordering::Relaxed) == 0 {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "the store is unavailable; the consumer waits for it"
-            );
-        }
+    fn new(count: &'h AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
@@ -100,22 +157,31 @@ impl Drop for Waiting<'_> {
 pub(crate) struct BrokerHealth {
     group: ConsumerGroup,
     outage: Mutex<Option<(Instant, meter::Outage)>>,
-    last_warning: Mutex<Option<Instant>>,
+    has_worked: AtomicBool,
+    warnings: Throttle,
 }
 
 impl BrokerHealth {
-    pub(crate) const fn new(group: ConsumerGroup) -> Self {
+    pub(crate) fn new(group: ConsumerGroup) -> Self {
         Self {
             group,
             outage: Mutex::new(None),
-            last_warning: Mutex::new(None),
+            has_worked: AtomicBool::new(false),
+            warnings: Throttle::default(),
         }
     }
 
+    pub(crate) fn ends_run(&self, error: &Error) -> bool {
+        ends_run(error, self.has_worked.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn worked(&self) {
+        self.has_worked.store(true, Ordering::Relaxed);
+        self.reset();
+    }
+
     pub(crate) fn failed(&self, error: &Error) {
-        let mut last_warning = self.last_warning.lock();
-        if last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
-            *last_warning = Some(Instant::now());
+        if self.warnings.allows(BROKER_WARNINGS) {
             tracing::warn!(error = format!("{error:#}"), "the broker is unavailable; trying again");
         }
         self.outage

@@ -24,7 +24,6 @@ pub(crate) struct Parts<B: Broker, S: Transactions> {
     pub(crate) head_start: HeadStart<S::Tx>,
     pub(crate) commits: Commits,
     pub(crate) due: DueTimes,
-    pub(crate) health: StoreHealth,
     pub(crate) broker_health: Arc<BrokerHealth>,
     pub(crate) counts: LiveCounts,
     /// Cancelled when the shutdown begins.
@@ -34,6 +33,7 @@ pub(crate) struct Parts<B: Broker, S: Transactions> {
 pub(crate) struct Shard<S> {
     pub(crate) inbox: Inbox<S>,
     pub(crate) leases: Arc<Leases<S>>,
+    pub(crate) health: Arc<StoreHealth>,
 }
 
 impl<B: Broker, S: Transactions> Parts<B, S> {
@@ -48,6 +48,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
         let shutdown = CancellationToken::new();
         let shard = |inbox: Inbox<S>| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
+            health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             inbox,
         };
         Ok(Self {
@@ -56,7 +57,6 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
             head_start: HeadStart::new(),
             commits: Commits::default(),
             due: DueTimes::default(),
-            health: StoreHealth::new(group.clone(), shutdown.clone()),
             broker_health: Arc::new(BrokerHealth::new(group)),
             options,
             broker,

@@ -4,9 +4,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join, join_all};
+use futures_util::stream::FuturesUnordered;
 use inbox_core::for_consumers::meter;
-use inbox_core::{Error, ErrorKind, Result, Transactions};
+use inbox_core::{Result, Transactions};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -18,12 +20,12 @@ use crate::counts::ConsumerCounts;
 use crate::dispatch::Dispatcher;
 use crate::handler::BatchHandler;
 use crate::handler::application::{Application, Parallel};
-use crate::options::{Sources, Step};
+use crate::options::Step;
 use crate::parts::Parts;
 use crate::retention::Retention;
 use crate::scheduler::{Batch, Finished};
 use crate::standby::{Election, Role};
-use crate::worker;
+use crate::{start, worker};
 
 /// A consumer that is about to run.
 pub(crate) struct Run<B: Broker, S: Transactions> {
@@ -69,7 +71,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             retention,
             until,
         } = self;
-        check(&parts)?;
+        let _reading = start::check(&parts)?;
         let mut background = Background::start(&parts, retention.as_ref())?;
         let error = OnceLock::new();
         let stop = |cause| {
@@ -83,12 +85,14 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         let work = async {
             // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
             // delivery counts.
-            for shard in &parts.shards {
-                parts.health.wait_for(&shard.inbox).await?;
-                if let Some(retention) = &retention {
-                    parts.health.ask(|| retention.keep_records(&shard.inbox)).await?;
+            let start = |shard| start::shard(shard, parts.options.step, retention.as_ref());
+            let mut starts: FuturesUnordered<_> = parts.shards.iter().map(start).collect();
+            starts.next().await.transpose()?;
+            let other_shards = async {
+                while let Some(started) = starts.next().await {
+                    started.unwrap_or_else(&stop);
                 }
-            }
+            };
             let order = match parts.options.ordering_key {
                 Some(_) => parts.broker.keep_order(),
                 None => DeliveryOrder::Unknown,
@@ -97,9 +101,8 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             // Let the tasks start, because other threads cannot take over the one that was spawned last.
             tokio::task::yield_now().await;
             let age_check = retention.as_ref().map(Retention::age_check).unwrap_or_default();
-            Dispatcher::new(&parts, order, role, age_check)
-                .run(start_worker, &stop)
-                .await;
+            let dispatcher = Dispatcher::new(&parts, order, role, age_check);
+            join(other_shards, dispatcher.run(start_worker, &stop)).await;
             parts.acks.flush().await;
             Ok(())
         };
@@ -124,16 +127,6 @@ impl<B: Broker, S: Transactions> Run<B, S> {
 /// With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
 fn begins_early<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> bool {
     parts.options.step == Step::None && matches!(&parts.shards[..], [only] if only.inbox.store().can_begin_early())
-}
-
-fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<()> {
-    let options = &parts.options;
-    let needs_pending = options.ordering_key.is_some() || options.is_leased() || options.sources == Sources::Store;
-    if needs_pending && !parts.keeps_pending() {
-        let message = "enqueued messages, ordering keys and leases require a store that keeps pending messages";
-        return Err(Error::new(ErrorKind::Unsupported, message));
-    }
-    Ok(())
 }
 
 /// Work in separate tasks, so that it continues while a handler blocks its thread. It ends with this value.
@@ -176,7 +169,7 @@ impl Background {
         let DeliveryOrder::KeptForOneClient { subscription } = order else {
             return Ok(watch::channel(Ok(Role::Active)).1);
         };
-        let election = Election::new(parts.shards[0].inbox.clone(), subscription, parts.broker.ack_deadline())?;
+        let election = Election::new(&parts.shards[0], subscription, parts.broker.ack_deadline())?;
         let (sender, role) = watch::channel(Ok(Role::Undecided));
         self.lease_holders.push(tokio::spawn(election.run(
             sender,

@@ -6,12 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Acquired, ConsumerGroup, Inbox, Key, MessageId, Pending, Result, Transactions, for_consumers};
+use inbox_core::{
+    Acquired, ConsumerGroup, ErrorKind, Inbox, Key, MessageId, Pending, Result, Transactions, for_consumers,
+};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::outage::BrokerHealth;
+use crate::outage::{BrokerHealth, StoreHealth};
+use crate::parts::Shard;
 
 /// How often a consumer that stands by asks for the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,6 +32,7 @@ pub(crate) enum Role {
 
 pub(crate) struct Election<S> {
     inbox: Inbox<S>,
+    health: Arc<StoreHealth>,
     key: Key,
     lease: Duration,
     /// The fencing token, while this consumer is active.
@@ -36,10 +40,12 @@ pub(crate) struct Election<S> {
 }
 
 impl<S: Transactions> Election<S> {
-    pub(crate) fn new(inbox: Inbox<S>, subscription: &str, ack_deadline: Option<Duration>) -> Result<Self> {
+    pub(crate) fn new(shard: &Shard<S>, subscription: &str, ack_deadline: Option<Duration>) -> Result<Self> {
+        let inbox = shard.inbox.clone();
         let id = MessageId::from_parts([inbox.group().as_str(), subscription])?;
         Ok(Self {
             inbox,
+            health: Arc::clone(&shard.health),
             key: Key::new(ConsumerGroup::internal(), id),
             lease: ack_deadline
                 .unwrap_or(LONGEST_LEASE)
@@ -57,6 +63,7 @@ impl<S: Transactions> Election<S> {
     ) {
         let inbox = self.inbox.clone();
         let Some(store) = inbox.store().pending() else { return };
+        let mut outage = None;
         while !stop.is_cancelled() {
             if self.token.is_some() && broker.outage() > self.lease {
                 tracing::warn!(group = %inbox.group(), "the broker does not answer; making way for another consumer");
@@ -70,6 +77,7 @@ impl<S: Transactions> Election<S> {
             }
             match for_consumers::answer(&inbox, self.acquire_or_renew(store)).await {
                 Ok(token) => {
+                    drop(outage.take());
                     self.token = token;
                     let now = if token.is_some() {
                         Role::Active
@@ -78,7 +86,8 @@ impl<S: Transactions> Election<S> {
                     };
                     log_change(inbox.group(), role.send_replace(Ok(now)).unwrap_or(now), now);
                 }
-                Err(error) if error.is_retryable() => tracing::debug!(%error, "cannot choose the active consumer"),
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                Err(error) if !self.health.ends_run(&error) => outage = Some(self.health.report(&error)),
                 Err(error) => {
                     drop(role.send_replace(Err(error)));
                     break;

@@ -1,10 +1,13 @@
 //! [`Error`] and [`ErrorKind`].
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
+
+use crate::EarlyEnd;
 
 /// A `Result` with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -109,24 +112,6 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// What is stored of a transaction that ended before the store could end it. See [`ErrorKind::TransactionEnded`].
-///
-/// A store reports a commit only if it can prove that **this** transaction was committed. Finding the message's record is
-/// no proof, because another consumer may have written it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum EarlyEnd {
-    /// The transaction's claims are undone, for example because a statement failed.
-    RolledBack,
-    /// The claims are undone, but effects may be stored: those that a handler wrote after its own rollback, or those beside
-    /// a command that failed in a commit on Redis.
-    PartlyRolledBack,
-    /// The handler committed. The claims are stored, and so is everything that the handler wrote.
-    Committed,
-    /// The handler committed, so the claims are stored. What it wrote after that may be undone.
-    PartlyCommitted,
-}
-
 /// The error type of this crate and of all stores. Its message says what failed and what to do.
 ///
 /// Use [`kind`](Self::kind) to distinguish errors, and [`is_retryable`](Self::is_retryable) to decide whether to run
@@ -144,6 +129,7 @@ pub enum EarlyEnd {
 pub struct Error {
     kind: ErrorKind,
     early_end: Option<EarlyEnd>,
+    may_have_effects: bool,
     /// `None` if a handler failed, because then the source says everything.
     message: Option<Cow<'static, str>>,
     source: Option<Arc<dyn StdError + Send + Sync + 'static>>,
@@ -155,6 +141,7 @@ impl Error {
         Self {
             kind,
             early_end: None,
+            may_have_effects: false,
             message: Some(message.into()),
             source: None,
         }
@@ -167,6 +154,7 @@ impl Error {
         Self {
             kind,
             early_end: None,
+            may_have_effects: false,
             message: None,
             source: Some(Arc::from(source.into())),
         }
@@ -228,6 +216,20 @@ impl Error {
         self.early_end
     }
 
+    /// Says that effects of the message may be stored although it failed, so that a retry could repeat them. A consumer
+    /// makes it a dead letter that [operators have to check](crate::PendingMessage::may_have_effects).
+    #[must_use]
+    pub const fn with_possible_effects(mut self) -> Self {
+        self.may_have_effects = true;
+        self
+    }
+
+    /// Returns whether this error, or one of its causes, [says](Self::with_possible_effects) that effects of the message
+    /// may be stored.
+    pub fn may_have_effects(&self) -> bool {
+        chain(self).any(|link| link.downcast_ref::<Self>().is_some_and(|error| error.may_have_effects))
+    }
+
     /// Appends `text` to the message.
     pub(crate) fn and(mut self, text: fmt::Arguments<'_>) -> Self {
         let message = self.message.take().unwrap_or_else(|| self.details().into());
@@ -247,8 +249,8 @@ impl Error {
 
     /// Returns the error with its causes as text, like the format `{:#}`, but without the words "the handler failed".
     ///
-    /// Use this where all errors are from handlers, such as in [`PendingMessage::error`](crate::PendingMessage::error).
-    /// The text is never empty.
+    /// Use this where all errors are from handlers. The text is never empty. For a pending message, call
+    /// [`stored_text`](Self::stored_text).
     pub fn details(&self) -> String {
         let links = chain(self).filter(|link| {
             let own = link.downcast_ref::<Self>();
@@ -267,6 +269,20 @@ impl Error {
 /// Iterates over an error and its causes.
 pub(crate) fn chain<'e>(error: &'e (dyn StdError + 'static)) -> impl Iterator<Item = &'e (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |&link| link.source())
+}
+
+thread_local! {
+    /// The kind of the last [`Error`] that was asked for its source.
+    static ASKED: Cell<Option<ErrorKind>> = const { Cell::new(None) };
+}
+
+/// Returns the kind of `error` if it is an [`Error`], or wraps one with `#[error(transparent)]`.
+///
+/// Such a wrapper cannot be downcast, and leaves our error out of its causes. But it forwards the call of `source`.
+pub(crate) fn own_kind(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+    ASKED.set(None);
+    let _ = error.source();
+    ASKED.take()
 }
 
 /// Joins the messages of errors with colons. Skips a message that the previous one already contains.
@@ -314,6 +330,9 @@ impl fmt::Debug for Error {
         if let Some(end) = &self.early_end {
             debug.field("early_end", end);
         }
+        if self.may_have_effects {
+            debug.field("may_have_effects", &true);
+        }
         if let Some(source) = &self.source {
             debug.field("source", source);
         }
@@ -323,6 +342,7 @@ impl fmt::Debug for Error {
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        ASKED.set(Some(self.kind));
         self.source.as_deref().map(|source| source as &(dyn StdError + 'static))
     }
 }

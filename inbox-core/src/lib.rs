@@ -55,6 +55,7 @@
 //! | errors | [`Error`], [`ErrorKind`] |
 
 mod deprecated;
+mod early_end;
 mod error;
 mod inbox;
 pub mod input;
@@ -70,7 +71,8 @@ pub use async_trait::async_trait;
 pub use deprecated::{
     DeadLetter, DeadLetterInfo, DeadLetterPlace, DeadLetterState, DeadLetters, RetryIf, Turn, TurnQueue,
 };
-pub use error::{BoxError, EarlyEnd, Error, ErrorKind, Result};
+pub use early_end::EarlyEnd;
+pub use error::{BoxError, Error, ErrorKind, Result};
 pub use inbox::Inbox;
 pub use inbox::answer::Answer;
 pub use inbox::for_consumers;

@@ -1,8 +1,5 @@
 //! Finds the idempotency key of a request.
 
-use std::hash::{BuildHasher, RandomState};
-use std::time::SystemTime;
-
 use axum::body::Bytes;
 use axum::http::{HeaderMap, HeaderName, Request};
 use axum::response::Response;
@@ -45,9 +42,7 @@ fn header_key(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, 
 
 /// Returns a random key, for a request that has none.
 fn random_key() -> String {
-    let now = SystemTime::now();
-    // The hasher has random keys.
-    format!("{now:?} {:x}", RandomState::new().hash_one(now))
+    inbox_core::uuid::Uuid::new_v4().to_string()
 }
 
 fn unquoted(text: &str) -> Option<String> {

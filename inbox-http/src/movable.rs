@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use inbox_core::{
-    Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Inbox, InboxStore, Key, PendingMessage, Result,
-    Transactions,
+    Claim, ConsumerGroup, Delivery, EarlyEnd, Enqueued, Error, ErrorKind, Inbox, InboxStore, Key, PendingMessage,
+    Result, Transactions,
 };
 
 /// A store whose transactions can be moved. [`Inbox::process`] only lends a transaction to its handler, but `Tx` must
@@ -18,7 +18,7 @@ pub(crate) struct MovableStore<S>(pub(crate) Inbox<S>);
 fn kept() -> Error {
     let message = "the transaction was still in use after the response, so it was rolled back; drop `Tx` before the \
                    handler returns, and do not move it into a task or a stream";
-    Error::new(ErrorKind::TransactionEnded, message)
+    Error::new(ErrorKind::TransactionEnded, message).with_early_end(EarlyEnd::RolledBack)
 }
 
 #[async_trait]

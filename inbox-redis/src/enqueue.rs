@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{Enqueued, Error, ErrorKind, Pending, PendingMessage, Result};
+use inbox_core::{Claim, Enqueued, Error, ErrorKind, Pending, PendingMessage, Result};
 
 use crate::store::RedisInbox;
 use crate::tx::RedisTx;
@@ -29,10 +29,10 @@ impl RedisInbox {
         }
         // The handlers of a full batch can enqueue too. Watching one more key at a time does not block the server.
         let claims = self
-            .claim_without_limit(tx, &pending.group, &[pending.message.id.into()])
+            .claim_without_limit(tx, &pending.group, &[pending.delivery()])
             .await?;
-        if claims[0].is_duplicate() {
-            return Ok(Enqueued::Duplicate);
+        if let Claim::Duplicate(record) = claims[0] {
+            return Enqueued::duplicate_of(pending, record);
         }
         // Without its message, the record would turn the next attempt into a duplicate.
         let record = tx.records.pop();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use inbox_core::for_consumers::{Enqueuing, OnConflict};
 use inbox_core::{ConsumerGroup, Enqueued, Error, NewMessage, PendingMessage, PendingState, Result, to_ticks};
 use rusqlite::{Connection, OptionalExtension, Transaction, params};
 
@@ -16,8 +17,23 @@ impl SqliteTable {
     ///
     /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
     pub fn enqueue_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, message: NewMessage) -> Result<Enqueued> {
-        let (pending, delay) = message.into_pending(group.clone());
-        self.enqueue(tx, &pending, delay)
+        let new = Enqueuing::new(message, group.clone(), OnConflict::Warn);
+        new.finish(self.enqueue(tx, &new.pending, new.delay))
+    }
+
+    /// Enqueues a message for `group` in `tx`, like [`Inbox::enqueue_checked`](inbox_core::Inbox::enqueue_checked).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::enqueue_checked`](inbox_core::Inbox::enqueue_checked).
+    pub fn enqueue_checked_in(
+        &self,
+        tx: &Transaction<'_>,
+        group: &ConsumerGroup,
+        message: NewMessage,
+    ) -> Result<Enqueued> {
+        let new = Enqueuing::new(message, group.clone(), OnConflict::Fail);
+        new.finish(self.enqueue(tx, &new.pending, new.delay))
     }
 
     pub(crate) fn enqueue(&self, tx: &Connection, pending: &PendingMessage, delay: Duration) -> Result<Enqueued> {
@@ -25,17 +41,14 @@ impl SqliteTable {
         let (group, id) = (&pending.group, pending.message.id);
         // Looking first is safe, because a transaction cannot write if another one has written since it read.
         let record = self.record(tx, group, id).optional();
-        if record
-            .map_err(|error| error::of_statement("look up the record", error))?
-            .is_some()
-        {
-            return Ok(Enqueued::Duplicate);
+        if let Some(record) = record.map_err(|error| error::of_statement("look up the record", error))? {
+            return Enqueued::duplicate_of(pending, record);
         }
         // The record comes last, so that a message that is refused leaves none.
         if !self.park(tx, pending, delay)? {
             return Err(Error::not_enqueued(&pending.key()));
         }
-        self.claim(tx, group, &[id.into()]).map(|_| Enqueued::New)
+        self.claim(tx, group, &[pending.delivery()]).map(|_| Enqueued::New)
     }
 
     pub(crate) fn park(&self, tx: &Connection, pending: &PendingMessage, delay: Duration) -> Result<bool> {

@@ -2,6 +2,7 @@
 //!
 //! A message to send is a pending message, and the [`Relay`] is a consumer whose only source is the store.
 
+pub(crate) mod mark;
 mod publish;
 mod relay;
 
@@ -56,13 +57,17 @@ pub struct Outbox<S> {
 
 impl<S: Transactions> Outbox<S> {
     /// Creates the outbox of an inbox. Its messages are in the same store, in a group of their own: that of `billing` is
-    /// `billing-outbox`. Do not run a [`Consumer`](crate::Consumer) for that group.
+    /// `billing-outbox`. A [`Consumer`](crate::Consumer) refuses to run for that group.
+    ///
+    /// With the feature `metrics`, and inside a tokio runtime, the numbers and ages of the unpublished messages are reported
+    /// from now on, even if no relay runs.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if the group's name would be too long.
     pub fn new(inbox: &Inbox<S>) -> Result<Self> {
-        let inbox = inbox.for_group(format!("{}-outbox", inbox.group().as_str()))?;
+        let inbox = inbox.for_group(format!("{}{}", inbox.group().as_str(), mark::SUFFIX))?;
+        for_consumers::meter::record_in_background(&inbox);
         Ok(Self { inbox })
     }
 
@@ -73,8 +78,8 @@ impl<S: Transactions> Outbox<S> {
 
     /// Creates a message that results from `cause`, and continues its trace.
     ///
-    /// The id is derived from the outbox's group, the id of `cause`, the subject and the payload. So two follow-ups that
-    /// differ only in headers, key or delay are one message. To choose the id yourself, call [`NewMessage::new`].
+    /// The id is derived from the outbox's group, the id of `cause`, the subject and the payload. So [`send`](Self::send) refuses a
+    /// second follow-up that differs only in headers, key or delay. To choose the id yourself, call [`NewMessage::new`].
     pub fn follow_up(&self, cause: &Message, subject: impl Into<String>, payload: impl Into<Vec<u8>>) -> NewMessage {
         let (subject, payload) = (subject.into(), payload.into());
         // The labels keep each part from being blank.
@@ -85,23 +90,53 @@ impl<S: Transactions> Outbox<S> {
         ]);
         let mut message = Message::new(id.unwrap_or_else(|_| unreachable!("no part is blank")), payload);
         message.continue_trace(Some(cause));
-        NewMessage::from(message).subject(subject)
+        NewMessage::from(message).subject(subject).with_derived_id()
     }
 
     /// Stores a message in `tx`, which is a transaction of the store, or of your driver for PostgreSQL or MySQL.
-    /// An id is sent once, for as long as its record is [kept](Relay::retention).
+    /// An id is sent once, for as long as its record is [kept](Relay::retention). If the id belongs to a different
+    /// message, the result is still [`Enqueued::Duplicate`], with a warning and the metric `inbox.id_conflicts`.
+    /// [`send_checked`](Self::send_checked) fails instead.
     ///
     /// The [ordering key](NewMessage::ordering_key()) is also published as the message's [key](Message::key). With the
     /// feature `opentelemetry`, the message continues the current trace.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the message has no subject, and the errors of [`Inbox::enqueue`]. After an
-    /// error, or if you drop the future, roll back `tx`.
-    pub async fn send<T: Send>(&self, tx: &mut T, mut outgoing: NewMessage) -> Result<Enqueued>
+    /// Returns [`ErrorKind::InvalidInput`] if the message has no subject, [`ErrorKind::PayloadMismatch`] if it is a
+    /// [follow-up](Self::follow_up) whose id belongs to a different one, and the errors of [`Inbox::enqueue`]. After an error,
+    /// or if you drop the future, roll back `tx`.
+    pub async fn send<T: Send>(&self, tx: &mut T, outgoing: NewMessage) -> Result<Enqueued>
     where
         S: EnqueueIn<T>,
     {
+        let message_id = outgoing.message.id;
+        let sent = self.inbox.enqueue(tx, self.prepared(outgoing)?).await?;
+        if sent == Enqueued::Duplicate {
+            tracing::warn!(
+                group = %self.inbox.group(),
+                %message_id,
+                "not sending a message whose id was sent before; if it is a different one, give it its own id"
+            );
+        }
+        Ok(sent)
+    }
+
+    /// Like [`send`](Self::send), but fails if the id belongs to a different message, as [`Inbox::enqueue_checked`] does.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::PayloadMismatch`] in that case, after which `tx` is unchanged and still works. Otherwise, it has
+    /// the same errors as [`send`](Self::send), and is as cancel safe.
+    pub async fn send_checked<T: Send>(&self, tx: &mut T, outgoing: NewMessage) -> Result<Enqueued>
+    where
+        S: EnqueueIn<T>,
+    {
+        self.inbox.enqueue_checked(tx, self.prepared(outgoing)?).await
+    }
+
+    /// Returns a message as the relay needs it.
+    fn prepared(&self, mut outgoing: NewMessage) -> Result<NewMessage> {
         let message = &mut outgoing.message;
         if message.subject.trim().is_empty() {
             let text = "cannot send a message without a subject; set its subject, topic or routing key with `subject`";
@@ -116,16 +151,8 @@ impl<S: Transactions> Outbox<S> {
             message.headers.push(Message::KEY_HEADER, key.as_str());
         }
         message.continue_trace(None);
-        let message_id = message.id;
-        let sent = self.inbox.enqueue(tx, outgoing).await?;
-        if sent == Enqueued::Duplicate {
-            tracing::warn!(
-                group = %self.inbox.group(),
-                %message_id,
-                "not sending a message whose id was sent before; if it is a different one, give it its own id"
-            );
-        }
-        Ok(sent)
+        mark::add(message, self.inbox.group());
+        Ok(outgoing)
     }
 
     /// Creates a relay that publishes this outbox's messages. Any number of relays can share the work, in any processes.

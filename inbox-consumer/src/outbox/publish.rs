@@ -7,6 +7,7 @@ use inbox_core::for_consumers::{self, meter};
 use inbox_core::{BoxError, Error, ErrorKind, Lease, Message, PendingMessage, Result, Transactions};
 use tracing::Span;
 
+use super::mark;
 use crate::decision::{Decision, Done};
 use crate::handler::guard::guarded;
 use crate::job::Job;
@@ -41,14 +42,16 @@ pub(super) async fn publish_and_settle<S: Transactions>(
 ) -> Result<Finished<()>> {
     let answers = publish_in_order(parts, publisher, jobs).await;
     match &answers.outage {
-        None => parts.broker_health.reset(),
+        // A batch that was not sent says nothing about the broker.
+        None if answers.confirmed.is_empty() && answers.rejected.is_empty() => {}
+        None => parts.broker_health.worked(),
         Some(outage) => parts.broker_health.failed(outage),
     }
 
     let shard = &parts.shards[turn.shard];
     if !answers.confirmed.is_empty() {
         let confirmed = leases(&answers.confirmed);
-        parts
+        shard
             .health
             .ask(|| for_consumers::finish(&shard.inbox, &confirmed))
             .await?;
@@ -97,6 +100,7 @@ async fn publish_in_order<S: Transactions>(
                     .message
                     .headers
                     .remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
+                mark::remove(&mut job.pending.message);
                 sent.push(job);
             } else {
                 stopped_keys.extend(job.pending.ordering_key.clone());

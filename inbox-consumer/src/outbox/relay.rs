@@ -102,7 +102,7 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
     ///
     /// # Errors
     ///
-    /// Returns errors of the store that are not [retryable](inbox_core::Error::is_retryable).
+    /// Returns the errors of the store that [end a consumer](Consumer::run). No error of the broker ends a relay.
     pub async fn run(self) -> Result<ConsumerCounts> {
         let run = self.consumer.start()?;
         let parts = Arc::clone(&run.parts);

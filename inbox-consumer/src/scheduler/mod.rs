@@ -6,11 +6,13 @@
 //! - a key is in at most one running batch;
 //! - a job that must run [alone](Company::Alone) does so;
 //! - the broker and the store share the workers evenly while both have jobs;
+//! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
 //! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room`].
 
 mod key_queue;
 mod load;
 mod ready;
+mod running;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +26,7 @@ use self::key_queue::KeyQueue;
 use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
 use self::ready::{Entry, Key, Ready};
+use self::running::Running;
 use crate::job::{Company, Job, Task};
 use crate::options::Options;
 
@@ -46,8 +49,7 @@ pub(crate) struct Scheduler<T> {
     ready: BySource<BTreeMap<usize, Ready<T>>>,
     delayed: BTreeMap<(Instant, u64), Entry<Job<T>>>,
     draining: Draining,
-    /// The numbers of running batches.
-    running: BySource<usize>,
+    running: Running,
     /// How long each source has used workers while the other one waited.
     worked: BySource<Duration>,
     solo: Solo<T>,
@@ -58,7 +60,8 @@ enum Solo<T> {
     None,
     /// It waits until the running batches have finished.
     Waiting(Batch<T>),
-    Running,
+    /// It runs in this shard.
+    Running(usize),
 }
 
 /// Keys that just had a batch from the store, and wait until the store says whether it has more. Otherwise, a busy key
@@ -122,7 +125,7 @@ impl<T> Scheduler<T> {
             ready: BySource::default(),
             delayed: BTreeMap::new(),
             draining: Draining::default(),
-            running: BySource::default(),
+            running: Running::default(),
             worked: BySource::default(),
             solo: Solo::None,
         }
@@ -159,7 +162,16 @@ impl<T> Scheduler<T> {
 
     /// Returns the number of workers without a batch.
     pub(crate) fn idle_workers(&self) -> usize {
-        self.workers - self.running[Source::Broker] - self.running[Source::Store]
+        self.workers
+            .saturating_sub(self.running.of(Source::Broker) + self.running.of(Source::Store))
+    }
+
+    /// Says whether the store of a shard works.
+    pub(crate) fn set_available(&mut self, shard: usize, is_available: bool) {
+        self.running.set_available(shard, is_available);
+        if !is_available && matches!(self.solo, Solo::Running(own) if own == shard) {
+            self.solo = Solo::None;
+        }
     }
 
     /// Returns whether jobs wait only for a worker.
@@ -195,9 +207,9 @@ impl<T> Scheduler<T> {
                 self.solo = Solo::Waiting(batch);
                 return None;
             }
-            self.solo = Solo::Running;
+            self.solo = Solo::Running(batch.turn.shard);
         }
-        self.running[batch.turn.source] += 1;
+        self.running.start(batch.turn.source, batch.turn.shard);
         Some(batch)
     }
 
@@ -220,11 +232,11 @@ impl<T> Scheduler<T> {
             keys,
             load,
             company,
-            ..
+            shard,
         } = finished.turn;
-        self.running[source] -= 1;
+        self.running.finish(source, shard);
         self.held[source] -= load;
-        if company == Company::Alone {
+        if company == Company::Alone && matches!(self.solo, Solo::Running(own) if own == shard) {
             self.solo = Solo::None;
         }
         if self.ready[source.other()].is_empty() {
@@ -316,14 +328,20 @@ impl<T> Scheduler<T> {
     /// Returns the source that has fewer workers, or that has had them for less time.
     fn next_source(&self) -> Option<Source> {
         let sources = [Source::Store, Source::Broker].into_iter();
-        let ready = sources.filter(|source| !self.ready[*source].is_empty());
-        ready.min_by_key(|source| (self.running[*source], self.worked[*source]))
+        let ready = sources.filter(|source| {
+            self.ready[*source]
+                .keys()
+                .any(|shard| self.running.is_available(*shard))
+        });
+        ready.min_by_key(|source| (self.running.of(*source), self.worked[*source]))
     }
 
     /// Builds a batch that begins with the oldest ready job of `source`.
     fn collect(&mut self, source: Source, now: Instant) -> Option<Batch<T>> {
         let idle_workers = self.idle_workers();
-        let shards = self.ready[source].iter_mut();
+        let shards = self.ready[source]
+            .iter_mut()
+            .filter(|(shard, _)| self.running.is_available(**shard));
         let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(arrival, _)| arrival))?;
         // A batch blocks its keys, so it leaves some to the other workers.
         let most_keys = ready.len().div_ceil(idle_workers);

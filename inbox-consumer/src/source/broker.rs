@@ -34,7 +34,8 @@ pub(crate) fn limit<B: Broker, S: Transactions, T>(
     };
     let is_wanted = room.messages >= enough && room.bytes > options.prefetch_bytes / 8;
     let limit = FetchLimit::new(room.messages.min(options.batch.max(options.prefetch())), room.bytes);
-    (is_wanted && parts.health.is_available() && parts.acks.has_room()).then_some(limit)
+    let has_store = parts.shards.iter().any(|shard| shard.health.is_available());
+    (is_wanted && has_store && parts.acks.has_room()).then_some(limit)
 }
 
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
@@ -45,11 +46,11 @@ pub(crate) async fn fetch<B: Broker, S: Transactions>(
     let started = Instant::now();
     let result = parts.broker.fetch_within(limit).await;
     if result.is_ok() {
-        parts.broker_health.reset();
+        parts.broker_health.worked();
     }
     let pause = match result {
         Ok(fetched) if fetched.is_empty() => IDLE_PAUSE,
-        Err(error) if error.is_retryable() => {
+        Err(error) if !parts.broker_health.ends_run(&error) => {
             parts.broker_health.failed(&error);
             OUTAGE_PAUSE
         }

@@ -8,6 +8,7 @@ use super::shard_of;
 use crate::broker::Broker;
 use crate::job::{Company, Job, Origin, Task};
 use crate::options::{Sources, Step};
+use crate::outbox::mark;
 use crate::parts::{Parts, Shard};
 use crate::scheduler::{Scheduler, Source};
 
@@ -16,6 +17,8 @@ use crate::scheduler::{Scheduler, Source};
 pub(crate) struct Taken {
     pub(crate) shard: usize,
     pub(crate) messages: Vec<PendingMessage>,
+    /// The shards that have failed. Nobody waits for them yet.
+    pub(crate) failed: Vec<usize>,
 }
 
 /// Returns how much to take now, or `None` if there is no room.
@@ -33,27 +36,68 @@ pub(crate) fn limit<B: Broker, S: Transactions, T>(
     (limit > 0 && room.bytes > 0).then_some(take)
 }
 
-/// Asks one shard after another, beginning with `first`, until one has due messages.
-pub(crate) async fn take<B: Broker, S: Transactions>(parts: &Parts<B, S>, first: usize, take: Take) -> Result<Taken> {
-    for turn in 0..parts.shards.len() {
-        let shard = (first + turn) % parts.shards.len();
-        let Shard { inbox, leases } = &parts.shards[shard];
-        let Some(store) = inbox.store().pending() else { continue };
-        let request = || {
-            for_consumers::answer(inbox, async {
-                leases.renew_if_expired().await?;
-                store.take_batch(inbox.group(), take).await
-            })
-        };
-        let messages = parts.health.ask(request).await?;
-        for pending in &messages {
-            leases.hold(pending.message.lease());
+/// Asks one shard after another until one has due messages. Waits out an outage only if there is no other shard.
+pub(crate) async fn take<B: Broker, S: Transactions>(
+    parts: &Parts<B, S>,
+    shards: Vec<usize>,
+    take: Take,
+) -> Result<Taken> {
+    let mut taken = Taken::default();
+    for shard in shards {
+        if parts.shards.len() == 1 {
+            return take_after_outage(parts, shard, take).await;
         }
-        if !messages.is_empty() {
-            return Ok(Taken { shard, messages });
+        match request(&parts.shards[shard], take).await {
+            Ok(messages) if messages.is_empty() => {}
+            Ok(messages) => {
+                (taken.shard, taken.messages) = (shard, hold(parts, shard, messages)?);
+                break;
+            }
+            Err(_) => taken.failed.push(shard),
         }
     }
-    Ok(Taken::default())
+    Ok(taken)
+}
+
+/// Asks one shard until it answers.
+pub(crate) async fn take_after_outage<B: Broker, S: Transactions>(
+    parts: &Parts<B, S>,
+    shard: usize,
+    take: Take,
+) -> Result<Taken> {
+    let store = &parts.shards[shard];
+    let messages = store.health.ask(|| request(store, take)).await?;
+    Ok(Taken {
+        shard,
+        messages: hold(parts, shard, messages)?,
+        failed: Vec::new(),
+    })
+}
+
+async fn request<S: Transactions>(Shard { inbox, leases, .. }: &Shard<S>, take: Take) -> Result<Vec<PendingMessage>> {
+    let Some(store) = inbox.store().pending() else {
+        return Ok(Vec::new());
+    };
+    let request = async {
+        leases.renew_if_expired().await?;
+        store.take_batch(inbox.group(), take).await
+    };
+    for_consumers::answer(inbox, request).await
+}
+
+/// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.
+fn hold<B: Broker, S: Transactions>(
+    parts: &Parts<B, S>,
+    shard: usize,
+    messages: Vec<PendingMessage>,
+) -> Result<Vec<PendingMessage>> {
+    for pending in &messages {
+        parts.shards[shard].leases.hold(pending.message.lease());
+    }
+    if parts.options.step != Step::Publish {
+        messages.iter().try_for_each(mark::refuse)?;
+    }
+    Ok(messages)
 }
 
 /// Returns messages to the store without counting their attempts.
@@ -63,7 +107,7 @@ pub(crate) async fn release<B: Broker, S: Transactions>(
     leases: Vec<Lease>,
 ) -> Result<()> {
     let shard = &parts.shards[shard];
-    parts
+    shard
         .health
         .ask(|| for_consumers::release(&shard.inbox, &leases))
         .await?;

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use inbox_core::for_consumers::{self, answer};
-use inbox_core::{Error, Pending, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::for_consumers::answer;
+use inbox_core::{Error, Result, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
+use super::early_end;
 use crate::acks::Reply;
 use crate::broker::Broker;
-use crate::decision::{Again, CHECK_EFFECTS, Decision, Done, Rescue};
+use crate::decision::{Again, Decision, Done};
 use crate::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
 use crate::options::YEAR;
 use crate::parts::{Parts, Shard};
@@ -41,7 +42,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
             Decision::Again(again) => self.run_again(job, again),
             Decision::Retry(error, delay) => Box::pin(self.fail(job, &error, Some(delay))).await?,
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
-            Decision::Rescue(error, rescue) => Box::pin(self.rescue(job, &error, rescue)).await?,
+            Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
             Decision::NotStored(error) => self.not_stored(job, &error),
             Decision::Return(delay) => {
                 self.parts.counts.in_flight(&job);
@@ -86,6 +87,10 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
             Again::Unchanged => {}
             Again::AtMost(size) => job.company = job.company.min(Company::AtMost(size)),
             Again::After(delay) => job.not_before = Some(Instant::now() + delay.min(YEAR)),
+            Again::AfterRefusal(delay, size) => {
+                job.not_before = Some(Instant::now() + delay);
+                job.company = job.company.min(Company::AtMost(size));
+            }
             Again::AfterConflict => job.conflicts += 1,
             Again::AfterInterruption => {
                 job.interruptions += 1;
@@ -103,7 +108,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     async fn fail(&mut self, mut job: Job<T>, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
         self.parts.counts.failed(&job, error);
-        job.pending.error = error.details();
+        job.pending.error = error.stored_text();
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
                 let pause = self.parts.options.retry.pause_after(job.message().attempt);
@@ -123,7 +128,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
                         store.fail(&key, job.message().token, &job.pending.error, retry_after),
                     )
                 };
-                match (self.parts.health.ask(fail).await?, retry_after) {
+                match (self.shard.health.ask(fail).await?, retry_after) {
                     (true, Some(delay)) => self.parts.due.add(delay),
                     (true, None) => self.parts.counts.dead(&job),
                     (false, _) => self.parts.counts.lost_lease(&job),
@@ -160,59 +165,12 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         self.run_again(job, Again::After(delay));
     }
 
-    /// Stores a message whose record a handler has committed too early.
-    async fn rescue(&mut self, mut job: Job<T>, error: &Error, mut rescue: Rescue) -> Result<()> {
-        let inbox = &self.shard.inbox;
-        let Some(store) = inbox.store().pending() else {
-            return self.fail(job, error, None).await;
+    async fn rescue(&mut self, mut job: Job<T>, error: Error) -> Result<()> {
+        let Some(store) = self.shard.inbox.store().pending() else {
+            return self.fail(job, &error, None).await;
         };
-        let advice = match rescue {
-            Rescue::Run => "the handler has not run for this message, so it is safe to retry",
-            Rescue::Dead => CHECK_EFFECTS,
-        };
-        job.pending.error = format!("{}; {advice}", error.details());
-        // It is parked as a dead letter, because that can be repeated if the commit has no answer. Another consumer could
-        // process a waiting message in between.
-        job.pending.state = PendingState::Dead;
-        if let Err(refused) = self.park_recorded(store, &job.pending).await {
-            // A redelivery would be a duplicate, so operators must at least learn of the message.
-            self.parts.counts.not_stored(&job, &refused);
-            job.pending.message.payload = Vec::new();
-            job.pending.error = format!(
-                "{}; the payload is not stored ({refused}); check the message's effects, and to process it again, \
-                 discard it, forget it and publish it again",
-                error.details()
-            );
-            self.park_recorded(store, &job.pending).await?;
-            rescue = Rescue::Dead;
-        }
-        match rescue {
-            Rescue::Run => {
-                let key = job.pending.key();
-                self.parts.health.insist(|| answer(inbox, store.retry(&key))).await?;
-                if job.origin == Origin::Store && job.key().is_some() {
-                    self.parts
-                        .counts
-                        .out_of_order(&job, "a handler's commit has moved it to the end of its key");
-                }
-                self.done(job, Done::Parked(Parking::Unattempted));
-            }
-            Rescue::Dead => {
-                self.parts.counts.failed(&job, error);
-                self.done(job, Done::Parked(Parking::Dead));
-            }
-        }
+        let parking = early_end::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
+        self.done(job, Done::Parked(parking));
         Ok(())
-    }
-
-    /// Parks a message that has a record already. The broker cannot help it any more, so this outlasts the shutdown.
-    async fn park_recorded(&self, store: &dyn Pending<Tx = S::Tx>, pending: &PendingMessage) -> Result<()> {
-        let inbox = &self.shard.inbox;
-        let park = || async {
-            let (mut tx, _) = for_consumers::begin(inbox, &[pending.message.id.into()]).await?;
-            answer(inbox, store.park(&mut tx, pending, Duration::ZERO)).await?;
-            for_consumers::commit(inbox, tx).await
-        };
-        self.parts.health.insist(park).await
     }
 }

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use inbox_core::for_consumers::{self, answer, meter};
-use inbox_core::{EarlyEnd, Error, ErrorKind, Inbox, Result, RetryPolicy, Transactions};
+use inbox_core::for_consumers::{self, answer, is_early_end, meter};
+use inbox_core::{Error, ErrorKind, Result, RetryPolicy, Transactions};
 use tokio::time::sleep;
 
+use super::early_end;
 use super::steps::{Abort, has_temporary_cause};
-use crate::decision::{CHECK_EFFECTS, Ending};
+use crate::decision::Ending;
 use crate::job::{Job, Progress};
-use crate::outage::StoreHealth;
+use crate::parts::Shard;
 
 /// The pauses after conflicts. Their jitter separates the transactions.
 const CONFLICT_PAUSES: RetryPolicy =
@@ -18,19 +19,16 @@ const CONFLICT_PAUSES: RetryPolicy =
 /// The pause after an outage, in case the store answers probes but fails transactions.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Returns an error if the store cannot be used at all.
+/// Returns an error if the consumer has to stop.
 pub(super) async fn diagnose<S: Transactions, T>(
-    health: &StoreHealth,
-    inbox: &Inbox<S>,
+    shard: &Shard<S>,
     jobs: &mut [Job<T>],
     abort: Abort,
 ) -> Result<Ending> {
+    let Shard { inbox, health, .. } = shard;
     let ending = match abort {
         Abort::Messages => Ending::Stopped,
-        // Effects are stored without their records, so running the handlers again would repeat them.
-        Abort::Store(error) if error.early_end() == Some(EarlyEnd::PartlyRolledBack) => {
-            ended_early(health, inbox, jobs, error).await?
-        }
+        Abort::Store(error) if is_early_end(&error) => early_end::read(shard, jobs, error).await?,
         Abort::Application(error) | Abort::Store(error) if error.kind() == ErrorKind::Conflict => {
             Ending::Conflict(error)
         }
@@ -40,20 +38,17 @@ pub(super) async fn diagnose<S: Transactions, T>(
             Ok(()) => failed(jobs, error),
             Err(_) => Ending::Outage(error),
         },
-        Abort::Store(error) => match error.kind() {
-            ErrorKind::Busy | ErrorKind::InFlight => Ending::Busy,
-            ErrorKind::TransactionEnded => ended_early(health, inbox, jobs, error).await?,
-            kind if kind.is_retryable() => Ending::Outage(error),
-            ErrorKind::Denied | ErrorKind::Schema if !jobs.iter().any(|job| job.progress.has_run()) => {
-                return Err(error);
-            }
-            _ => {
-                // If a table or a privilege is missing, no message is to blame.
-                health.wait_for(inbox).await?;
-                Ending::Failed(error)
-            }
-        },
+        Abort::Store(error) => of_the_store(shard, jobs, error).await?,
     };
+    for job in &mut *jobs {
+        job.outage = match &ending {
+            Ending::Refused(error) => Some(health.report(error)),
+            // A single lost connection is no outage, and a probe finds most others.
+            Ending::Outage(error) if job.outage.is_some() => Some(health.report(error)),
+            Ending::Outage(_) => Some(meter::store_outage(inbox.group())),
+            _ => None,
+        };
+    }
     match &ending {
         Ending::Conflict(error) => {
             meter::retry(inbox.group(), error.kind());
@@ -68,14 +63,30 @@ pub(super) async fn diagnose<S: Transactions, T>(
         _ => {}
     }
     for job in jobs {
-        if matches!(job.progress, Progress::LeaseLost) && is_processed(health, inbox, job).await? {
+        if matches!(job.progress, Progress::LeaseLost) && is_processed(shard, job).await? {
             job.progress = Progress::AlreadySettled;
         }
     }
     Ok(ending)
 }
 
-fn failed<T>(jobs: &[Job<T>], error: Error) -> Ending {
+/// Finds out whether an error of the store is about the store, or may be about a message.
+async fn of_the_store<S: Transactions, T>(shard: &Shard<S>, jobs: &[Job<T>], error: Error) -> Result<Ending> {
+    let has_run = jobs.iter().any(|job| job.progress.has_run());
+    let is_untouched = jobs.iter().all(|job| matches!(job.progress, Progress::Untouched));
+    Ok(match error.kind() {
+        ErrorKind::Busy | ErrorKind::InFlight => Ending::Busy,
+        kind if kind.is_retryable() => Ending::Outage(error),
+        _ if !has_run && shard.health.ends_run(&error) => return Err(error),
+        _ if answer(&shard.inbox, shard.inbox.probe()).await.is_err() => Ending::Outage(error),
+        // Nothing that a message contains can have caused these.
+        ErrorKind::Denied if !has_run => Ending::Refused(error),
+        ErrorKind::Store if is_untouched => Ending::Refused(error),
+        _ => Ending::Failed(error),
+    })
+}
+
+pub(super) fn failed<T>(jobs: &[Job<T>], error: Error) -> Ending {
     let knows_the_cause = jobs.iter().any(|job| matches!(job.progress, Progress::Failed(_)));
     if knows_the_cause {
         Ending::Stopped
@@ -84,39 +95,7 @@ fn failed<T>(jobs: &[Job<T>], error: Error) -> Ending {
     }
 }
 
-async fn ended_early<S: Transactions, T>(
-    health: &StoreHealth,
-    inbox: &Inbox<S>,
-    jobs: &mut [Job<T>],
-    error: Error,
-) -> Result<Ending> {
-    match error.early_end() {
-        Some(EarlyEnd::RolledBack) => {}
-        Some(EarlyEnd::PartlyRolledBack) => {
-            let text = format!("{}; {CHECK_EFFECTS}", error.details());
-            return Ok(Ending::RolledBackEarly(Error::new(error.kind(), text)));
-        }
-        Some(_) => {
-            tracing::warn!(group = %inbox.group(), error = error.details(), "a handler has committed the transaction");
-            return Ok(Ending::CommittedEarly(error));
-        }
-        // This store cannot tell what it has committed, so an operator has to check each message that has a record.
-        None => {
-            for job in &mut *jobs {
-                let was_claimed = job.progress.has_run() || matches!(job.progress, Progress::Claimed);
-                if was_claimed && inbox.store().pending().is_some() && is_processed(health, inbox, job).await? {
-                    job.progress = Progress::Recorded(error.clone());
-                }
-            }
-        }
-    }
-    Ok(failed(jobs, error))
-}
-
-async fn is_processed<S: Transactions, T>(health: &StoreHealth, inbox: &Inbox<S>, job: &Job<T>) -> Result<bool> {
-    let id = job.message().id;
-    Ok(health
-        .ask(|| for_consumers::find_processed(inbox, id.into()))
-        .await?
-        .is_some())
+pub(super) async fn is_processed<S: Transactions, T>(shard: &Shard<S>, job: &Job<T>) -> Result<bool> {
+    let find = || for_consumers::find_processed(&shard.inbox, job.message().id.into());
+    Ok(shard.health.ask(find).await?.is_some())
 }

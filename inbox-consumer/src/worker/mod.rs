@@ -1,6 +1,7 @@
 //! [`process`]: the path of a batch from its claims to its acks.
 
 mod apply;
+mod early_end;
 mod ending;
 mod steps;
 
@@ -28,7 +29,7 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
 
     let transaction = async {
         steps::prepare(parts, shard, application, &mut jobs).await?;
-        let mut tx = steps::begin_and_claim(inbox, &parts.head_start, &mut jobs).await?;
+        let mut tx = steps::begin_and_claim(inbox, &parts.options, &parts.head_start, &mut jobs).await?;
         let work = async {
             // All statements of the inbox come before the handlers, which may change the connection's settings.
             steps::park(inbox, &mut tx, &mut jobs).await?;
@@ -45,7 +46,7 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     };
     let ending = match transaction.await {
         Ok(()) => Ending::Committed,
-        Err(abort) => ending::diagnose(&parts.health, inbox, &mut jobs, abort).await?,
+        Err(abort) => ending::diagnose(shard, &mut jobs, abort).await?,
     };
 
     let last_handled = jobs.iter().rposition(|job| matches!(job.progress, Progress::Handled));

@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use inbox_core::for_consumers::{self, answer, meter};
 use inbox_core::{
-    Claim, Delivery, Error, ErrorKind, FailedAt, Inbox, Message, PendingMessage, PendingState, Transactions,
+    Claim, Delivery, Error, ErrorKind, FailedAt, Fingerprint, Inbox, Message, MessageId, PendingMessage, PendingState,
+    Transactions,
 };
 
 use crate::broker::Broker;
@@ -92,10 +93,11 @@ async fn run_step<S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
 /// Claims messages from the broker, and settles messages from the store. From then on, the transaction guards them.
 pub(super) async fn begin_and_claim<S: Transactions, T>(
     inbox: &Inbox<S>,
+    options: &Options,
     head_start: &HeadStart<S::Tx>,
     jobs: &mut [Job<T>],
 ) -> Result<S::Tx, Abort> {
-    let deliveries: Vec<Delivery> = jobs.iter().map(Job::delivery).collect();
+    let deliveries: Vec<Delivery> = jobs.iter().map(|job| job.delivery(options.compares_payloads)).collect();
     let (tx, claims) = match head_start.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
         None => for_consumers::begin(inbox, &deliveries).await?,
@@ -106,6 +108,11 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
             Ok(Claim::Duplicate(_)) => Progress::Duplicate,
             Ok(Claim::InFlight(_)) if job.origin == Origin::Store => Progress::LeaseLost,
             Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
+            Err(error) if error.may_have_effects() => Progress::Stranded(error),
+            Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
+                separate(&mut job.pending.message)?;
+                Progress::Mismatch(error)
+            }
             Err(error) => Progress::Failed(error),
         };
     }
@@ -119,6 +126,13 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
     } else {
         Err(roll_back(inbox, tx, Abort::Messages).await)
     }
+}
+
+/// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
+/// format.
+fn separate(message: &mut Message) -> Result<(), Error> {
+    message.id = MessageId::from_parts([message.id.to_string(), Fingerprint::of(&message.payload).to_string()])?;
+    Ok(())
 }
 
 /// Lets the store take over the messages whose task that is, and those that have to wait for an earlier one.
@@ -207,13 +221,9 @@ pub(super) async fn handle<S: Transactions, T, A: Application<S::Tx, Prepared = 
         let prepared: Vec<&T> = call.iter().filter_map(|job| job.prepared.as_ref()).collect();
         inbox.store().limit_statements(tx, options.handler_timeout);
         let _time = meter::time(inbox.group(), "handle");
-        if let Err(error) = guarded(
-            options.handler_timeout,
-            span,
-            application.handle(tx, &messages, &prepared),
-        )
-        .await
-        {
+        let ids = messages.iter().map(|message| message.id).collect();
+        let handler = for_consumers::handling(inbox.group(), ids, application.handle(tx, &messages, &prepared));
+        if let Err(error) = guarded(options.handler_timeout, span, handler).await {
             let (positions, cause) = FailedAt::split(error);
             let error = classify(inbox, cause);
             let is_single = call.len() == 1;
@@ -261,12 +271,17 @@ pub(super) async fn roll_back<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx, abor
             Abort::Store(ended.with_source(cause))
         }
         // The handler failed because the transaction's own connection broke.
-        (Err(broken), Abort::Application(cause)) if broken.is_retryable() && has_temporary_cause(&cause) => {
-            Abort::Store(broken)
+        (Err(broken), Abort::Application(cause)) if broken.is_retryable() && may_hide_outage(&cause) => {
+            Abort::Store(broken.with_source(cause))
         }
         (Err(_), Abort::Application(cause)) if cause.kind() == ErrorKind::Handler => Abort::Unanswered(cause),
         (_, abort) => abort,
     }
+}
+
+/// An error type of the application can hide the driver's. Timeouts and panics have no source.
+fn may_hide_outage(error: &Error) -> bool {
+    error.kind() == ErrorKind::Handler && std::error::Error::source(error).is_some()
 }
 
 pub(super) fn has_temporary_cause(error: &Error) -> bool {

@@ -1,5 +1,6 @@
 //! [`Inbox::enqueue`]: messages that come from the application, and not from a broker.
 
+use super::conflicts::{Enqueuing, OnConflict};
 use super::wakeups::Wakeup;
 #[cfg(doc)]
 use crate::ErrorKind;
@@ -13,7 +14,9 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// SQLite's driver is synchronous, so enqueue in your own SQLite transactions with `SqliteTable` instead.
     ///
-    /// An id is enqueued once, for as long as its record is kept. Payloads are not compared.
+    /// An id is enqueued once, for as long as its record is kept. If the id belongs to a different message, the result is
+    /// still [`Enqueued::Duplicate`], with a warning and the metric `inbox.id_conflicts`.
+    /// [`enqueue_checked`](Self::enqueue_checked) fails instead.
     ///
     /// Each shard of Redis is a store of its own, and the message goes to that of `tx`. **Ids and ordering keys hold per
     /// shard**: if transactions of two shards enqueue the same id, it is processed twice.
@@ -48,10 +51,34 @@ impl<S: InboxStore> Inbox<S> {
         T: Send,
         S: EnqueueIn<T>,
     {
-        let (pending, delay) = message.into_pending(self.group.clone());
-        let enqueued = self.store.enqueue_in(tx, &pending, delay).await?;
-        tracing::debug!(group = %self.group, message_id = %pending.message.id, ?enqueued, "enqueued");
-        if enqueued == Enqueued::New && delay.is_zero() {
+        self.enqueue_with(tx, message, OnConflict::Warn).await
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but fails if the id belongs to a different message: one with another subject,
+    /// payload, ordering key or header, or the one whose handler makes this call in a consumer. Delays and the headers of
+    /// traces are not compared.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::PayloadMismatch`] in that case, after which `tx` is unchanged and still works. Otherwise, it has
+    /// the same errors as [`enqueue`](Self::enqueue), and is as cancel safe.
+    pub async fn enqueue_checked<T>(&self, tx: &mut T, message: NewMessage) -> Result<Enqueued>
+    where
+        T: Send,
+        S: EnqueueIn<T>,
+    {
+        self.enqueue_with(tx, message, OnConflict::Fail).await
+    }
+
+    async fn enqueue_with<T>(&self, tx: &mut T, message: NewMessage, on_conflict: OnConflict) -> Result<Enqueued>
+    where
+        T: Send,
+        S: EnqueueIn<T>,
+    {
+        let new = Enqueuing::new(message, self.group.clone(), on_conflict);
+        let enqueued = new.finish(self.store.enqueue_in(tx, &new.pending, new.delay).await)?;
+        tracing::debug!(group = %self.group, message_id = %new.pending.message.id, ?enqueued, "enqueued");
+        if enqueued == Enqueued::New && new.delay.is_zero() {
             self.wakeups.send(&self.group, Wakeup::Enqueued);
         }
         Ok(enqueued)

@@ -8,8 +8,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+pub use super::conflicts::{Enqueuing, OnConflict, handling};
 use super::process::attempts::Deadline;
+pub use super::relatives::Reading;
 pub use super::wakeups::Wakeup;
+pub use crate::early_end::{HandlerProgress, Remains, is_early_end};
 pub use crate::telemetry::meter;
 use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};
 
@@ -99,6 +102,12 @@ pub async fn finish<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Resu
 /// Subscribes to hints that this process has enqueued messages for the inbox's group.
 pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
     inbox.wakeups.subscribe(inbox.group())
+}
+
+/// Notes that a consumer of the inbox reads `source`. Warns if another consumer of its group, on a clone of the inbox, reads
+/// something else.
+pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
+    inbox.relatives.read(inbox.group(), source)
 }
 
 fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {

@@ -2,6 +2,7 @@
 
 pub(crate) mod answer;
 mod claim;
+mod conflicts;
 mod enqueue;
 pub mod for_consumers;
 mod lease;
@@ -9,6 +10,7 @@ pub(crate) mod operators;
 mod probe;
 pub(crate) mod process;
 mod purge;
+mod relatives;
 mod upkeep;
 mod wakeups;
 
@@ -16,6 +18,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::relatives::Relatives;
 use self::wakeups::{Wakeup, Wakeups};
 #[cfg(doc)]
 use crate::ErrorKind;
@@ -55,6 +58,7 @@ pub struct Inbox<S> {
     pub(crate) time_limit: Duration,
     counters: Arc<Counters>,
     wakeups: Arc<Wakeups>,
+    pub(crate) relatives: Arc<Relatives>,
 }
 
 impl<S: InboxStore> Inbox<S> {
@@ -77,6 +81,7 @@ impl<S: InboxStore> Inbox<S> {
             time_limit: Duration::from_secs(60),
             counters: Arc::default(),
             wakeups: Arc::default(),
+            relatives: Arc::default(),
         })
     }
 
@@ -167,6 +172,7 @@ impl<S> Inbox<S> {
             time_limit: self.time_limit,
             counters: Arc::clone(&self.counters),
             wakeups: Arc::clone(&self.wakeups),
+            relatives: Arc::clone(&self.relatives),
         }
     }
 }

@@ -27,7 +27,11 @@ impl<S: Transactions> Inbox<S> {
         let mut tx = self.store.begin().await?;
         let claim = self.store.try_claim(&mut tx, self.group(), delivery).await;
         self.store.rollback(tx).await?;
-        let Claim::Duplicate(processed) = claim?.verified(&delivery)? else {
+        let claim = claim?;
+        if matches!(claim, Claim::Duplicate(record) if record.is_unfinished) {
+            return Ok(None);
+        }
+        let Claim::Duplicate(processed) = claim.verified(&delivery)? else {
             return Ok(None);
         };
         // A pending message has a record, too. It is created before or with its record, so look for it afterwards.

@@ -6,6 +6,9 @@ use sha2::{Digest, Sha256};
 
 use crate::{Error, MessageId, Result};
 
+/// The first bytes of the fingerprint of an enqueued message.
+const CONTENT_MARK: &[u8] = b"enq1";
+
 /// One delivery of a message: its id and an optional fingerprint of its payload.
 ///
 /// Methods that claim a message take `impl Into<Delivery>`. If you pass a [`MessageId`], payloads are not compared:
@@ -113,6 +116,27 @@ impl Fingerprint {
         let mut bytes = [0; 16];
         bytes.copy_from_slice(&digest[..16]);
         Self(bytes)
+    }
+
+    /// Computes the fingerprint of an enqueued message, which covers more than its payload. Its mark and the order of the
+    /// parts belong to the stored format.
+    pub(crate) fn of_content<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> Self {
+        let mut digest = Sha256::new();
+        for part in parts {
+            digest.update((part.len() as u64).to_be_bytes());
+            digest.update(part);
+        }
+        let mut bytes = [0; 16];
+        let (mark, hash) = bytes.split_at_mut(CONTENT_MARK.len());
+        mark.copy_from_slice(CONTENT_MARK);
+        hash.copy_from_slice(&digest.finalize()[..hash.len()]);
+        Self(bytes)
+    }
+
+    /// Returns whether two fingerprints prove that their messages differ. One of a payload and one of an enqueued message
+    /// do not.
+    pub(crate) fn contradicts(self, other: Self) -> bool {
+        self != other && self.0.starts_with(CONTENT_MARK) == other.0.starts_with(CONTENT_MARK)
     }
 
     /// Creates a fingerprint from bytes that were read from a store.

@@ -1,7 +1,6 @@
 //! [`MessageId`].
 
 use std::fmt;
-use std::hash::{BuildHasher, RandomState};
 use std::str::FromStr;
 
 use uuid::Uuid;
@@ -61,9 +60,7 @@ impl MessageId {
 
     /// Creates an id that no message has, to test claims.
     pub(crate) fn random() -> Self {
-        // Each `RandomState` has other random keys.
-        let random = || RandomState::new().hash_one(());
-        Self(Uuid::from_u64_pair(random(), random()))
+        Self(Uuid::new_v4())
     }
 
     /// Creates an id from text: the UUID itself if `text` is a hyphenated UUID, otherwise the UUIDv5 of `text`.

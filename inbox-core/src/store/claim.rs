@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::{Delivery, Error, ErrorKind, Fingerprint, Result};
+use crate::{Delivery, EarlyEnd, Error, ErrorKind, Fingerprint, Result};
 
 /// A store's answer when a message is claimed.
 ///
@@ -37,30 +37,37 @@ impl Claim {
         matches!(self, Self::InFlight(_))
     }
 
-    /// Checks that a duplicate has the same payload as the processed message, and returns `self` if it does.
+    /// Checks that a duplicate is finished and has the same payload as the processed message, and returns `self` if so.
     ///
-    /// [`Inbox`](crate::Inbox) calls this for every claim. Stores only need to report the fingerprint in their record.
+    /// [`Inbox`](crate::Inbox) calls this for every claim. Stores only need to report what is in their record.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint and these differ.
+    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint and these differ, and
+    /// [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished).
     pub fn verified(self, delivery: &Delivery) -> Result<Self> {
-        if let Self::Duplicate(processed) = &self {
-            if let (Some(stored), Some(given)) = (processed.fingerprint, delivery.fingerprint()) {
-                if stored != given {
-                    return Err(Error::new(
-                        ErrorKind::PayloadMismatch,
-                        format!(
-                            "message {} was already processed with a different payload (fingerprint {stored}, now \
-                             {given}), so this delivery was not processed; change the producer to use a new id for \
-                             each message",
-                            delivery.id()
-                        ),
-                    ));
-                }
+        let Self::Duplicate(processed) = &self else {
+            return Ok(self);
+        };
+        let id = delivery.id();
+        match (processed.fingerprint, delivery.fingerprint()) {
+            (Some(stored), Some(given)) if stored.contradicts(given) => Err(Error::new(
+                ErrorKind::PayloadMismatch,
+                format!(
+                    "message {id} was already processed with a different payload (fingerprint {stored}, now {given}), \
+                     so this delivery was not processed; change the producer to use a new id for each message"
+                ),
+            )),
+            _ if processed.is_unfinished => {
+                let message = format!(
+                    "a handler has committed the record of message {id} too early, and was then interrupted, so all, \
+                     some or none of its effects are stored; remove the handler's COMMIT"
+                );
+                let error = Error::new(ErrorKind::TransactionEnded, message);
+                Err(error.with_early_end(EarlyEnd::PartlyCommitted).with_possible_effects())
             }
+            _ => Ok(self),
         }
-        Ok(self)
     }
 }
 
@@ -73,12 +80,20 @@ pub struct Processed {
     pub at: Option<SystemTime>,
     /// The payload's fingerprint, if the message was claimed with one.
     pub fingerprint: Option<Fingerprint>,
+    /// Whether a handler has committed this record early, and nobody has seen its transaction end. A store that can tell
+    /// sets this until the message is [parked](crate::Pending::park) or forgotten. [`Inbox`](crate::Inbox) then returns
+    /// an error that [may have effects](Error::may_have_effects), so applications never see `true`.
+    pub is_unfinished: bool,
 }
 
 impl Processed {
     /// Creates a record with this time and fingerprint.
     pub const fn new(at: Option<SystemTime>, fingerprint: Option<Fingerprint>) -> Self {
-        Self { at, fingerprint }
+        Self {
+            at,
+            fingerprint,
+            is_unfinished: false,
+        }
     }
 }
 

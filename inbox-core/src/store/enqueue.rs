@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use crate::telemetry::trace::is_trace_header;
 use crate::{
-    Claim, ConsumerGroup, Error, ErrorKind, InboxStore, Key, Message, MessageId, PendingMessage, PendingState, Result,
-    Transactions,
+    Claim, ConsumerGroup, Error, ErrorKind, Fingerprint, InboxStore, Key, Message, MessageId, PendingMessage,
+    PendingState, Processed, Result, Transactions,
 };
 
 /// A message to [enqueue](crate::Inbox::enqueue).
@@ -32,6 +33,8 @@ pub struct NewMessage {
     pub delay: Duration,
     /// See [`ordering_key`](Self::ordering_key()).
     pub ordering_key: Option<String>,
+    /// The id, if the library has derived it and not the application.
+    derived_id: Option<MessageId>,
 }
 
 impl NewMessage {
@@ -83,6 +86,37 @@ impl NewMessage {
         pending.ordering_key = self.ordering_key;
         (pending, self.delay)
     }
+
+    /// Says that the application has not chosen the id, so that it cannot mean two different messages to be one.
+    #[doc(hidden)]
+    pub const fn with_derived_id(mut self) -> Self {
+        self.derived_id = Some(self.message.id);
+        self
+    }
+
+    pub(crate) fn has_derived_id(&self) -> bool {
+        self.derived_id == Some(self.message.id)
+    }
+
+    /// Leaves out what differs when an application enqueues the same message again: its trace, and its delay.
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        let message = &self.message;
+        // The delay is all that tells two reminders of one cause apart.
+        let delay = if self.has_derived_id() {
+            self.delay
+        } else {
+            Duration::ZERO
+        };
+        let delay = delay.as_micros().to_be_bytes();
+        let key = self.ordering_key.as_deref().unwrap_or_default();
+        let headers = message.headers.iter().filter(|(name, _)| !is_trace_header(name));
+        let parts = [message.subject.as_bytes(), &message.payload, key.as_bytes(), &delay];
+        Fingerprint::of_content(
+            parts
+                .into_iter()
+                .chain(headers.flat_map(|(name, value)| [name.as_bytes(), value])),
+        )
+    }
 }
 
 impl From<Message> for NewMessage {
@@ -91,6 +125,7 @@ impl From<Message> for NewMessage {
             message,
             delay: Duration::ZERO,
             ordering_key: None,
+            derived_id: None,
         }
     }
 }
@@ -102,6 +137,28 @@ pub enum Enqueued {
     New,
     /// The group already has a message with this id, pending or processed. Nothing was changed.
     Duplicate,
+}
+
+impl Enqueued {
+    /// Returns the answer of [`Transactions::enqueue`] for a message whose id has this record. For authors of stores.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::PayloadMismatch`] if the record is that of a message with other content. The transaction must
+    /// still be usable after this error.
+    pub fn duplicate_of(message: &PendingMessage, record: Processed) -> Result<Self> {
+        match (record.fingerprint, message.content) {
+            (Some(stored), Some(given)) if stored.contradicts(given) => Err(Error::new(
+                ErrorKind::PayloadMismatch,
+                format!(
+                    "group {} already has a different message with the id {:?}, so this one was not stored; give each \
+                     message its own id",
+                    message.group, message.message.original_id
+                ),
+            )),
+            _ => Ok(Self::Duplicate),
+        }
+    }
 }
 
 /// Enqueues a message inside a transaction of type `T` that the caller began directly through the database driver.
@@ -151,8 +208,8 @@ pub(super) async fn claim_and_park<S: Transactions + ?Sized>(
         let why = "this store cannot enqueue messages, because it keeps no pending messages";
         return Err(Error::new(ErrorKind::Unsupported, why));
     };
-    match store.try_claim(tx, &message.group, message.message.id.into()).await? {
-        Claim::Duplicate(_) => Ok(Enqueued::Duplicate),
+    match store.try_claim(tx, &message.group, message.delivery()).await? {
+        Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
         Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
         Claim::New | Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
     }

@@ -205,7 +205,8 @@ pub trait Transactions: InboxStore {
     ///   stored. Say what is stored with [`Error::with_early_end`].
     /// - [`ErrorKind::Conflict`] if the database had already rolled back because of a conflict. The handler's error is
     ///   then only a consequence, and the transaction runs again.
-    /// - Driver errors. The database then rolls back when the connection is closed.
+    /// - [`ErrorKind::Unavailable`] if the connection is lost. The transaction then runs again, too.
+    /// - Other driver errors. The database then rolls back when the connection is closed.
     async fn rollback(&self, tx: Self::Tx) -> Result<()>;
 
     /// Makes the statements of a handler in `tx` fail if they are still running after `limit` from now.
@@ -276,6 +277,12 @@ pub trait Transactions: InboxStore {
         None
     }
 
+    /// Returns the most connections that the store's pool opens. A consumer warns if it has more workers than that. The
+    /// default implementation returns `None`, for unknown.
+    fn pool_size(&self) -> Option<usize> {
+        None
+    }
+
     /// Returns how many transactions can be open at once. The default implementation returns `None`, for unknown.
     #[deprecated(note = "the library no longer calls this method; ask your pool for its size")]
     fn max_transactions(&self) -> Option<std::num::NonZeroUsize> {
@@ -292,7 +299,8 @@ pub trait Transactions: InboxStore {
     /// Claims a waiting message in `tx` and, if it is new, [parks](Pending::park) it.
     ///
     /// The default implementation makes these two calls. Handlers call this method between their own statements, so
-    /// override it if their settings can hide the store's tables, or to save round trips.
+    /// override it if their settings can hide the store's tables, or to save round trips. Claim the message's
+    /// [`delivery`](PendingMessage::delivery), and answer a duplicate with [`Enqueued::duplicate_of`].
     ///
     /// # Errors
     ///

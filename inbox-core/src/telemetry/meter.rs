@@ -11,13 +11,14 @@ pub use on::*;
 #[cfg(feature = "metrics")]
 mod on {
     use std::collections::BTreeMap;
-    use std::sync::Arc;
+    use std::sync::{Arc, PoisonError};
     use std::time::{Duration, SystemTime};
 
     use metrics::{
         Counter, Gauge, Histogram, SharedString, Unit, counter, describe_counter, describe_gauge, describe_histogram,
         gauge, histogram,
     };
+    use tokio::runtime::Handle;
     use tokio::time::{Instant, sleep, timeout};
 
     use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Outcome, PendingState, Result, Transactions};
@@ -32,6 +33,7 @@ mod on {
     const LOST_LEASES: &str = "inbox.lost_leases";
     const OUT_OF_ORDER: &str = "inbox.out_of_order";
     const NOT_STORED: &str = "inbox.not_stored";
+    const ID_CONFLICTS: &str = "inbox.id_conflicts";
     const OUTAGES: &str = "inbox.outages";
     const PURGED: &str = "inbox.purged_records";
 
@@ -104,6 +106,11 @@ mod on {
             Unit::Count,
             "Times that the store refused to take a message over"
         );
+        describe_counter!(
+            ID_CONFLICTS,
+            Unit::Count,
+            "Messages that were not enqueued or sent, because a different one has their id"
+        );
         describe_gauge!(
             OUTAGES,
             Unit::Count,
@@ -122,7 +129,14 @@ mod on {
                 retries(group, kind).increment(0);
             }
         }
-        for rare in [DEAD_LETTERS, LOST_LEASES, OUT_OF_ORDER, NOT_STORED, PURGED] {
+        for rare in [
+            DEAD_LETTERS,
+            LOST_LEASES,
+            OUT_OF_ORDER,
+            NOT_STORED,
+            ID_CONFLICTS,
+            PURGED,
+        ] {
             counter!(rare, GROUP => name(group)).increment(0);
         }
     }
@@ -174,6 +188,10 @@ mod on {
     /// Counts leases that ended while a consumer worked on their messages.
     pub fn lost_leases(group: &ConsumerGroup, count: usize) {
         counter!(LOST_LEASES, GROUP => name(group)).increment(count as u64);
+    }
+
+    pub(crate) fn id_conflict(group: &ConsumerGroup) {
+        counter!(ID_CONFLICTS, GROUP => name(group)).increment(1);
     }
 
     pub(crate) fn purged(group: &ConsumerGroup, records: u64) {
@@ -252,11 +270,36 @@ mod on {
             return;
         };
         start(group);
+        let stores: Vec<Arc<S>> = inboxes.iter().map(|inbox| Arc::clone(&inbox.store)).collect();
         loop {
-            if let Ok(Err(error)) = timeout(INTERVAL, record_pending(group, &inboxes)).await {
-                tracing::debug!(%error, "cannot count the pending messages; trying again");
-            }
+            try_recording(group, &stores).await;
             sleep(INTERVAL).await;
+        }
+    }
+
+    /// Records the pending messages of a group that may have no consumer, in a task that ends after the store is dropped.
+    /// Does nothing outside a tokio runtime, or if a related inbox has started such a task.
+    pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
+        let Ok(runtime) = Handle::try_current() else { return };
+        let group = inbox.group().clone();
+        let mut recorded = inbox.relatives.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        if !recorded.insert(group.clone()) {
+            return;
+        }
+        start(&group);
+        let store = Arc::downgrade(&inbox.store);
+        runtime.spawn(async move {
+            loop {
+                sleep(INTERVAL).await;
+                let Some(store) = store.upgrade() else { return };
+                try_recording(&group, &[store]).await;
+            }
+        });
+    }
+
+    async fn try_recording<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) {
+        if let Ok(Err(error)) = timeout(INTERVAL, record_pending(group, stores)).await {
+            tracing::debug!(%error, "cannot count the pending messages; trying again");
         }
     }
 
@@ -272,15 +315,15 @@ mod on {
         /// Returns the errors of [`Pending::count_pending`](crate::Pending::count_pending). The metrics then keep their
         /// last values.
         pub async fn record_pending(&self) -> Result<()> {
-            record_pending(self.group(), std::slice::from_ref(self)).await
+            record_pending(self.group(), std::slice::from_ref(&self.store)).await
         }
     }
 
-    async fn record_pending<S: Transactions>(group: &ConsumerGroup, inboxes: &[Inbox<S>]) -> Result<()> {
+    async fn record_pending<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Result<()> {
         let mut totals: BTreeMap<PendingState, (u64, Duration)> = BTreeMap::new();
-        for inbox in inboxes {
-            let Some(store) = inbox.store.pending() else { continue };
-            let counts = store.count_pending(inbox.group()).await?;
+        for store in stores {
+            let Some(store) = store.pending() else { continue };
+            let counts = store.count_pending(group).await?;
             for (state, count, oldest) in [
                 (PendingState::Waiting, counts.waiting, counts.oldest_waiting),
                 (PendingState::Running, counts.running, counts.oldest_running),
@@ -326,6 +369,7 @@ mod off {
     pub fn out_of_order(_: &ConsumerGroup) {}
     pub fn not_stored(_: &ConsumerGroup) {}
     pub fn lost_leases(_: &ConsumerGroup, _: usize) {}
+    pub(crate) fn id_conflict(_: &ConsumerGroup) {}
     pub(crate) fn purged(_: &ConsumerGroup, _: u64) {}
 
     pub fn store_outage(_: &ConsumerGroup) -> Outage {
@@ -343,6 +387,8 @@ mod off {
     pub(crate) fn time_commit(_: &ConsumerGroup) -> Timer {
         Timer
     }
+
+    pub fn record_in_background<S>(_: &Inbox<S>) {}
 
     pub fn keep_recording_shards<S>(_: Vec<Inbox<S>>) -> Ready<()> {
         ready(())

@@ -2,5 +2,5 @@
 
 pub(crate) mod counts;
 pub mod meter;
-mod trace;
+pub(crate) mod trace;
 mod uncounted;

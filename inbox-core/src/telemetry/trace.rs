@@ -8,6 +8,10 @@ use crate::{ConsumerGroup, Headers, Message};
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
 
+pub(crate) const fn is_trace_header(name: &str) -> bool {
+    name.eq_ignore_ascii_case(TRACEPARENT) || name.eq_ignore_ascii_case(TRACESTATE)
+}
+
 impl Message {
     /// A span for everything that is logged about this run of the message.
     ///

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{EnqueueIn, Enqueued, Error, PendingMessage, Result, Transactions, async_trait};
+use inbox_core::{Claim, EnqueueIn, Enqueued, Error, PendingMessage, Result, Transactions, async_trait};
 use sqlx::{AssertSqlSafe, MySql, MySqlConnection, Transaction};
 
 use super::park::NewRow;
@@ -37,12 +37,9 @@ impl MySqlInbox {
         let row = NewRow::new(pending, delay);
         script::check_size(conn, "the message", row.size()).await?;
         let sql = self.qualified_statements().await?;
-        if self
-            .claim(Target::of_caller(conn, &sql.records), group, id.into())
-            .await?
-            .is_duplicate()
-        {
-            return Ok(Enqueued::Duplicate);
+        let claim = self.claim(Target::of_caller(conn, &sql.records), group, pending.delivery());
+        if let Claim::Duplicate(record) = claim.await? {
+            return Enqueued::duplicate_of(pending, record);
         }
         let insert = || row.bind(sqlx::query(AssertSqlSafe(sql.pending.park(1))));
         if script::insert(conn, insert()).await? {

@@ -12,7 +12,7 @@ use crate::connection::{one, rows};
 use crate::driver::{Connection, Pool, Query, Transaction};
 use crate::error;
 use crate::identity::Identity;
-use crate::sql::Statements;
+use crate::sql::{Statements, fingerprint};
 use crate::store::PostgresInbox;
 
 /// Enqueues messages in a transaction that you began with your database driver. They go to the tables that the store's
@@ -35,8 +35,9 @@ impl<P: Pool> PostgresInbox<P> {
         check_size(&pending.message)?;
         let mut store = self.clone();
         store.sql = self.qualified_statements().await?;
+        let has_fingerprints = store.has_fingerprints(conn).await?;
         for _ in 0..ATTEMPTS {
-            let mut row = one(rows(conn, store.claim_and_park(pending, delay)).await?)?;
+            let mut row = one(rows(conn, store.claim_and_park(pending, delay, has_fingerprints)).await?)?;
             Identity::remember(identity, &mut row)?;
             if pending.ordering_key.is_some() {
                 self.shared.backlog.set_size(row.take(5)?);
@@ -49,14 +50,31 @@ impl<P: Pool> PostgresInbox<P> {
                 return Err(Error::not_enqueued(&pending.key()));
             }
             let ids = vec![pending.message.id.as_uuid()];
-            if !store.find_durable(conn, &pending.group, ids).await?.is_empty() {
-                return Ok(Enqueued::Duplicate);
+            if let Some(found) = store.find_durable(conn, &pending.group, ids).await?.pop() {
+                return Enqueued::duplicate_of(pending, found.processed);
             }
         }
         Err(error::record_missing(&store.sql.names.table))
     }
 
-    fn claim_and_park<'a>(&self, pending: &'a PendingMessage, delay: Duration) -> Query<'a> {
+    /// Only the first call asks the server.
+    async fn has_fingerprints<C: Connection>(&self, conn: &mut C) -> Result<bool> {
+        let sql = &self.sql.enqueue;
+        if let Some(&known) = sql.has_fingerprints.get() {
+            return Ok(known);
+        }
+        let mut found = rows(conn, Query::unprepared(&sql.count_fingerprints)).await?;
+        let columns: i64 = found.pop().ok_or_else(|| self.tables_missing())?.take(0)?;
+        Ok(*sql.has_fingerprints.get_or_init(|| columns > 0))
+    }
+
+    fn claim_and_park<'a>(&self, pending: &'a PendingMessage, delay: Duration, has_fingerprints: bool) -> Query<'a> {
+        let sql = &self.sql.enqueue;
+        let sql = if has_fingerprints {
+            &sql.with_fingerprint
+        } else {
+            &sql.plain
+        };
         let message = &pending.message;
         let query = |sql| {
             self.on_pending(sql, &pending.group)
@@ -68,10 +86,11 @@ impl<P: Pool> PostgresInbox<P> {
                 .bind(&message.payload[..])
                 .bind(duration_to_micros(delay))
                 .bind(message.published_at.map(ticks))
+                .bind(fingerprint(pending.delivery()).unwrap_or_default())
         };
         match &pending.ordering_key {
-            Some(key) => query(&self.sql.enqueue.with_key).bind(stored_key(key)),
-            None => query(&self.sql.enqueue.without_key),
+            Some(key) => query(&sql.with_key).bind(stored_key(key)),
+            None => query(&sql.without_key),
         }
     }
 

@@ -2,14 +2,10 @@
 
 use std::borrow::Cow;
 
+use crate::PendingMessage;
 use crate::error::POISON;
-use crate::{PendingMessage, PendingState};
 
 impl PendingMessage {
-    /// What a consumer adds to the error of a message that [may have effects](Self::may_have_effects).
-    #[doc(hidden)]
-    pub const CHECK_EFFECTS: &'static str = "effects of this message may be stored, so check them before you retry it";
-
     /// Returns the first line of the error, with `*` instead of mail addresses, the paths of URLs, and longer words that
     /// contain a digit, such as ids. Similar errors have the same pattern. Long patterns are cut after about 300 bytes.
     pub fn error_pattern(&self) -> String {
@@ -20,23 +16,6 @@ impl PendingMessage {
     /// after a change of the handler.
     pub fn is_poison(&self) -> bool {
         self.error.contains(POISON)
-    }
-
-    /// Returns whether a retry of this dead or discarded message could repeat an effect: its handler has ended the
-    /// transaction by itself, Redis has run only some of its commands, it may be a copy of another dead letter, or a
-    /// migration has found that a later delivery was processed.
-    pub fn may_have_effects(&self) -> bool {
-        const SIGNS: [&str; 6] = [
-            PendingMessage::CHECK_EFFECTS,
-            "do not retry, because a later delivery was processed",
-            "; the other commands ran",
-            // Earlier consumers stored only what PostgreSQL, MySQL and SQLite report.
-            "the handler ended the transaction with its own COMMIT",
-            "only some of the handler's changes may be stored",
-            "the transaction has already ended, because the handler ran COMMIT",
-        ];
-        matches!(self.state, PendingState::Dead | PendingState::Discarded)
-            && SIGNS.iter().any(|sign| self.error.contains(sign))
     }
 
     pub(super) fn error_line(&self) -> &str {
@@ -96,7 +75,7 @@ pub(super) fn without_ids(line: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Message, MessageId};
+    use crate::{Message, MessageId, PendingState};
 
     #[test]
     fn similar_errors_have_the_same_pattern() {

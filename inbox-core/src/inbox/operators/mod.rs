@@ -2,6 +2,7 @@
 
 mod blocked;
 mod change;
+mod effects;
 mod error_groups;
 mod error_text;
 mod export;
@@ -20,7 +21,10 @@ pub use search::Scan;
 pub use selection::{Selection, Snapshot};
 pub use stats::GroupStats;
 
-use crate::{Inbox, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result};
+use crate::{
+    Error, ErrorKind, Inbox, MessageId, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Result,
+    Revision,
+};
 
 /// Methods for operators, to inspect and retry pending messages of the inbox's group.
 impl<S: Pending> Inbox<S> {
@@ -62,12 +66,40 @@ impl<S: Pending> Inbox<S> {
     /// Retries a dead letter, a waiting message or a [discarded](Self::discard) one now. A consumer of the group
     /// processes it, and its attempts start again at 1. Returns `false` if there is no such message.
     ///
-    /// Unlike [`apply`](Self::apply), this also retries a message that
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the message [may have effects](PendingMessage::may_have_effects), and the
+    /// errors of [`Pending::change_batch`]. To retry such a message after you have undone its effects, see
+    /// [`Selection::effects_checked`].
+    pub async fn retry_checked(&self, id: MessageId) -> Result<bool> {
+        let change = PendingChange::Retry;
+        let Some(pending) = self
+            .find_pending(id)
+            .await?
+            .filter(|pending| change.applies_to(pending))
+        else {
+            return Ok(false);
+        };
+        if pending.may_have_effects() {
+            let problem = "the message was not retried, because some of its effects may be stored, and would be repeated; \
+                           complete them by hand, and discard the message";
+            return Err(Error::new(ErrorKind::InvalidInput, problem));
+        }
+        // By its revision, because it may run and fail in another way meanwhile.
+        let changed = self
+            .store
+            .change_batch(self.group(), change, &[Revision::from(&pending)])
+            .await?;
+        Ok(changed == [true])
+    }
+
+    /// Like [`retry_checked`](Self::retry_checked), but also retries a message that
     /// [may have effects](PendingMessage::may_have_effects).
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Pending::retry`].
+    #[deprecated = "can repeat effects; call `retry_checked`"]
     pub async fn retry(&self, id: MessageId) -> Result<bool> {
         self.store.retry(&self.key(id)).await
     }
@@ -75,7 +107,7 @@ impl<S: Pending> Inbox<S> {
     /// Gives up a dead letter or a waiting message. Consumers no longer process it, and redeliveries are duplicates.
     /// Returns `false` if there is no such message.
     ///
-    /// To undo this, [retry](Self::retry) the message. This is possible until a [purge](Self::purge) deletes the
+    /// To undo this, [retry](Self::retry_checked) the message. This is possible until a [purge](Self::purge) deletes the
     /// message, which is when it was discarded longer ago than the purge keeps records.
     ///
     /// # Errors

@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::{Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result};
 
-/// What has happened to messages since an operator [retried](Inbox::retry) them. Its [`Display`](fmt::Display) form is
+/// What has happened to messages since an operator [retried](Inbox::retry_checked) them. Its [`Display`](fmt::Display) form is
 /// text such as `3 processed, 1 failed again: HTTP 503`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -64,7 +64,7 @@ impl fmt::Display for RetryOutcome {
 }
 
 impl<S: Pending> Inbox<S> {
-    /// Returns what has happened to these messages since they were [retried](Self::retry).
+    /// Returns what has happened to these messages since they were [retried](Self::retry_checked).
     ///
     /// # Errors
     ///

@@ -4,9 +4,8 @@ use std::fmt;
 
 use super::attempts::Deadline;
 use super::failure::Failure;
-use crate::{
-    BoxError, Claim, Delivery, EarlyEnd, Error, ErrorKind, Inbox, Outcome, Result, Transactions, boxed, meter,
-};
+use crate::early_end::Remains;
+use crate::{BoxError, Claim, Delivery, Error, Inbox, Outcome, Result, Transactions, boxed, meter};
 
 impl<S: Transactions> Inbox<S> {
     /// Processes several messages in one transaction: claims all of them at once, runs `handler` once with the new
@@ -231,17 +230,14 @@ impl<S: Transactions> Inbox<S> {
             let result = deadline.wait(run).await;
             if let Err(mut failure) = self.end(tx, result, deadline).await {
                 failure.failed = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
-                if failure.error.early_end() == Some(EarlyEnd::PartlyRolledBack) {
+                match failure.remains {
+                    Remains::Undone => {}
                     // Running parts of the batch again would repeat the effects that were committed by themselves.
-                    failure.failed.clone_from(&new);
-                }
-                if failure.error.kind() == ErrorKind::TransactionEnded
-                    && !matches!(
-                        failure.error.early_end(),
-                        Some(EarlyEnd::RolledBack | EarlyEnd::PartlyRolledBack)
-                    )
-                {
-                    failure.recorded = new;
+                    Remains::MayHaveEffects { has_record: false } => failure.failed = new,
+                    // As in `process`, the caller learns of the handler's commit even if everything is stored.
+                    Remains::MayHaveEffects { has_record: true } | Remains::Processed | Remains::NotRun => {
+                        failure.recorded = new
+                    }
                 }
                 return Err(failure);
             }

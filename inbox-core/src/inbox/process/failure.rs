@@ -1,5 +1,6 @@
 //! [`Failure`]: what is known about a failed attempt.
 
+use crate::early_end::{HandlerProgress, Remains, is_early_end};
 use crate::{Error, ErrorKind};
 
 /// A failed attempt to process one or more messages.
@@ -9,8 +10,12 @@ pub(crate) struct Failure {
     pub(crate) of_the_store: bool,
     /// Whether the message was claimed as new. That proves that no earlier attempt was committed.
     pub(crate) claimed: bool,
+    /// Whether the store says that the transaction has ended before its commit or rollback.
+    ended_early: bool,
     /// The error of the rollback, if that failed. The store is then to blame.
     pub(super) rollback: Option<Error>,
+    /// What is stored of each new message.
+    pub(super) remains: Remains,
     /// The positions of the messages of a batch that failed, if the handler knows them.
     pub(super) failed: Vec<usize>,
     /// Filled if the handler of a batch ended the transaction itself: the positions of the messages whose records may
@@ -24,9 +29,20 @@ impl Failure {
             error,
             of_the_store: false,
             claimed: true,
+            ended_early: false,
             rollback: None,
+            remains: Remains::Undone,
             failed: Vec::new(),
             recorded: Vec::new(),
+        }
+    }
+
+    /// Creates the failure that a commit or rollback reports.
+    pub(super) fn of_the_end(error: Error) -> Self {
+        Self {
+            of_the_store: error.kind().concerns_the_store(),
+            ended_early: is_early_end(&error),
+            ..Self::of_the_message(error)
         }
     }
 
@@ -36,6 +52,26 @@ impl Failure {
             claimed: error.kind() == ErrorKind::PayloadMismatch,
             ..Self::of_the_message(error)
         }
+    }
+
+    /// Notes that other messages would fail too, and the error of the rollback if there was one.
+    pub(super) fn with_store_to_blame(self, rollback: Option<Error>) -> Self {
+        Self {
+            of_the_store: true,
+            rollback,
+            ..self
+        }
+    }
+
+    /// Notes what an early end has left of the messages that the handler got.
+    pub(super) fn after(mut self, progress: HandlerProgress) -> Self {
+        if self.ended_early {
+            self.remains = Remains::of(self.error.early_end(), progress);
+        }
+        if self.remains != Remains::Undone {
+            self.error = self.error.with_possible_effects();
+        }
+        self
     }
 
     /// Creates the failure of a transaction that could not begin, or of a lease.

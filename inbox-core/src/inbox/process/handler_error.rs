@@ -1,12 +1,12 @@
 //! Converts a handler's error to an [`Error`].
 
-use crate::error::chain;
+use crate::error::{chain, own_kind};
 use crate::{BoxError, Error, ErrorKind, Inbox, Transactions};
 
 impl<S: Transactions> Inbox<S> {
     /// Wraps a handler's error in an [`Error`], as [`process`](Self::process) returns it. If one of its causes is an
     /// inbox error or a temporary driver error, the result has the same kind. Otherwise, the kind is
-    /// [`ErrorKind::Handler`].
+    /// [`ErrorKind::Handler`]. An inbox error is also found behind `#[error(transparent)]`.
     ///
     /// For consumers that run handlers themselves.
     pub fn handler_error<E: Into<BoxError> + 'static>(&self, error: E) -> Error {
@@ -15,8 +15,7 @@ impl<S: Transactions> Inbox<S> {
             Err(error) => error,
         };
         let kind = chain(&*error).find_map(|cause| {
-            let own = cause.downcast_ref::<Error>().map(Error::kind);
-            own.or_else(|| {
+            own_kind(cause).or_else(|| {
                 self.store
                     .classify(cause)
                     .map(|kind| if kind.is_retryable() { kind } else { ErrorKind::Handler })

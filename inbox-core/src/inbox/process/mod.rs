@@ -45,6 +45,8 @@ impl<S: Transactions> Inbox<S> {
     /// - A [retryable](Error::is_retryable) error if all attempts failed. Do not acknowledge the message, so that the
     ///   broker delivers it again.
     /// - [`ErrorKind::PayloadMismatch`] if the message was already processed with a different payload.
+    /// - [`ErrorKind::TransactionEnded`] if the handler has committed or rolled back, now or in a process that crashed.
+    ///   [`Error::may_have_effects`] says whether somebody has to check what is stored.
     /// - The errors of [`Transactions`] and [`InboxStore`](crate::InboxStore).
     ///
     /// An error that is not retryable will occur again at the next delivery, so move the message to a dead letter

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::attempts::Deadline;
 use super::failure::Failure;
+use crate::early_end::HandlerProgress;
 use crate::{
     Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Lease, Outcome, PendingState, Result, Transactions, meter,
 };
@@ -62,7 +63,9 @@ impl<S: Transactions> Inbox<S> {
                 Some(None) => Ok(Claim::InFlight(InFlight::new())),
             };
             match claim {
-                Err(error) if error.kind() != ErrorKind::PayloadMismatch => return Err(error),
+                Err(error) if error.kind() != ErrorKind::PayloadMismatch && !error.may_have_effects() => {
+                    return Err(error);
+                }
                 claim => claims.push(claim),
             }
         }
@@ -85,8 +88,14 @@ impl<S: Transactions> Inbox<S> {
     /// Commits if the handler succeeded, and otherwise rolls back.
     pub(super) async fn end<T>(&self, tx: S::Tx, result: Result<T>, deadline: Deadline) -> Result<T, Failure> {
         match result {
-            Ok(value) => self.commit(tx, deadline).await.map(|()| value),
-            Err(error) => Err(self.abort(tx, Failure::of_the_message(error), deadline).await),
+            Ok(value) => match self.commit(tx, deadline).await {
+                Ok(()) => Ok(value),
+                Err(failure) => Err(failure.after(HandlerProgress::Succeeded)),
+            },
+            Err(error) => {
+                let failure = self.abort(tx, Failure::of_the_message(error), deadline).await;
+                Err(failure.after(HandlerProgress::Started))
+            }
         }
     }
 
@@ -103,10 +112,7 @@ impl<S: Transactions> Inbox<S> {
                 ),
                 _ => error,
             };
-            Failure {
-                of_the_store: error.kind().concerns_the_store(),
-                ..Failure::of_the_message(error)
-            }
+            Failure::of_the_end(error)
         })
     }
 
@@ -115,21 +121,18 @@ impl<S: Transactions> Inbox<S> {
     pub(super) async fn abort(&self, tx: S::Tx, failure: Failure, deadline: Deadline) -> Failure {
         if failure.error.kind() == ErrorKind::TimedOut && deadline.has_passed() {
             drop(tx); // The store rolls back in the background. No time is left to wait, or to try other messages.
-            return Failure {
-                of_the_store: true,
-                ..failure
-            };
+            return failure.with_store_to_blame(None);
         }
         match deadline.wait(self.roll_back(tx)).await {
             Ok(()) => failure,
             Err(error) if matches!(error.kind(), ErrorKind::TransactionEnded | ErrorKind::Conflict) => {
-                Failure::of_the_message(error.with_source(failure.error))
+                Failure::of_the_end(error.with_source(failure.error))
             }
-            Err(error) => Failure {
-                of_the_store: true,
-                rollback: Some(error),
-                ..failure
-            },
+            // The handler's own error type can hide that its statement has lost the connection.
+            Err(error) if error.kind() == ErrorKind::Unavailable && failure.error.kind() == ErrorKind::Handler => {
+                Failure::of_the_message(Error::of_handler(error.kind(), failure.error)).with_store_to_blame(Some(error))
+            }
+            Err(error) => failure.with_store_to_blame(Some(error)),
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 #[cfg(doc)]
 use crate::Pending;
-use crate::{ConsumerGroup, Key, Message};
+use crate::{ConsumerGroup, Delivery, Fingerprint, Key, Message};
 
 /// A message that still needs work, such as a retry or a dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub struct PendingMessage {
     /// When the next attempt is due, when the current lease expires, or when the message was discarded, by the store's
     /// clock. `None` for a dead letter. [`Pending::park`] sets it.
     pub available_at: Option<SystemTime>,
+    /// Only set while the message is being enqueued.
+    pub(crate) content: Option<Fingerprint>,
 }
 
 impl PendingMessage {
@@ -38,6 +40,17 @@ impl PendingMessage {
             error: String::new(),
             created_at: SystemTime::UNIX_EPOCH,
             available_at: None,
+            content: None,
+        }
+    }
+
+    /// Returns what a store claims when it [enqueues](crate::Transactions::enqueue) this message: its id, and the
+    /// fingerprint of its content if the caller compares that.
+    pub const fn delivery(&self) -> Delivery {
+        let delivery = Delivery::new(self.message.id);
+        match self.content {
+            Some(fingerprint) => delivery.with_fingerprint(fingerprint),
+            None => delivery,
         }
     }
 

@@ -1,0 +1,77 @@
+//! Marks that keep consumers away from the messages of an outbox. A consumer would process them, and nobody would
+//! publish them.
+//!
+//! Each message has a header, and a relay leaves a record for the times when there is no message. Both are part of the
+//! stored format.
+
+use inbox_core::for_consumers::{self, answer};
+use inbox_core::{
+    Claim, ConsumerGroup, Error, ErrorKind, Inbox, Message, MessageId, PendingMessage, Result, Transactions,
+};
+
+/// The end of the name of an outbox's group.
+pub(super) const SUFFIX: &str = "-outbox";
+
+/// Its value is the group, so it means nothing to the receivers of an earlier relay, which publishes it.
+const HEADER: &str = "Inbox-Outbox";
+
+/// How many of the oldest messages a consumer looks at before it starts.
+const SAMPLE: u32 = 10;
+
+fn record() -> Result<MessageId> {
+    MessageId::from_parts([HEADER, "relay"])
+}
+
+pub(super) fn add(message: &mut Message, group: &ConsumerGroup) {
+    remove(message);
+    message.headers.push(HEADER, group.as_str());
+}
+
+pub(super) fn remove(message: &mut Message) {
+    message.headers.remove(HEADER);
+}
+
+/// Records that the inbox's group is that of an outbox.
+pub(crate) async fn group<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
+    let mut tx = answer(inbox, inbox.store().begin()).await?;
+    // Not through the inbox, which would count it as a message.
+    match answer(inbox, inbox.store().try_claim(&mut tx, inbox.group(), record()?.into())).await? {
+        Claim::New => for_consumers::commit(inbox, tx).await,
+        Claim::Duplicate(_) | Claim::InFlight(_) => for_consumers::roll_back(inbox, tx).await,
+    }
+}
+
+/// Fails if an outbox has used the inbox's group, and warns if one could.
+pub(crate) async fn refuse_group<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
+    let group = inbox.group();
+    let Some(store) = inbox.store().pending().filter(|_| group.as_str().ends_with(SUFFIX)) else {
+        return Ok(());
+    };
+    if for_consumers::find_processed(inbox, record()?.into()).await?.is_some() {
+        return Err(taken(group));
+    }
+    for listed in answer(inbox, store.list_pending(group, None, None, SAMPLE)).await? {
+        answer(inbox, store.find_pending(&listed.key()))
+            .await?
+            .iter()
+            .try_for_each(refuse)?;
+    }
+    tracing::warn!(%group, "this consumer's group has the name of an outbox, whose messages it would take; rename it");
+    Ok(())
+}
+
+/// Fails if an outbox has sent the message.
+pub(crate) fn refuse(pending: &PendingMessage) -> Result<()> {
+    if pending.message.headers.get(HEADER) == Some(pending.group.as_str()) {
+        return Err(taken(&pending.group));
+    }
+    Ok(())
+}
+
+fn taken(group: &ConsumerGroup) -> Error {
+    let message = format!(
+        "the group {group} belongs to an outbox, and a consumer would take the messages that its relay has to publish; \
+         give the consumer another group, or run `Outbox::relay` instead"
+    );
+    Error::new(ErrorKind::InvalidInput, message)
+}

@@ -1,0 +1,43 @@
+//! [`Running`]: counts the batches that occupy workers.
+
+use super::load::{BySource, Source};
+
+/// The running batches of each shard. Those of an unavailable shard only wait for it, so they occupy no worker.
+#[derive(Default)]
+pub(super) struct Running(Vec<Shard>);
+
+#[derive(Default)]
+struct Shard {
+    batches: BySource<usize>,
+    is_down: bool,
+}
+
+impl Running {
+    pub(super) fn of(&self, source: Source) -> usize {
+        let available = self.0.iter().filter(|shard| !shard.is_down);
+        available.map(|shard| shard.batches[source]).sum()
+    }
+
+    pub(super) fn start(&mut self, source: Source, shard: usize) {
+        self.shard(shard).batches[source] += 1;
+    }
+
+    pub(super) fn finish(&mut self, source: Source, shard: usize) {
+        self.shard(shard).batches[source] -= 1;
+    }
+
+    pub(super) fn is_available(&self, shard: usize) -> bool {
+        self.0.get(shard).is_none_or(|shard| !shard.is_down)
+    }
+
+    pub(super) fn set_available(&mut self, shard: usize, is_available: bool) {
+        self.shard(shard).is_down = !is_available;
+    }
+
+    fn shard(&mut self, position: usize) -> &mut Shard {
+        if self.0.len() <= position {
+            self.0.resize_with(position + 1, Shard::default);
+        }
+        &mut self.0[position]
+    }
+}

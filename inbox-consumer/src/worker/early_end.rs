@@ -1,0 +1,115 @@
+//! Transactions that a handler has ended itself: finds out what is stored, and saves the messages from it.
+
+use std::time::Duration;
+
+use inbox_core::for_consumers::{self, Remains, answer};
+use inbox_core::{Claim, EarlyEnd, Error, ErrorKind, Pending, PendingMessage, PendingState, Result, Transactions};
+
+use super::ending::{failed, is_processed};
+use crate::counts::LiveCounts;
+use crate::decision::Ending;
+use crate::job::{Job, Origin, Parking, Progress};
+use crate::parts::Shard;
+
+/// Notes in each job what the transaction has left of it.
+pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T>], error: Error) -> Result<Ending> {
+    let (end, keeps_pending) = (error.early_end(), shard.inbox.store().pending().is_some());
+    for job in &mut *jobs {
+        let Some(progress) = job.progress.of_handler() else {
+            continue;
+        };
+        // If the store cannot tell what it has committed, only the messages with a record need an operator.
+        if end.is_none() && !(keeps_pending && is_processed(shard, job).await?) {
+            continue;
+        }
+        let risky = || error.clone().with_possible_effects();
+        job.progress = match Remains::of(end, progress) {
+            Remains::Undone | Remains::Processed => continue,
+            Remains::NotRun => Progress::Stranded(not_run()),
+            // Its pending row is still there.
+            Remains::MayHaveEffects { has_record: false } if job.origin == Origin::Store => Progress::Failed(risky()),
+            Remains::MayHaveEffects { .. } => Progress::Stranded(risky()),
+        };
+    }
+    Ok(match end {
+        Some(end) if end.stores_claims() => {
+            let group = shard.inbox.group();
+            tracing::warn!(%group, error = error.details(), "a handler has committed the transaction");
+            Ending::Committed
+        }
+        Some(EarlyEnd::PartlyRolledBack) => Ending::Stopped,
+        _ => failed(jobs, error),
+    })
+}
+
+fn not_run() -> Error {
+    let text = "the handler of another message has committed this one's record; its own handler has not run, so it is \
+                safe to retry";
+    Error::new(ErrorKind::TransactionEnded, text)
+}
+
+/// Stores a [stranded](Progress::Stranded) message: as a dead letter if it may have effects, and otherwise to run next.
+pub(super) async fn rescue<S: Transactions, T>(
+    shard: &Shard<S>,
+    store: &dyn Pending<Tx = S::Tx>,
+    counts: &LiveCounts,
+    job: &mut Job<T>,
+    mut error: Error,
+) -> Result<Parking> {
+    // It is parked as a dead letter, because that can be repeated if the commit has no answer. Another consumer could
+    // process a waiting message in between.
+    job.pending.state = PendingState::Dead;
+    job.pending.error = error.stored_text();
+    if let Err(refusal) = park(shard, store, &job.pending).await? {
+        counts.not_stored(job, &refusal);
+        let text = format!(
+            "{}; the payload is not stored ({refusal}), so to process the message again, discard it, forget it and \
+             publish it again",
+            error.details()
+        );
+        // The flag also keeps operators from running it without its payload.
+        error = Error::new(error.kind(), text).with_possible_effects();
+        job.pending.message.payload = Vec::new();
+        job.pending.error = error.stored_text();
+        park(shard, store, &job.pending).await??;
+    }
+    if error.may_have_effects() {
+        counts.failed(job, &error);
+        return Ok(Parking::Dead);
+    }
+    let key = job.pending.key();
+    shard.health.insist(|| answer(&shard.inbox, store.retry(&key))).await?;
+    if job.origin == Origin::Store && job.key().is_some() {
+        counts.out_of_order(job, "a handler's commit has moved it to the end of its key");
+    }
+    Ok(Parking::Unattempted)
+}
+
+/// Parks a message whether it has a record or not. The broker cannot help it any more, so this outlasts the shutdown.
+/// The inner error says that the store works, but refuses this message.
+async fn park<S: Transactions>(
+    shard: &Shard<S>,
+    store: &dyn Pending<Tx = S::Tx>,
+    pending: &PendingMessage,
+) -> Result<Result<()>> {
+    let inbox = &shard.inbox;
+    let park = || async {
+        let (mut tx, claims) = for_consumers::begin(inbox, &[pending.message.id.into()]).await?;
+        if matches!(claims[..], [Ok(Claim::InFlight(_))]) {
+            return Err(Error::new(
+                ErrorKind::Conflict,
+                "another transaction has claimed the message",
+            ));
+        }
+        let stored = async {
+            answer(inbox, store.park(&mut tx, pending, Duration::ZERO)).await?;
+            for_consumers::commit(inbox, tx).await
+        };
+        match stored.await {
+            Err(error) if error.is_retryable() || error.kind() == ErrorKind::Denied => Err(error),
+            Err(refusal) => answer(inbox, inbox.probe()).await.map(|()| Err(refusal)),
+            Ok(()) => Ok(Ok(())),
+        }
+    };
+    shard.health.insist(park).await
+}
