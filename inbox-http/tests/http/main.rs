@@ -9,6 +9,7 @@ mod hostile;
 mod lease;
 mod logs;
 mod methods;
+mod released;
 mod requests;
 mod responses;
 mod stores;

@@ -1,0 +1,28 @@
+//! Answers that the commit 09cf252 has stored.
+
+#[allow(clippy::duplicate_mod, reason = "the tests of each commit stand alone")]
+#[path = "../fixtures/requests.rs"]
+mod requests;
+
+use inbox_core::Inbox;
+use inbox_sqlite::SqliteInbox;
+
+use self::requests::send_all;
+use crate::Reply;
+
+#[tokio::test]
+async fn answers_of_09cf252_are_replayed_only_for_the_same_requests() {
+    let dump = include_str!("../fixtures/09cf252.sql");
+    let store = SqliteInbox::builder().on_connect(|connection| connection.execute_batch(dump));
+    let inbox = Inbox::new(store.open(":memory:").await.unwrap(), "api").unwrap();
+
+    let bodies = ["order", "order", "order", "file", "event"];
+    for (response, body) in send_all(&inbox, "1").await.into_iter().zip(bodies) {
+        let reply = Reply::of(response).await;
+        assert!(reply.is_replayed() && reply.body == body, "{reply:?}");
+        assert_eq!(reply.header("content-type"), Some("text/plain; charset=utf-8"));
+    }
+    let changed = send_all(&inbox, "2").await;
+    let statuses: Vec<u16> = changed.iter().map(|response| response.status().as_u16()).collect();
+    assert_eq!(statuses, [422; 5]);
+}
