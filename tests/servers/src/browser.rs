@@ -63,6 +63,8 @@ impl Browser {
             "--disable-background-networking",
             "--disable-component-update",
             "--disable-sync",
+            // Containers have little shared memory.
+            "--disable-dev-shm-usage",
             // Pages can only load files from this computer.
             "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
             // Chromium ends when chromedriver does, even if that is killed.

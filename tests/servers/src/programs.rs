@@ -1,10 +1,11 @@
 //! Finds server programs, and the user to run them as.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Returns the path of a program. Searches the folder `INBOX_TEST_PROGRAMS`, the distribution's usual folders, and
-/// `PATH`.
+/// Returns the path of a program. Searches the folder `INBOX_TEST_PROGRAMS`, the distribution's usual folders,
+/// `PATH`, and the servers that `scripts/test` has unpacked.
 pub(crate) fn find(name: &str, package: &str) -> PathBuf {
     let mut folders: Vec<PathBuf> = asked_for().into_iter().collect();
     // Search these before PATH, which may contain wrappers that expect the distribution's own database cluster.
@@ -13,11 +14,19 @@ pub(crate) fn find(name: &str, package: &str) -> PathBuf {
         folders.extend(std::env::split_paths(&path));
     }
     folders.extend(["/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/usr/bin"].map(PathBuf::from));
+    folders.extend(unpacked());
     folders
         .into_iter()
         .map(|folder| folder.join(name))
         .find(|program| program.is_file())
-        .unwrap_or_else(|| panic!("the program `{name}` is missing; install it (Debian: apt-get install {package})"))
+        .unwrap_or_else(|| panic!("the program `{name}` is missing; run scripts/test, or install {package}"))
+}
+
+/// Returns the folder that `scripts/program debian` prints, unless another user could have filled it.
+fn unpacked() -> Option<PathBuf> {
+    let uid = fs::metadata("/proc/self").ok()?.uid();
+    let cache = std::env::temp_dir().join(format!("inbox-test-programs-{uid}"));
+    (fs::metadata(&cache).ok()?.uid() == uid).then(|| cache.join("debian/bin"))
 }
 
 /// Returns the folder `INBOX_TEST_PROGRAMS`, if it is set.
@@ -47,7 +56,6 @@ pub(crate) struct User {
 impl User {
     /// Returns the user `postgres` or `nobody` if the tests run as root, and otherwise `None`.
     pub(crate) fn unprivileged(own_folder: &Path) -> Option<Self> {
-        use std::os::unix::fs::MetadataExt;
         // The standard library has no function for the current user id, so read the owner of a folder that this process
         // created.
         let own = fs::metadata(own_folder).unwrap_or_else(|error| panic!("{}: {error}", own_folder.display()));

@@ -2,12 +2,13 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
+use std::ops::Range;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -149,15 +150,34 @@ impl Drop for Shell {
     }
 }
 
-/// Returns a free port. It is below the range from which the kernel assigns ports, so that it is still free when a
-/// server restarts.
+/// Returns a free port, which no test gets again while this process runs. It is below the range from which the kernel
+/// assigns ports, so that it is still free when a server restarts.
 ///
 /// # Panics
 ///
 /// Panics if there is no free port.
 pub fn free_port() -> u16 {
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    let random = || RandomState::new().build_hasher().finish();
-    let ports = std::iter::repeat_with(|| 15_000 + u16::try_from(random() % 15_000).unwrap_or_default());
-    ports.take(100).find(is_free).unwrap_or_else(|| panic!("no free port"))
+    static RESERVED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    loop {
+        if let Some(port) = reserved.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
+            return port;
+        }
+        *reserved = reserve_ports();
+    }
+}
+
+/// Reserves a block of TCP ports against other test processes, by holding the UDP port with its first number.
+fn reserve_ports() -> Range<u16> {
+    const SIZE: u16 = 25;
+    let blocks = (15_000..30_000).step_by(SIZE.into());
+    // Each process begins elsewhere, because the servers of one that has just ended may still be starting or stopping.
+    let skipped = std::process::id() as usize % blocks.len();
+    for first in blocks.clone().skip(skipped).chain(blocks) {
+        if let Ok(socket) = UdpSocket::bind(("127.0.0.1", first)) {
+            std::mem::forget(socket);
+            return first..first + SIZE;
+        }
+    }
+    panic!("no free port")
 }
