@@ -21,9 +21,7 @@ impl Version {
     /// `program` is a path in cargo's folder `debug`. Spaces separate the arguments.
     pub(crate) fn command(self, program: &str, arguments: &str) -> Command {
         let folder: PathBuf = match self {
-            Self::Released => env::var_os("INBOX_RELEASED_PROGRAMS")
-                .unwrap_or_else(|| panic!("run `scripts/check-release old-programs`"))
-                .into(),
+            Self::Released => variable("INBOX_RELEASED_PROGRAMS").into(),
             Self::Today => env::current_exe().unwrap().ancestors().nth(2).unwrap().into(),
         };
         let mut command = Command::new(folder.join(program));
@@ -31,6 +29,15 @@ impl Version {
         command.env_remove("INBOX_TABLE").env_remove("INBOX_UI_PASSWORD");
         command
     }
+}
+
+/// Returns the commit of [`Version::Released`].
+pub(crate) fn released_commit() -> String {
+    variable("INBOX_RELEASED_COMMIT")
+}
+
+fn variable(name: &str) -> String {
+    env::var(name).unwrap_or_else(|_| panic!("{name} is not set; run `scripts/check-release old-programs`"))
 }
 
 /// Returns the output of a command that must succeed.

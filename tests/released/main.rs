@@ -1,6 +1,6 @@
-//! Compares today's programs with those of the released commit, and runs both side by side.
+//! Compares today's programs with those of a released commit, and runs both side by side.
 //!
-//! `scripts/check-release old-programs` builds the programs and runs these tests.
+//! `scripts/check-release old-programs` builds the programs and runs these tests for each released commit.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

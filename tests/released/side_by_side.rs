@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, succeed};
+use crate::deployment::{Deployment, Process, released_commit, succeed};
 use crate::program::{Store, assert_fails, assert_right};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
@@ -26,7 +26,7 @@ async fn roll_out(store: Store) {
 
     let mut processes = vec![start(Released)];
     wait_for(&deployment, &mut processes, 360).await;
-    // These two migrate the store while the released version uses it.
+    // These two set up the store, or migrate it, while the released version uses it.
     processes.extend([start(Today), start(Today)]);
     // Progress decides when a process is killed, so that a slow machine does not use up a message's attempts.
     let replacements = [Released, Today, Today, Released, Today, Released, Released];
@@ -63,10 +63,10 @@ async fn wait_for(deployment: &Deployment, processes: &mut [Process], remaining:
 }
 
 #[tokio::test]
-async fn the_command_refuses_released_data_until_it_has_migrated_it() {
+async fn the_command_uses_released_data_as_soon_as_it_has_todays_schema() {
     for store in Store::one_of_each() {
-        // In Redis, both versions have the same keys.
-        let needs_migration = !store.url().starts_with("redis");
+        // Later commits have today's schema version. In Redis, all versions have the same keys.
+        let needs_migration = released_commit() == "0a1ab31" && !store.url().starts_with("redis");
         let deployment = Deployment::start(store).await;
         deployment.billing(Released, "--poison 50").output().unwrap();
         let dead_letters = succeed(deployment.inbox(Released, "pending list --json"));
