@@ -1,14 +1,26 @@
 //! Converts driver errors to inbox errors, by their [result code](https://www.sqlite.org/rescode.html).
 
+use std::error::Error as StdError;
+
 use inbox_core::{EarlyEnd, Error, ErrorKind, Result};
 use rusqlite::{Connection, ErrorCode, ffi};
 
 /// Returns the kind of a driver error.
 pub(crate) fn kind_of(error: &rusqlite::Error) -> ErrorKind {
     // The other variants mean that a statement does not fit the table.
-    let Some(failure) = error.sqlite_error() else {
-        return ErrorKind::Schema;
-    };
+    error
+        .sqlite_error()
+        .map_or(ErrorKind::Schema, |failure| kind_of_failure(*failure))
+}
+
+/// Returns the kind of one of the causes of a handler's error. If the handler wraps the driver's error transparently,
+/// only the source of that error is among them.
+pub(crate) fn kind_of_cause(cause: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+    let of_source = || cause.downcast_ref().copied().map(kind_of_failure);
+    cause.downcast_ref().map(kind_of).or_else(of_source)
+}
+
+const fn kind_of_failure(failure: ffi::Error) -> ErrorKind {
     match failure.code {
         ErrorCode::DatabaseBusy if failure.extended_code == ffi::SQLITE_BUSY_SNAPSHOT => ErrorKind::Conflict,
         ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::FileLockingProtocolFailed => ErrorKind::Busy,
@@ -37,7 +49,7 @@ pub(crate) fn of_statement(what: &str, error: rusqlite::Error) -> Error {
         }
         ErrorKind::Busy => "; another connection is writing; keep transactions short, or raise the busy timeout",
         ErrorKind::InvalidInput => "; send smaller messages",
-        ErrorKind::Denied => "; make the database file and its folder writable",
+        ErrorKind::Denied => "; make the database's files and their folder writable, and open it again",
         ErrorKind::Unavailable => "; check the disk, the path and its permissions",
         ErrorKind::Schema => {
             "; call `setup`, or choose another name for the inbox's table if this table belongs to another program"
@@ -66,14 +78,17 @@ pub(crate) fn of_commit(error: rusqlite::Error) -> Error {
             ErrorKind::Handler,
             format!("the handler's changes violate a deferred foreign key: {error}; nothing was stored"),
         ),
-        Some(ErrorCode::SystemIoFailure) => (
+        // These happen before the commit is in the log. Others, such as an interruption, can also happen after that.
+        Some(ErrorCode::DatabaseBusy | ErrorCode::DiskFull | ErrorCode::ReadOnly) => {
+            return of_statement("commit", error);
+        }
+        _ => (
             ErrorKind::OutcomeUnknown,
             format!(
-                "the disk failed during the commit, so the message may or may not be processed: {error}; \
+                "the commit was not confirmed, so the message may or may not be processed: {error}; \
                  process it again: if the commit succeeded, it is a duplicate"
             ),
         ),
-        _ => return of_statement("commit", error),
     };
     Error::new(kind, message).with_source(error)
 }

@@ -1,5 +1,6 @@
 //! [`Files`], which notices if the database is deleted or replaced.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use inbox_core::{Error, ErrorKind, Result};
@@ -25,20 +26,36 @@ impl Files {
         let paths = database
             .into_iter()
             .flat_map(|path| ["", "-wal"].map(|end| PathBuf::from(format!("{path}{end}"))));
-        Self(paths.filter_map(|path| file_id(&path).map(|id| (path, id))).collect())
+        Self(
+            paths
+                .filter_map(|path| file_id(&path).ok().map(|id| (path, id)))
+                .collect(),
+        )
     }
 
     pub(crate) fn ensure_in_place(&self) -> Result<()> {
-        match self.0.iter().find(|(path, id)| file_id(path) != Some(*id)) {
-            None => Ok(()),
-            Some((path, _)) => {
+        self.0.iter().try_for_each(|(path, id)| match file_id(path) {
+            Ok(found) if found == *id => Ok(()),
+            // This does not mean that the file is gone, so a consumer waits.
+            Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                let kind = match error.kind() {
+                    io::ErrorKind::PermissionDenied => ErrorKind::Denied,
+                    _ => ErrorKind::Unavailable,
+                };
+                let message = format!(
+                    "could not look at the file {}: {error}; check the disk, and the permissions of its folders",
+                    path.display()
+                );
+                Err(Error::new(kind, message).with_source(error))
+            }
+            _ => {
                 let message = format!(
                     "the file {} was deleted or replaced while it was open; restart the application",
                     path.display()
                 );
                 Err(Error::new(ErrorKind::Schema, message))
             }
-        }
+        })
     }
 
     /// Returns the size of the write-ahead log, or `None` for a database in memory.
@@ -49,19 +66,19 @@ impl Files {
 }
 
 #[cfg(unix)]
-fn file_id(path: &Path) -> Option<FileId> {
+fn file_id(path: &Path) -> io::Result<FileId> {
     use std::os::unix::fs::MetadataExt;
     // `metadata` also reads the file's times. Since Linux 6.13, this makes the next write store a precise time, and so
     // each commit would also have to write the inode.
     #[cfg(target_os = "linux")]
     if let Ok(file) = statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
-        return Some((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino));
+        return Ok((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino));
     }
-    std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+    std::fs::metadata(path).map(|file| (file.dev(), file.ino()))
 }
 
 /// Other systems do not allow anybody to delete an open file.
 #[cfg(not(unix))]
-fn file_id(path: &Path) -> Option<FileId> {
-    path.exists().then_some((0, 0))
+fn file_id(path: &Path) -> io::Result<FileId> {
+    std::fs::metadata(path).map(|_| (0, 0))
 }

@@ -43,6 +43,7 @@
 //! SQLite 3.37 or later, and rusqlite 0.32 to 0.43. [`SqliteInbox`] also needs a tokio runtime. The feature `bundled`
 //! builds its own copy of SQLite.
 
+mod check;
 mod claim;
 mod deprecated;
 mod error;

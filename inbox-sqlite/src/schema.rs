@@ -82,6 +82,9 @@ impl SqliteTable {
                 tx.execute_batch(&format!("ALTER TABLE {} ADD COLUMN answer BLOB", names.table))?;
             }
         }
+        if self.has_wrong_heads(tx, None)? {
+            tx.execute_batch(&schema::create(names))?;
+        }
         tx.execute_batch(&schema::finish(names))?;
         if version == Some(SchemaVersion::V2) {
             return Ok(Step::Indexed(count(tx, &names.pending, u32::MAX)?.into()));
@@ -90,7 +93,15 @@ impl SqliteTable {
     }
 
     pub(crate) fn is_set_up(&self, connection: &Connection) -> rusqlite::Result<bool> {
-        Ok(self.version(connection)? == Some(SchemaVersion::CURRENT) && self.ensure_usable(connection).is_ok())
+        Ok(self.version(connection)? == Some(SchemaVersion::CURRENT)
+            && self.ensure_usable(connection).is_ok()
+            && !self.has_wrong_heads(connection, None)?)
+    }
+
+    /// Returns whether rows were written without the triggers. Looks at no more than `limit` messages and heads.
+    pub(crate) fn has_wrong_heads(&self, connection: &Connection, limit: Option<u32>) -> rusqlite::Result<bool> {
+        let limit = limit.map_or(-1, i64::from);
+        connection.query_row(&schema::has_wrong_heads(&self.sql.names), [limit], |row| row.get(0))
     }
 
     /// Returns the schema version. Versions 1 and 2 did not store it, and are recognised by their tables.

@@ -163,6 +163,9 @@ impl Transactions for SqliteInbox {
     }
 
     async fn ready(&self) -> Result<()> {
+        // A file system can hang.
+        let files = Arc::clone(&self.files);
+        blocking(move || files.ensure_in_place()).await?;
         let version = self.read("read the schema version", SqliteTable::version).await?;
         version
             .ok_or_else(|| error::not_set_up(&self.table.sql.names.table))?
@@ -170,7 +173,7 @@ impl Transactions for SqliteInbox {
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
-        error.downcast_ref().map(error::kind_of)
+        error::kind_of_cause(error)
     }
 
     fn longest_wait(&self) -> Duration {

@@ -1,17 +1,16 @@
 //! Creates and checks the tables, and finds, counts and deletes records.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{
-    ConsumerGroup, ErrorKind, Health, Key, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, SetupProgress,
-    Transactions, Upkeep, async_trait, blocking, from_ticks,
+    ConsumerGroup, Health, Key, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, SetupProgress, Upkeep,
+    async_trait, from_ticks,
 };
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::schema::{SETUP, Step};
 use crate::sql::MILLISECOND;
-use crate::{SqliteInbox, SqliteTable, log};
+use crate::{SqliteInbox, SqliteTable};
 
 /// The maximum number of records to count. Counting more can take longer than a second.
 const MAX_COUNTED: i64 = 500_000;
@@ -80,38 +79,9 @@ impl Upkeep for SqliteInbox {
         self.read("read the schema version", SqliteTable::version).await
     }
 
+    /// Tries a claim and rolls it back, unless another transaction is writing.
     async fn check(&self) -> Result<Health> {
-        let mut health = Health::new();
-        // This comes first, because SQLite only notices changed tables when it runs a statement.
-        let ready = self.ready().await;
-        let usable = self.read("use the inbox's tables", SqliteTable::ensure_usable).await;
-        match ready.and(usable) {
-            Err(error) if error.kind() == ErrorKind::Schema => {
-                health.fault(error.to_string(), "messages cannot be processed until this is fixed");
-            }
-            usable => usable?,
-        }
-        // A file system can hang.
-        let files = Arc::clone(&self.files);
-        let (in_place, log_size) = blocking(move || Ok((files.ensure_in_place(), files.log_size()))).await?;
-        if let Err(error) = in_place {
-            health.fault(error.to_string(), "messages cannot be processed until this is fixed");
-        }
-        match log_size {
-            None => health.warning(
-                "the database is in memory, so its records are lost when the program ends",
-                "use a database file in production",
-            ),
-            Some(size) if size > log::ALARMING_SIZE => health.warning(
-                format!(
-                    "the write-ahead log has grown to {} MiB, because a connection has kept a read transaction open",
-                    size >> 20
-                ),
-                "end that transaction",
-            ),
-            Some(_) => {}
-        }
-        Ok(health)
+        self.health().await
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {

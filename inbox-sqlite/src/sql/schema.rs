@@ -60,22 +60,9 @@ CREATE INDEX IF NOT EXISTS {by_key} ON {pending} (consumer_group, ordering_key, 
 /// Creates the table of *heads*: the waiting and running messages that no earlier message blocks. With it, `take` never
 /// reads blocked messages. Triggers maintain it, so it is also right if a program for schema version 2 writes.
 fn heads(names: &Names) -> String {
-    let Names {
-        pending, heads, by_key, ..
-    } = names;
+    let Names { pending, heads, .. } = names;
     let due = names.of_pending("heads_due");
     let [inserted, updated, deleted, replaced] = TRIGGERS.map(|suffix| names.of_pending(suffix));
-    let first_with_key_of = |row: &str| {
-        format!(
-            "SELECT min(position) FROM {pending} INDEXED BY {by_key}
-        WHERE consumer_group = {row}.consumer_group AND ordering_key = {row}.ordering_key
-            AND state IN ('waiting', 'running')"
-        )
-    };
-    let head_of = |row: &str| {
-        let first = first_with_key_of(row);
-        format!("CASE WHEN {row}.ordering_key IS NULL THEN {row}.position ELSE (\n        {first}) END")
-    };
     // A change of one row can only make or unmake two heads: that row, and the next one with its key. Finding them by
     // position saves an index on the key, in which each change of a large backlog would write another page.
     let [refresh_new, refresh_old] = ["NEW", "OLD"].map(|row| {
@@ -86,11 +73,11 @@ fn heads(names: &Names) -> String {
     INSERT INTO {heads} SELECT position, consumer_group, ordering_key, state, available_at FROM {pending}
     WHERE state IN ('waiting', 'running') AND position = {head}
     ON CONFLICT (position) DO NOTHING;",
-            first = first_with_key_of(row),
-            head = head_of(row),
+            first = first_with_key_of(names, row),
+            head = head_of(names, row),
         )
     });
-    let head = head_of("message");
+    let head = head_of(names, "message");
     format!(
         "CREATE TABLE IF NOT EXISTS {heads} ( -- the pending messages that no earlier message blocks
     position       INTEGER PRIMARY KEY,
@@ -117,6 +104,41 @@ DELETE FROM {heads};
 INSERT INTO {heads} SELECT position, consumer_group, ordering_key, state, available_at FROM {pending} message
     WHERE state IN ('waiting', 'running') AND position = {head};
 "
+    )
+}
+
+fn first_with_key_of(Names { pending, by_key, .. }: &Names, row: &str) -> String {
+    format!(
+        "SELECT min(position) FROM {pending} INDEXED BY {by_key}
+        WHERE consumer_group = {row}.consumer_group AND ordering_key = {row}.ordering_key
+            AND state IN ('waiting', 'running')"
+    )
+}
+
+/// Returns an expression for the position of the head that blocks `row`, or that is `row` itself.
+fn head_of(names: &Names, row: &str) -> String {
+    let first = first_with_key_of(names, row);
+    format!("CASE WHEN {row}.ordering_key IS NULL THEN {row}.position ELSE (\n        {first}) END")
+}
+
+/// Returns a query for whether one of the first `?1` messages or heads differs from what the triggers would write.
+pub(crate) fn has_wrong_heads(names: &Names) -> String {
+    let Names { pending, heads, .. } = names;
+    let is_head = format!(
+        "message.state IN ('waiting', 'running') AND message.position = {}",
+        head_of(names, "message")
+    );
+    let is_same = "head.position = message.position AND head.consumer_group = message.consumer_group
+        AND head.ordering_key IS message.ordering_key AND head.state = message.state
+        AND head.available_at IS message.available_at";
+    format!(
+        "SELECT EXISTS (
+             SELECT 1 FROM (SELECT position, consumer_group, ordering_key, state, available_at
+                            FROM {pending} LIMIT ?1) message
+             WHERE {is_head} AND NOT EXISTS (SELECT 1 FROM {heads} head WHERE {is_same})
+         ) OR EXISTS (
+             SELECT 1 FROM (SELECT * FROM {heads} LIMIT ?1) head
+             WHERE NOT EXISTS (SELECT 1 FROM {pending} message WHERE {is_same} AND {is_head}))"
     )
 }
 

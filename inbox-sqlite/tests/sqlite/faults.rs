@@ -1,8 +1,14 @@
 //! Handlers and other programs that interfere with the database.
 
-use std::fs;
+use std::cell::Cell;
+use std::error::Error;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::{fmt, fs};
 
-use inbox_core::{BoxError, EarlyEnd, ErrorKind, Message, Outcome, PendingMessage, PendingState, Transactions};
+use inbox_core::{
+    BoxError, EarlyEnd, ErrorKind, Message, Outcome, PendingMessage, PendingState, RetryPolicy, Transactions,
+};
 use inbox_sqlite::SqliteInbox;
 use inbox_sqlite::rusqlite::Connection;
 
@@ -183,4 +189,61 @@ async fn checkpoints_follow_the_page_size_and_the_setting_of_the_application() {
         let pages = tx.pragma_query_value(None, "wal_autocheckpoint", |row| row.get::<_, u32>(0));
         assert_eq!(pages.unwrap(), expected, "{setting}");
     }
+}
+
+/// What thiserror's `#[error(transparent)]` generates.
+#[derive(Debug)]
+struct Transparent(inbox_sqlite::rusqlite::Error);
+
+impl fmt::Display for Transparent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Error for Transparent {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.0.source()
+    }
+}
+
+#[tokio::test]
+async fn full_disk_is_retried_although_the_handler_hides_the_drivers_error() {
+    let database = Database::new();
+    let (inbox, has_run) = (database.inbox().await, Cell::new(false));
+    let outcome = inbox.process(id("a"), async |tx| {
+        let pages = if has_run.replace(true) { 1_000_000 } else { 1 };
+        let write = format!("PRAGMA max_page_count = {pages}; INSERT INTO effects VALUES (zeroblob(100000))");
+        tx.execute_batch(&write).map_err(Transparent)
+    });
+    assert_eq!(outcome.await.unwrap(), Outcome::Processed(()));
+}
+
+/// The application's progress handler interrupts the commit, at another instruction each time.
+#[tokio::test]
+async fn interrupted_commit_is_no_rejection_if_it_is_stored() {
+    let (database, countdown) = (Database::new(), Arc::new(AtomicU32::new(0)));
+    let shared = Arc::clone(&countdown);
+    let builder = SqliteInbox::builder().on_connect(move |connection| {
+        let left = Arc::clone(&shared);
+        let step = move || left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        connection.progress_handler(1, Some(move || step() == Ok(1)))
+    });
+    let inbox = database.inbox_with(builder).await.with_retry(RetryPolicy::never());
+    let mut stored_errors = 0;
+    for instruction in 1..8 {
+        let name = instruction.to_string();
+        let outcome = inbox.process(id(&name), async |tx| {
+            tx.execute("INSERT INTO effects VALUES (?1)", [&name])?;
+            countdown.store(instruction, Ordering::SeqCst);
+            Ok::<_, BoxError>(())
+        });
+        let outcome = outcome.await;
+        countdown.store(0, Ordering::SeqCst);
+        if let (Err(error), 1) = (outcome, database.effects(&name)) {
+            assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+            stored_errors += 1;
+        }
+    }
+    assert!(stored_errors > 0);
 }

@@ -1,10 +1,13 @@
 //! The triggers that maintain the table of heads.
 
+use inbox_core::{NewMessage, Transactions, Upkeep};
 use inbox_sqlite::SqliteTable;
 use inbox_sqlite::rusqlite::Connection;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
+
+use crate::Database;
 
 const STORED: &str = "SELECT position, state, available_at FROM inbox_pending_heads ORDER BY position";
 const EXPECTED: &str = "
@@ -41,6 +44,33 @@ fn heads(connection: &Connection, query: &str) -> Vec<(i64, String, i64)> {
     let mut statement = connection.prepare_cached(query).unwrap();
     let rows = statement.query_map([], |row| row.try_into()).unwrap();
     rows.map(Result::unwrap).collect()
+}
+
+/// This happens if the tables are copied one by one, or without their triggers.
+#[tokio::test]
+async fn heads_that_do_not_match_the_messages_are_reported_and_repaired() {
+    for damage in [
+        "DELETE FROM inbox_pending_heads",
+        "UPDATE inbox_pending_heads SET position = position + 1",
+        "UPDATE inbox_pending_heads SET available_at = available_at + 1000000",
+        "INSERT INTO inbox_pending_heads VALUES (99, 'group', NULL, 'waiting', 0)",
+    ] {
+        let database = Database::new();
+        let inbox = database.inbox().await;
+        let (store, connection) = (inbox.store(), database.connect());
+        let mut tx = store.begin().await.unwrap();
+        for name in ["first", "second"] {
+            let message = NewMessage::new(name, "").unwrap().ordering_key("customer");
+            let _ = inbox.enqueue(&mut tx, message).await.unwrap();
+        }
+        store.commit(tx).await.unwrap();
+        assert_eq!(store.check().await.unwrap().findings(), []);
+        connection.execute_batch(damage).unwrap();
+        assert!(!store.check().await.unwrap().is_healthy(), "{damage}");
+        store.setup().await.unwrap();
+        assert_eq!(store.check().await.unwrap().findings(), [], "{damage}");
+        assert_eq!(heads(&connection, STORED), heads(&connection, EXPECTED), "{damage}");
+    }
 }
 
 proptest! {

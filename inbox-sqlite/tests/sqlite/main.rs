@@ -8,6 +8,8 @@ mod faults;
 mod heads;
 mod locks;
 mod pending;
+mod permissions;
+mod released;
 mod schema;
 mod timeouts;
 mod upgrade;

@@ -67,12 +67,28 @@ async fn record_that_violates_another_constraint_is_not_a_duplicate() {
 }
 
 #[tokio::test]
+async fn check_reports_tables_that_refuse_rows() {
+    for table in ["inbox_events", "inbox_pending"] {
+        let database = Database::new();
+        let inbox = database.inbox().await;
+        let create = format!("CREATE TRIGGER refuse BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, 'frozen'); END");
+        database.connect().execute_batch(&create).unwrap();
+        let health = inbox.store().check().await.unwrap();
+        assert!(
+            !health.is_healthy() && health.to_string().contains("frozen"),
+            "{health}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn files_that_cannot_be_used_are_reported() {
     let database = Database::new();
     drop(database.inbox().await);
     let read_only = format!("file:{}?mode=ro", database.path().display());
     let inbox = Inbox::new(SqliteInbox::open(read_only).await.unwrap(), "group").unwrap();
     assert_eq!(process(&inbox, "a").await.unwrap_err().kind(), ErrorKind::Denied);
+    assert!(!inbox.store().check().await.unwrap().is_healthy());
 
     let missing = database.path().join("missing folder");
     let error = SqliteInbox::open(&missing).await.unwrap_err();

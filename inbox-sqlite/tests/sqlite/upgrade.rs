@@ -77,13 +77,13 @@ async fn process_due(inbox: &Sqlite) -> Vec<String> {
 }
 
 async fn assert_retried_once(database: &Database, inbox: &Sqlite, name: &str) {
-    assert!(inbox.retry(id(name)).await.unwrap());
+    assert!(inbox.retry_checked(id(name)).await.unwrap());
     assert_eq!(process_due(inbox).await, [name]);
     database
         .connect()
         .execute_batch(&SqliteTable::default().setup_sql())
         .unwrap();
-    assert!(!inbox.retry(id(name)).await.unwrap());
+    assert!(!inbox.retry_checked(id(name)).await.unwrap());
     assert!(is_duplicate(inbox, name).await);
     assert_eq!(database.effects(name), 1);
 }
@@ -108,7 +108,7 @@ async fn version_1_is_migrated_by_setup_or_by_its_sql() {
             assert_retried_once(&database, &inbox, name).await;
         }
         for name in ["processed on trial", "processed after putting back"] {
-            assert!(!inbox.retry(id(name)).await.unwrap());
+            assert!(!inbox.retry_checked(id(name)).await.unwrap());
             assert!(is_duplicate(&inbox, name).await);
         }
     }

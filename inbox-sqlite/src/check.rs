@@ -1,0 +1,66 @@
+//! Looks for files and tables with which messages cannot be processed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{ErrorKind, Health, Result, Transactions, blocking, try_tables};
+
+use crate::{SqliteInbox, SqliteTable, log};
+
+/// How long a check waits for the write lock. If somebody holds it for longer, the database is evidently writable.
+const LOCK_PATIENCE: Duration = Duration::from_millis(100);
+
+/// How many pending messages a check compares with their heads. It has to be fast.
+const MAX_COMPARED: u32 = 10_000;
+
+impl SqliteInbox {
+    pub(crate) async fn health(&self) -> Result<Health> {
+        let mut health = Health::new();
+        match self.examine(&mut health).await {
+            Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Denied) => {
+                health.fault(error.to_string(), "messages cannot be processed until this is fixed");
+            }
+            examined => examined?,
+        }
+        // A file system can hang.
+        let files = Arc::clone(&self.files);
+        match blocking(move || Ok(files.log_size())).await? {
+            None => health.warning(
+                "the database is in memory, so its records are lost when the program ends",
+                "use a database file in production",
+            ),
+            Some(size) if size > log::ALARMING_SIZE => health.warning(
+                format!(
+                    "the write-ahead log has grown to {} MiB, because a connection has kept a read transaction open",
+                    size >> 20
+                ),
+                "end that transaction",
+            ),
+            Some(_) => {}
+        }
+        Ok(health)
+    }
+
+    async fn examine(&self, health: &mut Health) -> Result<()> {
+        const WHAT: &str = "use the inbox's tables";
+        // This comes first, because SQLite only notices changed tables when it runs a statement.
+        self.ready().await?;
+        self.read(WHAT, SqliteTable::ensure_usable).await?;
+        let has_wrong_heads = self.read(WHAT, |table, connection| {
+            table.has_wrong_heads(connection, Some(MAX_COMPARED))
+        });
+        if has_wrong_heads.await? {
+            let names = &self.table.sql.names;
+            let problem = format!(
+                "the table {} does not match {}, as after an incomplete copy: messages can be overlooked",
+                names.heads, names.pending
+            );
+            health.fault(problem, "call `setup`");
+        }
+        match tokio::time::timeout(LOCK_PATIENCE, self.lock()).await {
+            Ok(Ok(mut tx)) => try_tables(self, &mut tx).await,
+            Ok(Err(error)) if error.kind() != ErrorKind::Busy => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
