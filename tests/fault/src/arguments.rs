@@ -81,12 +81,15 @@ pub(crate) enum Broker {
     KafkaCluster,
     RabbitmqClassic,
     RabbitmqQuorum,
+    RabbitmqCluster,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Fault {
     /// Kills consumer processes, and starts new ones.
     Kill,
+    /// Lets handlers send COMMIT or ROLLBACK, and then kill their processes. Not on Redis, nor in a chain.
+    CrashInHandler,
     /// Stops consumer processes for some seconds.
     Freeze,
     /// Shuts consumer processes down, and starts new ones some seconds later.

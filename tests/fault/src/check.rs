@@ -20,12 +20,22 @@ pub(crate) struct Observed {
     pub(crate) acknowledged: u64,
     /// Those of one key are in the order of their commits.
     pub(crate) effects: Vec<Effect>,
+    /// The dead letters by the number of their event, if the group may end with some.
+    pub(crate) dead_letters: HashMap<i64, DeadLetter>,
+}
+
+/// What a dead letter tells its operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DeadLetter {
+    SafeToRetry,
+    MayHaveEffects,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Violation {
     Repeated(usize),
     Missing,
+    NotFlagged,
     OvertakenBy(i64),
     NoProgress,
     NeverPublished,
@@ -41,10 +51,12 @@ pub(crate) fn check(published: &[Published], observed: &Observed) -> BTreeMap<i6
     let mut violations = BTreeMap::new();
     let mut latest_of_key = HashMap::new();
     for &Published { event, position } in published {
+        let dead_letter = observed.dead_letters.get(&event.number);
         let violation = match turns.remove(&event.number).unwrap_or_default()[..] {
             ref all @ [_, _, ..] => Some((event.number, Violation::Repeated(all.len()))),
             _ if position > observed.acknowledged => Some((event.number, Violation::NoProgress)),
-            [] => Some((event.number, Violation::Missing)),
+            [] => dead_letter.is_none().then_some((event.number, Violation::Missing)),
+            [_] if dead_letter == Some(&DeadLetter::SafeToRetry) => Some((event.number, Violation::NotFlagged)),
             [turn] => latest_of_key
                 .insert(event.key, (event.number, turn))
                 .filter(|&(_, its_turn)| observed.group.is_ordered() && its_turn > turn)
@@ -70,6 +82,7 @@ impl fmt::Display for Violation {
         match self {
             Self::Repeated(effects) => write!(f, "has {effects} effects"),
             Self::Missing => write!(f, "was acknowledged, but has no effect"),
+            Self::NotFlagged => write!(f, "has an effect, but is a dead letter that looks safe to retry"),
             Self::OvertakenBy(later) => write!(f, "was overtaken by {}", id_of(*later)),
             Self::NoProgress => write!(f, "is still not acknowledged, although the faults have ended"),
             Self::NeverPublished => write!(f, "has an effect, but was never published"),
@@ -82,8 +95,17 @@ impl fmt::Display for Violation {
 mod tests {
     use super::*;
 
-    /// Checks three events, of which 0 and 2 have the same key.
     fn violations(group: Group, acknowledged: u64, effects: &[i64]) -> Vec<(i64, Violation)> {
+        violations_with(group, acknowledged, effects, HashMap::new())
+    }
+
+    /// Checks three events, of which 0 and 2 have the same key.
+    fn violations_with(
+        group: Group,
+        acknowledged: u64,
+        effects: &[i64],
+        dead_letters: HashMap<i64, DeadLetter>,
+    ) -> Vec<(i64, Violation)> {
         let published = [(0, 7, 1), (1, 8, 2), (2, 7, 3)].map(|(number, key, position)| Published {
             event: Event {
                 number,
@@ -97,6 +119,7 @@ mod tests {
             group,
             acknowledged,
             effects: effects.iter().map(|&number| (number, 0)).collect(),
+            dead_letters,
         };
         check(&published, &observed).into_iter().collect()
     }
@@ -115,6 +138,18 @@ mod tests {
             violations(Group::Ordered, 3, &[2, 1, 0]),
             [(0, Violation::OvertakenBy(2))]
         );
+    }
+
+    #[test]
+    fn a_dead_letter_needs_no_effect_but_must_admit_one() {
+        let with = |effects: &[i64], dead_letter| violations_with(Group::Racing, 3, effects, [(1, dead_letter)].into());
+        for dead_letter in [DeadLetter::SafeToRetry, DeadLetter::MayHaveEffects] {
+            assert_eq!(with(&[0, 2], dead_letter), []);
+            assert_eq!(with(&[0], dead_letter), [(2, Violation::Missing)]);
+            assert_eq!(with(&[0, 1, 1, 2], dead_letter), [(1, Violation::Repeated(2))]);
+        }
+        assert_eq!(with(&[0, 1, 2], DeadLetter::MayHaveEffects), []);
+        assert_eq!(with(&[0, 1, 2], DeadLetter::SafeToRetry), [(1, Violation::NotFlagged)]);
     }
 
     #[test]

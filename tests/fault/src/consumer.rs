@@ -4,20 +4,18 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
-use inbox::{BoxError, Broker, Consumer, Inbox, Outbox};
+use inbox::{BoxError, Broker, Consumer, Inbox};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::arguments::{Arguments, Role};
 use crate::broker::{self, Client, Subscription};
-use crate::handler::{handle, key_of};
+use crate::handler::{Handler, key_of};
 use crate::journal;
 use crate::ledger::{Ledger, inboxes, outboxes};
+use crate::process::CRASH;
 use crate::wait::insist;
-use crate::workload::{Group, PROCESSES};
-
-/// The batch size of each process.
-const BATCHES: [usize; PROCESSES] = [1, 10, 3];
+use crate::workload::{BATCHES, PROCESSES};
 
 /// Shorter than the longest freeze, so that two relays publish the same message.
 const RELAY_LEASE: Duration = Duration::from_secs(3);
@@ -30,17 +28,20 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
         journal,
     } = role;
     journal::attach(journal)?;
-    let shutdown = watch_input();
-    let shards = insist(async || S::open_shards(store_url).await).await?;
+    let [shutdown, crash] = watch_input();
+    let shards = insist(async || S::open_shards(store_url, Some(process % PROCESSES)).await).await?;
     let client = insist(async || broker::connect(arguments.broker, broker_url).await).await?;
     let mut members = Vec::new();
     for group in arguments.groups() {
         if group.service() == process / PROCESSES {
             let member = Member {
-                group,
-                number: process % PROCESSES,
+                handler: Handler {
+                    group,
+                    process: process % PROCESSES,
+                    outboxes: outboxes(&shards, group)?,
+                    crash: crash.clone(),
+                },
                 inboxes: inboxes(&shards, group)?,
-                outboxes: outboxes(&shards, group)?,
                 shutdown: shutdown.clone(),
             };
             let span = tracing::info_span!("consumer", process, group = group.name());
@@ -52,44 +53,42 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
     ended
 }
 
-/// A line on standard input asks for a shutdown. The input closes when the test ends, even if it is killed.
-fn watch_input() -> CancellationToken {
-    let shutdown = CancellationToken::new();
-    let asked = shutdown.clone();
+/// A line on standard input asks for a shutdown or a crash. The input closes when the test ends, even if it is killed.
+fn watch_input() -> [CancellationToken; 2] {
+    let requests = [CancellationToken::new(), CancellationToken::new()];
+    let [shutdown, crash] = requests.clone();
     std::thread::spawn(move || {
-        std::io::stdin()
-            .lines()
-            .map_while(Result::ok)
-            .for_each(|_| asked.cancel());
+        for line in std::io::stdin().lines().map_while(Result::ok) {
+            if line == CRASH { &crash } else { &shutdown }.cancel();
+        }
         std::process::exit(0);
     });
-    shutdown
+    requests
 }
 
 /// What one process does for one group.
 struct Member<S> {
-    group: Group,
-    number: usize,
+    handler: Handler<S>,
     inboxes: Vec<Inbox<S>>,
-    outboxes: Vec<Outbox<S>>,
     shutdown: CancellationToken,
 }
 
 impl<S: Ledger> Member<S> {
     async fn run(self, client: &dyn Client) -> Result<(), BoxError> {
-        let subscriptions = self.group.subscriptions();
-        let name = subscriptions[self.number % subscriptions.len()];
+        let Handler { group, process, .. } = self.handler;
+        let subscriptions = group.subscriptions();
+        let name = subscriptions[process % subscriptions.len()];
         let mut tasks = vec![
-            match insist(async || client.subscribe(self.group.topic(), name).await).await? {
+            match insist(async || client.subscribe(group.topic(), name).await).await? {
                 Subscription::JetStream(broker) => self.consume(broker).boxed_local(),
                 Subscription::Kafka(broker) => self.consume(broker).boxed_local(),
                 Subscription::RabbitMq(broker) => self.consume(broker).boxed_local(),
             },
         ];
-        for outbox in &self.outboxes {
+        for outbox in &self.handler.outboxes {
             let relay = outbox
                 .relay(client.publisher()?)
-                .batch(BATCHES[self.number])
+                .batch(BATCHES[process])
                 .lease(RELAY_LEASE);
             tasks.push(relay.until(self.shutdown.clone().cancelled_owned()).run().boxed_local());
         }
@@ -103,7 +102,7 @@ impl<S: Ledger> Member<S> {
 
     async fn consume(&self, broker: impl Broker) -> inbox::Result<inbox::ConsumerCounts> {
         let mut consumer = Consumer::new(broker, self.inboxes[0].clone())
-            .batch(BATCHES[self.number])
+            .batch(BATCHES[self.handler.process])
             .concurrency(3)
             .backoff(Duration::from_millis(20), Duration::from_millis(500))
             .until(self.shutdown.clone().cancelled_owned());
@@ -112,14 +111,14 @@ impl<S: Ledger> Member<S> {
                 usize::from(key_of(message)) % count
             });
         }
-        if self.group.is_ordered() {
+        if self.handler.group.is_ordered() {
             // Later messages may overtake a dead letter, so there must be none.
             consumer = consumer
                 .in_order_of(|message| key_of(message).to_string())
                 .attempts(u32::MAX);
         }
         consumer
-            .run(async |tx, message| handle(tx, self.group, &self.outboxes, message).await)
+            .run(async |tx, message| self.handler.handle(tx, message).await)
             .await
     }
 }

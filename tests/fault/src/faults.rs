@@ -13,6 +13,7 @@ use crate::arguments::{Fault, name};
 use crate::broker;
 use crate::process::Process;
 use crate::topology::Topology;
+use crate::wait::{PATIENCE, happens_within};
 use crate::workload::PROCESSES;
 
 /// Everything that can fail.
@@ -50,7 +51,8 @@ impl System {
     /// Blocks until the fault is over. Returns whether it happened.
     fn inject(&mut self, fault: Fault, rng: &mut Rng) -> Result<bool, BoxError> {
         let one = rng.usize(..self.processes.len());
-        let victims = if rng.u8(..3) == 0 {
+        // The handlers of each process end their transactions in other ways.
+        let victims = if rng.u8(..3) == 0 || fault == Fault::CrashInHandler {
             0..self.processes.len()
         } else {
             one..one + 1
@@ -66,6 +68,7 @@ impl System {
         let to_store: Vec<Proxy> = victims.iter().filter_map(|process| process.to_store.clone()).collect();
         match fault {
             Fault::Kill => victims.iter_mut().try_for_each(Process::kill_and_restart)?,
+            Fault::CrashInHandler => crash_in_handlers(victims)?,
             Fault::Freeze => {
                 victims
                     .iter_mut()
@@ -96,6 +99,15 @@ impl System {
         }
         Ok(true)
     }
+}
+
+/// Waits for the first crash, and a moment for the others. Then replaces all processes.
+fn crash_in_handlers(victims: &mut [Process]) -> Result<(), BoxError> {
+    victims.iter_mut().try_for_each(Process::ask_for_crash)?;
+    let has_crashed = happens_within(PATIENCE, || victims.iter_mut().any(Process::has_ended));
+    happens_within(Duration::from_secs(3), || victims.iter_mut().all(Process::has_ended));
+    victims.iter_mut().try_for_each(Process::kill_and_restart)?;
+    has_crashed.then_some(()).ok_or("no handler runs any more".into())
 }
 
 /// Cuts connections after a moment of silence, so that some data is lost.

@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use fastrand::Rng;
 use inbox::{BoxError, Error, Message, Outbox};
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
+use crate::early_end::{EarlyEnd, Sequel, Statement};
 use crate::ledger::Ledger;
 use crate::workload::{Behaviour, Event, Group, KEYS, Topic, id_of};
 
@@ -16,61 +20,91 @@ pub(crate) fn key_of(message: &Message) -> u16 {
     event_of(message).map_or(0, |event| event.key)
 }
 
-/// Writes the effect of a message. With outboxes, one per shard, it also sends an invoice.
-pub(crate) async fn handle<S: Ledger>(
-    tx: &mut S::Tx,
-    group: Group,
-    outboxes: &[Outbox<S>],
-    message: &Message,
-) -> Result<(), BoxError> {
-    let mut event = event_of(message)?;
-    let behaviour = event.behaviour(group);
-    let is_from_broker = message.token == 0;
-    tracing::info!(
-        ?behaviour,
-        message.attempt,
-        is_from_broker,
-        "handling {}",
-        id_of(event.number)
-    );
-    if group.is_ordered() {
-        S::increment(tx, event.key).await?;
+pub(crate) struct Handler<S> {
+    pub(crate) group: Group,
+    /// The number of the process within its service.
+    pub(crate) process: usize,
+    /// One per shard, if the group sends invoices.
+    pub(crate) outboxes: Vec<Outbox<S>>,
+    /// Asks for a crash after an [`EarlyEnd`].
+    pub(crate) crash: CancellationToken,
+}
+
+impl<S: Ledger> Handler<S> {
+    /// Writes the effect of a message. With outboxes, it also sends an invoice.
+    pub(crate) async fn handle(&self, tx: &mut S::Tx, message: &Message) -> Result<(), BoxError> {
+        let mut event = event_of(message)?;
+        let (id, behaviour) = (id_of(event.number), event.behaviour(self.group));
+        let is_from_broker = message.token == 0;
+        // The second attempt also ends a transaction that has taken its message from the store.
+        let is_due = matches!(behaviour, Behaviour::EndsEarly) && (is_from_broker || message.attempt == 2);
+        let early_end = self.early_end(is_due);
+        tracing::info!(?behaviour, ?early_end, message.attempt, is_from_broker, "handling {id}");
+        if self.group.is_ordered() {
+            S::increment(tx, event.key).await?;
+        }
+        if let Some(shard) = usize::from(event.key).checked_rem(self.outboxes.len()) {
+            event.invoice = fastrand::i64(1..);
+            let invoice = self.outboxes[shard].follow_up(message, Topic::Invoices.name(), event.to_string());
+            tracing::info!(event.invoice, id = %invoice.message.id, "sending the invoice for {id}");
+            self.outboxes[shard]
+                .send(tx, invoice.ordering_key(event.key.to_string()))
+                .await?;
+        }
+        if let Some(early_end) = early_end.filter(|end| end.is_before_effect) {
+            end::<S>(tx, early_end).await?;
+        }
+        // The effect comes first, so that a failure has something to undo.
+        S::append(tx, self.group, event).await?;
+        // Gives faults a chance to hit an open transaction.
+        sleep(Duration::from_millis(3)).await;
+        if let Some(early_end) = early_end.filter(|end| !end.is_before_effect) {
+            end::<S>(tx, early_end).await?;
+        }
+        match behaviour {
+            Behaviour::FailsOnce if message.attempt <= 1 => Err("the first attempt fails".into()),
+            Behaviour::Dies if is_from_broker => Err(Error::poison("this needs an operator").into()),
+            Behaviour::Deadlocks => self.deadlock(tx, event).await,
+            _ => Ok(()),
+        }
     }
-    if let Some(shard) = usize::from(event.key).checked_rem(outboxes.len()) {
-        event.invoice = fastrand::i64(1..);
-        let invoice = outboxes[shard].follow_up(message, Topic::Invoices.name(), event.to_string());
-        tracing::info!(event.invoice, id = %invoice.message.id, "sending the invoice for {}", id_of(event.number));
-        outboxes[shard]
-            .send(tx, invoice.ordering_key(event.key.to_string()))
-            .await?;
+
+    fn early_end(&self, is_due: bool) -> Option<EarlyEnd> {
+        let tolerance = S::tolerance(self.process).filter(|_| self.group.may_end_early())?;
+        let mut rng = Rng::new();
+        // Not always in the next message, so that the batch may also have finished ones.
+        let crashes = self.crash.is_cancelled() && rng.bool();
+        (is_due || crashes).then(|| tolerance.choose(self.process, crashes, &mut rng))
     }
-    // The effect comes first, so that a failure has something to undo.
-    S::append(tx, group, event).await?;
-    // Gives faults a chance to hit an open transaction.
-    sleep(Duration::from_millis(3)).await;
-    match behaviour {
-        Behaviour::FailsOnce if message.attempt <= 1 => Err("the first attempt fails".into()),
-        Behaviour::Dies if is_from_broker => Err(Error::poison("this needs an operator").into()),
-        Behaviour::Deadlocks => deadlock::<S>(tx, event).await,
-        _ => Ok(()),
+
+    async fn deadlock(&self, tx: &mut S::Tx, event: Event) -> Result<(), BoxError> {
+        let counters = if event.number % 2 == 0 {
+            [KEYS, KEYS + 1]
+        } else {
+            [KEYS + 1, KEYS]
+        };
+        let may_continue = S::tolerance(self.process).is_none_or(|it| it.allows(Statement::Rollback, self.process));
+        for counter in counters {
+            if let Err(error) = S::increment(tx, counter).await {
+                tracing::info!("lost a lock: {error}");
+                // If the server has rolled back, another process can commit the same message in this time.
+                sleep(Duration::from_millis(150)).await;
+                // A careless handler ignores the error.
+                let is_careless = may_continue && event.luck % 2 == 1;
+                return if is_careless { Ok(()) } else { Err(error) };
+            }
+            sleep(Duration::from_millis(15)).await;
+        }
+        Ok(())
     }
 }
 
-async fn deadlock<S: Ledger>(tx: &mut S::Tx, event: Event) -> Result<(), BoxError> {
-    let counters = if event.number % 2 == 0 {
-        [KEYS, KEYS + 1]
-    } else {
-        [KEYS + 1, KEYS]
-    };
-    for counter in counters {
-        if let Err(error) = S::increment(tx, counter).await {
-            tracing::info!("lost a lock: {error}");
-            // If the server has rolled back, another process can commit the same message in this time.
-            sleep(Duration::from_millis(150)).await;
-            // A careless handler ignores the error.
-            return if event.luck % 2 == 0 { Err(error) } else { Ok(()) };
-        }
-        sleep(Duration::from_millis(15)).await;
+async fn end<S: Ledger>(tx: &mut S::Tx, early_end: EarlyEnd) -> Result<(), BoxError> {
+    let ended = S::end_early(tx, early_end.statement).await;
+    match early_end.sequel {
+        Sequel::Continues => ended,
+        Sequel::IgnoresErrors => Ok(()),
+        Sequel::Fails => ended.and(Err("the handler fails after it has ended the transaction".into())),
+        Sequel::Crashes => Ok(kill_process(getpid(), Signal::KILL)?),
     }
-    Ok(())
 }

@@ -8,6 +8,7 @@ mod arguments;
 mod broker;
 mod check;
 mod consumer;
+mod early_end;
 mod faults;
 mod handler;
 mod journal;

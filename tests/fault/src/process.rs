@@ -1,23 +1,27 @@
 //! Starts, stops and kills a consumer process.
 
 use std::io::{self, Write};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
 
 use inbox_test_servers::Proxy;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::topology::Topology;
-use crate::wait::PATIENCE;
+use crate::wait::{PATIENCE, happens_within};
 use crate::workload::PROCESSES;
 use crate::{broker, journal};
+
+/// The line on its input that asks a process to crash in a handler. Any other line asks it to shut down.
+pub(crate) const CRASH: &str = "crash";
 
 /// A consumer process with its own proxies. Dropping this kills it.
 pub(crate) struct Process {
     command: Command,
     child: Child,
     unexpected_end: Option<ExitStatus>,
+    may_crash: bool,
     pub(crate) to_broker: Vec<Proxy>,
     pub(crate) to_store: Option<Proxy>,
 }
@@ -38,6 +42,7 @@ impl Process {
             child: command.spawn()?,
             command,
             unexpected_end: None,
+            may_crash: false,
             to_broker,
             to_store,
         })
@@ -45,7 +50,9 @@ impl Process {
 
     /// Returns how the process has first ended by itself, or with an error.
     pub(crate) fn unexpected_end(&mut self) -> io::Result<Option<ExitStatus>> {
-        self.unexpected_end = self.unexpected_end.or(self.child.try_wait()?);
+        let is_asked_for = |status: &ExitStatus| self.may_crash && status.signal() == Some(Signal::KILL.as_raw());
+        let end = self.child.try_wait()?.filter(|status| !is_asked_for(status));
+        self.unexpected_end = self.unexpected_end.or(end);
         Ok(self.unexpected_end)
     }
 
@@ -53,8 +60,27 @@ impl Process {
         self.unexpected_end()?;
         self.child.kill()?;
         self.child.wait()?;
+        self.start_again()
+    }
+
+    /// Starts a new process in the place of one that has ended.
+    pub(crate) fn start_again(&mut self) -> io::Result<()> {
+        self.may_crash = false;
         self.child = self.command.spawn()?;
         Ok(())
+    }
+
+    /// Asks the process to crash in one of its next handlers.
+    pub(crate) fn ask_for_crash(&mut self) -> io::Result<()> {
+        if let (None, Some(input)) = (self.unexpected_end()?, &mut self.child.stdin) {
+            writeln!(input, "{CRASH}")?;
+            self.may_crash = true;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has_ended(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
     }
 
     /// Asks the process to shut down.
@@ -65,21 +91,22 @@ impl Process {
         }
     }
 
-    /// Waits until the process has [left](Self::leave), and starts a new one.
-    pub(crate) fn rejoin(&mut self) -> io::Result<()> {
-        let start = Instant::now();
-        while self.child.try_wait()?.is_none() {
-            if start.elapsed() > PATIENCE {
-                return Err(io::Error::other("a process does not shut down"));
-            }
-            std::thread::sleep(Duration::from_millis(50));
+    /// Waits until the process has [left](Self::leave).
+    pub(crate) fn wait_until_gone(&mut self) -> io::Result<()> {
+        if !happens_within(PATIENCE, || self.has_ended()) {
+            return Err(io::Error::other("a process does not shut down"));
         }
         let status = self.child.wait()?;
         if !status.success() {
             self.unexpected_end.get_or_insert(status);
         }
-        self.child = self.command.spawn()?;
         Ok(())
+    }
+
+    /// Waits until the process has [left](Self::leave), and starts a new one.
+    pub(crate) fn rejoin(&mut self) -> io::Result<()> {
+        self.wait_until_gone()?;
+        self.start_again()
     }
 
     pub(crate) fn signal(&mut self, signal: Signal) -> io::Result<()> {

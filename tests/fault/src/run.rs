@@ -39,10 +39,10 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, Bo
     std::fs::write(&journal, "")?;
     journal::attach(&journal)?;
     let (system, traffic) = start::<S>(arguments, folder.path(), &journal).await?;
-    let may_purge = system.broker.remembers_acks();
+    let may_expire = system.broker.remembers_acks();
     let violations = tokio::select! {
         violations = test(arguments, Rng::with_seed(seed), system, &traffic, &journal) => violations,
-        never = traffic.operate(may_purge) => never,
+        never = traffic.operate(may_expire) => never,
     };
     match violations {
         Ok(0) => {
@@ -72,7 +72,7 @@ async fn start<S: Ledger>(
     let (mut stores, mut databases, mut processes) = (Vec::new(), Vec::new(), Vec::new());
     for service in 0..=groups[1].service() {
         let store = Topology::start(arguments.store, &folder.join(format!("store-{service}.db")));
-        let shards = insist(async || S::open_shards(&store.url(0)).await).await?;
+        let shards = insist(async || S::open_shards(&store.url(0), None).await).await?;
         for shard in &shards {
             insist(async || shard.setup().await).await?;
             shard.create_tables().await?;
@@ -105,11 +105,17 @@ async fn test<S: Ledger>(
     faults.retain(|fault| {
         system.stores[0].allows(*fault) && (arguments.only.is_empty() || arguments.only.contains(fault))
     });
+    if S::tolerance(0).is_none() || !arguments.groups().into_iter().any(Group::may_end_early) {
+        faults.retain(|fault| *fault != Fault::CrashInHandler);
+    }
     if faults.is_empty() {
         return Err("none of these faults can happen to this store".into());
     }
     let time = Duration::from_secs(60) * arguments.minutes;
     let rng_of_faults = rng.fork();
+    if S::PURGES {
+        system = make_old_records(system, traffic, &mut rng).await?;
+    }
     let disturbing = tokio::task::spawn_blocking(move || (system.disturb(faults, time, rng_of_faults), system));
     let end = traffic
         .produce(arguments.rate, rng, || disturbing.is_finished())
@@ -120,11 +126,12 @@ async fn test<S: Ledger>(
     }
 
     let start = Instant::now();
-    let mut violations = 0;
+    let (mut violations, mut dead_letters) = (0, 0);
     let mut invoices = Vec::new();
     for group in arguments.groups() {
         let observed = traffic.drain(group, end).await?;
         let mut found = check(&traffic.published(), &observed);
+        dead_letters += observed.dead_letters.len();
         match group {
             Group::Billing => invoices = observed.effects,
             Group::Shipping => found.extend(check_chain(&invoices, &observed.effects)),
@@ -140,15 +147,38 @@ async fn test<S: Ledger>(
             violations += 1;
         }
     }
+    let (purged, purgeable) = (traffic.purged.get(), traffic.purgeable());
+    if S::PURGES && !(1..=purgeable).contains(&purged) {
+        println!("{purged} records were purged, but it should be 1 to {purgeable}");
+        violations += 1;
+    }
     println!(
-        "{} messages and {} duplicates; the operator retried {} and purged {}; finished {} s after the faults",
+        "{} messages and {} duplicates; the operator retried {}, purged {purged} and left {dead_letters} dead letters; \
+         finished {} s after the faults",
         traffic.published().len(),
         traffic.duplicates.get(),
         traffic.retried.get(),
-        traffic.purged.get(),
         start.elapsed().as_secs(),
     );
     Ok(violations)
+}
+
+/// Gives even the shortest run something to purge. Otherwise, no message would be safely gone for minutes.
+async fn make_old_records<S: Ledger>(
+    mut system: System,
+    traffic: &Traffic<S>,
+    rng: &mut Rng,
+) -> Result<System, BoxError> {
+    let end = traffic.open(rng).await?;
+    let stopping = tokio::task::spawn_blocking(move || {
+        system.processes.iter_mut().try_for_each(Process::leave)?;
+        system.processes.iter_mut().try_for_each(Process::wait_until_gone)?;
+        std::io::Result::Ok(system)
+    });
+    let mut system = stopping.await??;
+    traffic.let_a_day_pass(end).await?;
+    system.processes.iter_mut().try_for_each(Process::start_again)?;
+    Ok(system)
 }
 
 /// Prints a group's first violations.

@@ -72,6 +72,7 @@ impl Topology {
     pub(crate) const fn allows(&self, fault: Fault) -> bool {
         match fault {
             Fault::Kill
+            | Fault::CrashInHandler
             | Fault::Freeze
             | Fault::Rejoin
             | Fault::CutBroker

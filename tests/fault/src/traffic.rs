@@ -6,17 +6,21 @@ use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use inbox::{BoxError, Key, PendingState};
+use futures_util::future::try_join_all;
+use inbox::{BoxError, Inbox, Key, MessageId, PendingMessage, PendingState, Purge};
 use tokio::time::{MissedTickBehavior, sleep};
 
 use crate::broker::Client;
-use crate::check::{Observed, Published};
+use crate::check::{DeadLetter, Observed, Published};
 use crate::ledger::{Ledger, inboxes, outboxes};
 use crate::wait::{PATIENCE, insist};
 use crate::workload::{DUPLICATE_WINDOW, Event, Group, Topic, id_of};
 
 /// Messages are published this many at a time, so that consumers have batches and run handlers concurrently.
 const BURST: u32 = 5;
+
+/// The number of bursts before the faults. Their records are the first to be purged.
+const OPENING: u32 = 2;
 
 /// The producer pauses if a group is this many seconds of messages behind. On a slow machine, most messages would
 /// otherwise be processed after the faults.
@@ -33,6 +37,8 @@ pub(crate) struct Traffic<S> {
     acknowledged: RefCell<HashMap<Group, u64>>,
     /// The waiting messages that the operator has retried. Doing so again and again would keep them at their first attempt.
     hurried: RefCell<HashSet<Key>>,
+    /// This many of the first events can never arrive again, so their records may be purged.
+    forgotten: Cell<usize>,
     pub(crate) duplicates: Cell<u64>,
     pub(crate) retried: Cell<u64>,
     pub(crate) purged: Cell<u64>,
@@ -47,6 +53,7 @@ impl<S: Ledger> Traffic<S> {
             sent: RefCell::default(),
             acknowledged: RefCell::default(),
             hurried: RefCell::default(),
+            forgotten: Cell::new(0),
             duplicates: Cell::new(0),
             retried: Cell::new(0),
             purged: Cell::new(0),
@@ -59,6 +66,41 @@ impl<S: Ledger> Traffic<S> {
 
     pub(crate) fn published(&self) -> Vec<Published> {
         self.sent.borrow().iter().map(|(published, _)| *published).collect()
+    }
+
+    /// Returns the groups that process the orders.
+    fn readers(&self) -> Vec<Group> {
+        let is_reader = |group: &Group| group.topic() == Topic::Orders;
+        self.groups.into_iter().filter(is_reader).collect()
+    }
+
+    /// Returns how many records a correct purge can have deleted.
+    pub(crate) fn purgeable(&self) -> u64 {
+        (self.forgotten.get() * self.readers().len()) as u64
+    }
+
+    /// Publishes the first events, and waits until they are finished. Returns the last position.
+    pub(crate) async fn open(&self, rng: &mut Rng) -> Result<u64, BoxError> {
+        let mut end = 0;
+        for _ in 0..OPENING {
+            end = self.publish_burst(rng).await?;
+        }
+        try_join_all(self.readers().into_iter().map(|group| self.drain(group, end))).await?;
+        Ok(end)
+    }
+
+    /// Makes it as if all events so far had been a day ago: the broker no longer has them, the producer does not repeat
+    /// them, and their records are old. No consumer may be running, because it could still hold a delivery.
+    pub(crate) async fn let_a_day_pass(&self, end: u64) -> Result<(), BoxError> {
+        let readers = self.readers();
+        insist(async || self.client.clear(&readers, end).await).await?;
+        self.forgotten.set(self.sent.borrow().len());
+        for group in readers {
+            for shard in self.shards(group) {
+                insist(async || shard.age_records(group).await).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Publishes events, and a fifth of them again. Returns the last position, which is that of a new event.
@@ -81,18 +123,26 @@ impl<S: Ledger> Traffic<S> {
             {
                 continue;
             }
-            for _ in 0..BURST {
-                let count = self.sent.borrow().len();
-                if count > 0 && rng.u8(..5) == 0 {
-                    let (original, _) = self.sent.borrow()[rng.usize(count.saturating_sub(DUPLICATE_WINDOW)..count)];
-                    self.publish(original.event).await?;
-                    add(&self.duplicates, 1);
-                }
-                let event = Event::new(count.try_into()?, &mut rng);
-                let start = Instant::now();
-                position = self.publish(event).await?;
-                self.sent.borrow_mut().push((Published { event, position }, start));
+            position = self.publish_burst(&mut rng).await?;
+        }
+        Ok(position)
+    }
+
+    /// Returns the last position.
+    async fn publish_burst(&self, rng: &mut Rng) -> Result<u64, BoxError> {
+        let mut position = 0;
+        for _ in 0..BURST {
+            let count = self.sent.borrow().len();
+            let recent = count.saturating_sub(DUPLICATE_WINDOW).max(self.forgotten.get())..count;
+            if !recent.is_empty() && rng.u8(..5) == 0 {
+                let (original, _) = self.sent.borrow()[rng.usize(recent)];
+                self.publish(original.event).await?;
+                add(&self.duplicates, 1);
             }
+            let event = Event::new(count.try_into()?, rng);
+            let start = Instant::now();
+            position = self.publish(event).await?;
+            self.sent.borrow_mut().push((Published { event, position }, start));
         }
         Ok(position)
     }
@@ -118,46 +168,58 @@ impl<S: Ledger> Traffic<S> {
         Ok(position)
     }
 
-    /// Retries and purges until the future is dropped.
-    pub(crate) async fn operate(&self, may_purge: bool) -> ! {
+    /// Retries and purges until the future is dropped. Without `may_expire`, it only purges the records of the opening.
+    pub(crate) async fn operate(&self, may_expire: bool) -> ! {
         loop {
             for group in self.groups {
                 sleep(Duration::from_secs(1)).await;
-                if let Err(error) = self.retry_and_purge(group, may_purge).await {
+                if let Err(error) = self.retry_and_purge(group, may_expire).await {
                     tracing::info!("the operator will try again: {error}");
                 }
             }
         }
     }
 
-    async fn retry_and_purge(&self, group: Group, may_purge: bool) -> Result<(), BoxError> {
+    async fn retry_and_purge(&self, group: Group, may_expire: bool) -> Result<(), BoxError> {
         let acknowledged = self.acknowledged(group).await?;
         let has_positions = group.topic() == Topic::Orders;
         if has_positions {
             self.acknowledged.borrow_mut().insert(group, acknowledged);
         }
         for inbox in inboxes(self.shards(group), group)? {
-            for (state, limit) in [(PendingState::Dead, 100), (PendingState::Waiting, 1)] {
-                for pending in inbox.list_pending(state, None, limit).await? {
-                    let is_wanted = state == PendingState::Dead || self.hurried.borrow_mut().insert(pending.key());
-                    if is_wanted && inbox.retry(pending.message.id).await? {
-                        let id = pending.message.original_id;
-                        tracing::info!(group = group.name(), ?state, pending.error, "the operator retried {id}");
-                        add(&self.retried, 1);
-                    }
+            let mut wanted = inbox.list_pending(PendingState::Waiting, None, 1).await?;
+            wanted.retain(|pending| self.hurried.borrow_mut().insert(pending.key()));
+            wanted.extend(dead_letters(&inbox).await?);
+            for pending in wanted.into_iter().filter(|pending| !pending.may_have_effects()) {
+                if inbox.retry_checked(pending.message.id).await? {
+                    let id = pending.message.original_id;
+                    tracing::info!(group = group.name(), ?pending.state, pending.error, "the operator retried {id}");
+                    add(&self.retried, 1);
                 }
             }
-            if may_purge && has_positions {
-                add(&self.purged, inbox.purge(self.retention(self.expire().await?)).await?);
+            if has_positions {
+                let expired = if may_expire { self.expire().await? } else { 0 };
+                add(&self.purged, self.purge(&inbox, expired).await?);
             }
         }
         Ok(())
     }
 
+    async fn purge(&self, inbox: &Inbox<S>, expired: u64) -> inbox::Result<u64> {
+        let retention = self.retention(expired);
+        if expired > 0 {
+            return inbox.purge(retention).await;
+        }
+        // One at a time, so that the few records of the opening last into the faults.
+        let purge = Purge::older_than(retention).of_group(inbox.group().clone());
+        Ok(inbox.store().purge(&purge.in_steps_of(NonZeroU32::MIN)).await?.removed)
+    }
+
     /// Lets the broker delete old orders that all groups have acknowledged, and returns the last of their positions.
     async fn expire(&self) -> Result<u64, BoxError> {
-        let readers = self.groups.iter().filter(|group| group.topic() == Topic::Orders);
-        let acknowledged = readers
+        let acknowledged = self
+            .readers()
+            .iter()
             .map(|group| self.acknowledged.borrow().get(group).copied())
             .min()
             .flatten();
@@ -178,7 +240,9 @@ impl<S: Ledger> Traffic<S> {
     fn retention(&self, expired: u64) -> Duration {
         let sent = self.sent.borrow();
         let done = sent.partition_point(|(published, _)| published.position <= expired);
-        let oldest = sent.get(done.saturating_sub(DUPLICATE_WINDOW));
+        let forgotten = done.saturating_sub(DUPLICATE_WINDOW);
+        self.forgotten.set(forgotten.max(self.forgotten.get()));
+        let oldest = sent.get(forgotten);
         // A process can still hold a delivery that another one has acknowledged.
         oldest.map_or(Duration::ZERO, |(_, start)| start.elapsed()) + PATIENCE
     }
@@ -190,7 +254,9 @@ impl<S: Ledger> Traffic<S> {
         let mut was_idle = false;
         loop {
             let (observed, unfinished) = insist(async || self.observe(group).await).await?;
-            let missing = self.sent.borrow().len().saturating_sub(observed.effects.len());
+            let with_effect = observed.effects.iter().map(|(number, _)| number);
+            let ended: HashSet<&i64> = with_effect.chain(observed.dead_letters.keys()).collect();
+            let missing = self.sent.borrow().len().saturating_sub(ended.len());
             let left = (missing, end.saturating_sub(observed.acknowledged), unfinished);
             let is_idle = left == (0, 0, 0);
             if least.is_none_or(|least| left < least) {
@@ -212,11 +278,24 @@ impl<S: Ledger> Traffic<S> {
             group,
             acknowledged: self.acknowledged(group).await?,
             effects: Vec::new(),
+            dead_letters: HashMap::new(),
         };
-        let mut unfinished = 0;
+        let (mut unfinished, numbers) = (0, self.numbers()?);
         for inbox in inboxes(self.shards(group), group)? {
             let counts = inbox.count_pending().await?;
-            unfinished += counts.waiting + counts.running + counts.dead;
+            unfinished += counts.waiting + counts.running;
+            for pending in dead_letters(&inbox).await? {
+                let dead_letter = if pending.may_have_effects() {
+                    DeadLetter::MayHaveEffects
+                } else {
+                    DeadLetter::SafeToRetry
+                };
+                // The operator retries the others.
+                unfinished += u64::from(dead_letter == DeadLetter::SafeToRetry);
+                if let Some(&number) = numbers.get(&pending.message.id).filter(|_| group.may_end_early()) {
+                    observed.dead_letters.insert(number, dead_letter);
+                }
+            }
             observed.effects.extend(inbox.store().effects(group).await?);
         }
         for outbox in outboxes(self.shards(group), group)? {
@@ -225,6 +304,28 @@ impl<S: Ledger> Traffic<S> {
             unfinished += counts.waiting + counts.running;
         }
         Ok((observed, unfinished))
+    }
+
+    /// Returns the numbers of the orders by their ids, because a dead letter may lack its payload.
+    fn numbers(&self) -> inbox::Result<HashMap<MessageId, i64>> {
+        let sent = self.sent.borrow();
+        let numbers = sent.iter().map(|(published, _)| published.event.number);
+        numbers
+            .map(|number| Ok((MessageId::new(id_of(number))?, number)))
+            .collect()
+    }
+}
+
+async fn dead_letters<S: Ledger>(inbox: &Inbox<S>) -> inbox::Result<Vec<PendingMessage>> {
+    const PAGE: u32 = 100;
+    let mut all = Vec::new();
+    loop {
+        let page = inbox.list_pending(PendingState::Dead, all.last(), PAGE).await?;
+        let is_last = page.len() < PAGE as usize;
+        all.extend(page);
+        if is_last {
+            return Ok(all);
+        }
     }
 }
 

@@ -15,6 +15,9 @@ pub(crate) const DUPLICATE_WINDOW: usize = 50;
 /// The number of processes per service.
 pub(crate) const PROCESSES: usize = 3;
 
+/// The batch size of each process.
+pub(crate) const BATCHES: [usize; PROCESSES] = [1, 10, 3];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Topic {
     /// The test publishes these.
@@ -52,6 +55,11 @@ impl Group {
 
     pub(crate) fn is_ordered(self) -> bool {
         self != Self::Racing
+    }
+
+    /// Returns whether its handlers may end the transaction. That leaves dead letters, which would break an order.
+    pub(crate) fn may_end_early(self) -> bool {
+        !self.is_ordered()
     }
 
     pub(crate) const fn topic(self) -> Topic {
@@ -104,6 +112,8 @@ pub(crate) enum Behaviour {
     Dies,
     /// Locks two counters. The message next to it locks them in the opposite order.
     Deadlocks,
+    /// Sends `COMMIT` or `ROLLBACK`, if the store has such statements.
+    EndsEarly,
 }
 
 impl Event {
@@ -124,6 +134,7 @@ impl Event {
             // Not in the ordered group, because later messages may overtake a dead letter.
             (5..7, Group::Racing) => Behaviour::Dies,
             (_, Group::Racing) if self.number % 30 < 2 => Behaviour::Deadlocks,
+            (7..13, _) if group.may_end_early() => Behaviour::EndsEarly,
             _ => Behaviour::Succeeds,
         }
     }

@@ -17,9 +17,12 @@ pub(crate) trait Client {
     /// Returns the position up to which a subscription has acknowledged all orders.
     async fn acknowledged(&self, subscription: &str) -> Result<u64, BoxError>;
 
-    /// Deletes the orders up to this position, if the broker could otherwise deliver them again after their acks.
-    async fn expire(&self, _position: u64) -> Result<(), BoxError> {
-        Ok(())
+    /// Deletes the orders up to this position, so that the broker cannot deliver them again.
+    async fn expire(&self, position: u64) -> Result<(), BoxError>;
+
+    /// Deletes all orders, of which `end` is the last position. No consumer may be running.
+    async fn clear(&self, _groups: &[Group], end: u64) -> Result<(), BoxError> {
+        self.expire(end).await
     }
 
     /// Returns whether a subscription has acknowledged all invoices.

@@ -5,6 +5,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox::kafka::rdkafka::admin::{AdminClient, AdminOptions};
+use inbox::kafka::rdkafka::client::DefaultClientContext;
 use inbox::kafka::rdkafka::consumer::{BaseConsumer, Consumer};
 use inbox::kafka::rdkafka::error::KafkaResult;
 use inbox::kafka::rdkafka::message::{Header, OwnedHeaders};
@@ -20,11 +22,23 @@ use crate::workload::{Event, Group, Topic, id_of};
 /// More than there are processes, so that a rebalance can take a part of what one has.
 pub(super) const PARTITIONS: i32 = 4;
 
+/// Shorter than the longest freeze, so that partitions move while their consumer still works on them.
+const SESSION_TIMEOUT_MS: &str = "3000";
+
+/// With the new group protocol, the server sets the session timeout.
+pub(super) fn server_settings() -> String {
+    format!(
+        "group.consumer.session.timeout.ms={SESSION_TIMEOUT_MS}
+        group.consumer.min.session.timeout.ms={SESSION_TIMEOUT_MS}"
+    )
+}
+
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Topics {
     config: ClientConfig,
     producer: OnceCell<FutureProducer>,
+    admin: OnceCell<AdminClient<DefaultClientContext>>,
     /// Each reads the offsets of a subscription, without joining it.
     observers: RefCell<HashMap<&'static str, Arc<BaseConsumer>>>,
     /// The partition and offset of each position.
@@ -41,6 +55,7 @@ impl Topics {
         Self {
             config,
             producer: OnceCell::new(),
+            admin: OnceCell::new(),
             observers: RefCell::default(),
             confirmed: RefCell::default(),
         }
@@ -70,8 +85,9 @@ impl Client for Topics {
             let observer = self.config.clone().set("group.id", name).create()?;
             self.observers.borrow_mut().insert(name, Arc::new(observer));
         }
-        let producer = self.config.create()?;
+        let (producer, admin) = (self.config.create()?, self.config.create()?);
         self.producer.get_or_init(|| producer);
+        self.admin.get_or_init(|| admin);
         Ok(())
     }
 
@@ -100,6 +116,22 @@ impl Client for Topics {
         Ok(self.confirmed.borrow().iter().take_while(is_done).count() as u64)
     }
 
+    /// A group that loses its offsets starts again at the oldest message.
+    async fn expire(&self, position: u64) -> Result<(), BoxError> {
+        let expired = usize::try_from(position)?;
+        let last: HashMap<i32, i64> = self.confirmed.borrow()[..expired].iter().copied().collect();
+        let mut starts = TopicPartitionList::new();
+        for (partition, offset) in last {
+            starts.add_partition_offset(Topic::Orders.name(), partition, Offset::Offset(offset + 1))?;
+        }
+        let admin = self.admin.get().ok_or("the producer is not set up")?;
+        let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
+        for partition in admin.delete_records(&starts, &options).await?.elements() {
+            partition.error()?;
+        }
+        Ok(())
+    }
+
     async fn is_drained(&self, subscription: &str) -> Result<bool, BoxError> {
         let observer = self.observer(subscription);
         spawn_blocking(move || {
@@ -116,10 +148,13 @@ impl Client for Topics {
     async fn subscribe(&self, topic: Topic, subscription: &str) -> Result<Subscription, BoxError> {
         let mut config = self.config.clone();
         config.set("group.id", subscription);
-        // Shorter than the longest freeze, so that partitions move while their consumer still works on them.
-        config.set("session.timeout.ms", "3000");
-        config.set("heartbeat.interval.ms", "500");
-        // Each run has both kinds of rebalance.
+        // The subscriptions differ in how they rebalance: by the new protocol, cooperatively, or eagerly.
+        if matches!(subscription, "ordered" | "billing") {
+            config.set("group.protocol", "consumer");
+        } else {
+            config.set("session.timeout.ms", SESSION_TIMEOUT_MS);
+            config.set("heartbeat.interval.ms", "500");
+        }
         if matches!(subscription, "racing-0" | "shipping") {
             config.set("partition.assignment.strategy", "cooperative-sticky");
         }

@@ -19,6 +19,8 @@ pub(crate) async fn connect(broker: Broker, url: &str) -> Result<Box<dyn Client>
         Broker::Jetstream | Broker::JetstreamCluster => Box::new(jetstream::Streams::connect(url).await?),
         Broker::Kafka | Broker::KafkaCluster => Box::new(kafka::Topics::new(url)),
         Broker::RabbitmqClassic => Box::new(rabbitmq::Queues::new(url, |name| Queue::classic(name))?),
-        Broker::RabbitmqQuorum => Box::new(rabbitmq::Queues::new(url, |name| Queue::quorum(name))?),
+        Broker::RabbitmqQuorum | Broker::RabbitmqCluster => {
+            Box::new(rabbitmq::Queues::new(url, |name| Queue::quorum(name))?)
+        }
     })
 }

@@ -6,6 +6,8 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use inbox::rabbitmq::lapin::options::QueueDeleteOptions;
+use inbox::rabbitmq::lapin::{Connection, ConnectionProperties};
 use inbox::rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
 use inbox::{BoxError, NewMessage, Publisher, async_trait};
 
@@ -16,6 +18,7 @@ use crate::workload::{Event, Group, Topic, id_of};
 const EXCHANGE: &str = "amq.direct";
 
 pub(super) struct Queues {
+    first_node: String,
     endpoint: Endpoint,
     kind: fn(&str) -> Queue,
     publisher: Arc<dyn Publisher>,
@@ -24,9 +27,12 @@ pub(super) struct Queues {
 
 impl Queues {
     pub(super) fn new(url: &str, kind: fn(&str) -> Queue) -> Result<Self, BoxError> {
-        let endpoint = Endpoint::new(url)?;
+        let mut nodes = url.split(',');
+        let first_node = nodes.next().unwrap_or(url).to_owned();
+        let endpoint = nodes.try_fold(Endpoint::new(&first_node)?, Endpoint::or)?;
         let publisher = Arc::new(RabbitMqPublisher::new(endpoint.clone()).exchange(EXCHANGE));
         Ok(Self {
+            first_node,
             endpoint,
             kind,
             publisher,
@@ -64,6 +70,20 @@ impl Client for Queues {
     async fn acknowledged(&self, subscription: &str) -> Result<u64, BoxError> {
         let confirmed = self.confirmed.get();
         Ok(confirmed.saturating_sub(self.undelivered(subscription).await?))
+    }
+
+    async fn expire(&self, _position: u64) -> Result<(), BoxError> {
+        Err("a queue has no positions".into())
+    }
+
+    /// Replaces the queues, because nothing else shows that their acks are final.
+    async fn clear(&self, groups: &[Group], _end: u64) -> Result<(), BoxError> {
+        let connection = Connection::connect(&self.first_node, ConnectionProperties::default()).await?;
+        let channel = connection.create_channel().await?;
+        for &name in groups.iter().flat_map(|group| group.subscriptions()) {
+            channel.queue_delete(name.into(), QueueDeleteOptions::default()).await?;
+        }
+        self.set_up(groups).await
     }
 
     async fn is_drained(&self, subscription: &str) -> Result<bool, BoxError> {

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use fastrand::Rng;
-use inbox_test_servers::{Kafka, Nats, Proxy, RabbitMq};
+use inbox_test_servers::{Kafka, Nats, Proxy, RabbitMq, RabbitMqCluster};
 
-use super::kafka::PARTITIONS;
+use super::kafka::{PARTITIONS, server_settings};
 use crate::arguments::Broker;
 use crate::workload::Topic;
 
@@ -16,6 +16,7 @@ pub(crate) enum Servers {
     Kafka(Kafka),
     KafkaCluster(Kafka),
     RabbitMq(RabbitMq),
+    RabbitMqCluster(Box<RabbitMqCluster>),
 }
 
 impl Servers {
@@ -23,9 +24,10 @@ impl Servers {
         match broker {
             Broker::Jetstream => Self::Nats(vec![Nats::start()]),
             Broker::JetstreamCluster => Self::Nats(Nats::cluster().into()),
-            Broker::Kafka => Self::Kafka(with_topics(Kafka::start())),
+            Broker::Kafka => Self::Kafka(with_topics(Kafka::start_with(&server_settings()))),
             Broker::KafkaCluster => Self::KafkaCluster(with_topics(Kafka::cluster())),
             Broker::RabbitmqClassic | Broker::RabbitmqQuorum => Self::RabbitMq(RabbitMq::start()),
+            Broker::RabbitmqCluster => Self::RabbitMqCluster(Box::new(RabbitMqCluster::start())),
         }
     }
 
@@ -35,7 +37,7 @@ impl Servers {
         match self {
             Self::Nats(nodes) => nodes.len() == 1,
             Self::Kafka(_) | Self::KafkaCluster(_) => true,
-            Self::RabbitMq(_) => false,
+            Self::RabbitMq(_) | Self::RabbitMqCluster(_) => false,
         }
     }
 
@@ -44,6 +46,7 @@ impl Servers {
             Self::Nats(nodes) => nodes.iter().map(Nats::url).collect::<Vec<_>>().join(","),
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => nodes.address(),
             Self::RabbitMq(server) => server.url(),
+            Self::RabbitMqCluster(nodes) => nodes.urls().join(","),
         }
     }
 
@@ -54,9 +57,13 @@ impl Servers {
             Self::Nats(nodes) => before(nodes[process % nodes.len()].port()),
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => before_each(nodes),
             Self::RabbitMq(server) => before(server.port()),
+            // Each process prefers another node.
+            Self::RabbitMqCluster(nodes) => (process..process + RabbitMqCluster::NODES)
+                .flat_map(|node| before(nodes.node(node % RabbitMqCluster::NODES).port()))
+                .collect(),
         };
         let urls = proxies.iter().map(|proxy| match self {
-            Self::RabbitMq(_) => RabbitMq::url_at(proxy.port()),
+            Self::RabbitMq(_) | Self::RabbitMqCluster(_) => RabbitMq::url_at(proxy.port()),
             _ => format!("{HOST}:{}", proxy.port()),
         });
         let url = urls.collect::<Vec<_>>().join(",");
@@ -89,6 +96,11 @@ impl Servers {
             Self::RabbitMq(server) => {
                 server.kill();
                 server.start_again();
+            }
+            Self::RabbitMqCluster(nodes) => {
+                let node = rng.usize(..RabbitMqCluster::NODES);
+                nodes.kill(node);
+                nodes.start_again(node);
             }
         }
     }

@@ -5,12 +5,16 @@ mod sql;
 
 use inbox::{BoxError, Inbox, Outbox, Pending, Transactions, Upkeep};
 
+use crate::early_end::{Statement, Tolerance};
 use crate::workload::{Effect, Event, Group};
 
 /// A store with a list of effects, and with one counter per ordering key and two for deadlocks.
 pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
-    /// Returns one store per shard.
-    async fn open_shards(url: &str) -> Result<Vec<Self>, BoxError>;
+    /// Whether a purge deletes records. Otherwise, they expire by themselves.
+    const PURGES: bool = true;
+
+    /// Returns one store per shard, for a consumer process with this number within its service, or for the test itself.
+    async fn open_shards(url: &str, process: Option<usize>) -> Result<Vec<Self>, BoxError>;
 
     async fn create_tables(&self) -> Result<(), BoxError>;
 
@@ -22,6 +26,15 @@ pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
 
     /// Returns the committed effects. In an ordered group, those of one key are in the order of their commits.
     async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError>;
+
+    /// Makes all records of a group a day older.
+    async fn age_records(&self, group: Group) -> Result<(), BoxError>;
+
+    /// Returns what the store of a process withstands, if handlers can end their transactions at all.
+    fn tolerance(process: usize) -> Option<Tolerance>;
+
+    /// Ends the transaction behind the store's back.
+    async fn end_early(tx: &mut Self::Tx, statement: Statement) -> Result<(), BoxError>;
 
     /// Returns a key in the hash slot of this shard, if the store has slots.
     fn key_in_slot(&self) -> Option<String> {

@@ -5,10 +5,13 @@ use inbox::redis::{RedisInbox, RedisTx};
 use inbox::{BoxError, Transactions};
 
 use super::Ledger;
+use crate::early_end::{Statement, Tolerance};
 use crate::workload::{Effect, Event, Group};
 
 impl Ledger for RedisInbox {
-    async fn open_shards(url: &str) -> Result<Vec<Self>, BoxError> {
+    const PURGES: bool = false;
+
+    async fn open_shards(url: &str, _: Option<usize>) -> Result<Vec<Self>, BoxError> {
         let count = if url.starts_with("redis+cluster:") { 3 } else { 1 };
         let shards = Self::builder()
             .prefix("{fault}:inbox")
@@ -37,6 +40,18 @@ impl Ledger for RedisInbox {
     async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
         let key = self.tagged(group.name());
         Ok(self.begin().await?.query(cmd("LRANGE").arg(key).arg(0).arg(-1)).await?)
+    }
+
+    async fn age_records(&self, _: Group) -> Result<(), BoxError> {
+        Err("records expire by themselves".into())
+    }
+
+    fn tolerance(_: usize) -> Option<Tolerance> {
+        None
+    }
+
+    async fn end_early(_: &mut RedisTx, _: Statement) -> Result<(), BoxError> {
+        Err("a handler only queues its commands".into())
     }
 
     fn key_in_slot(&self) -> Option<String> {

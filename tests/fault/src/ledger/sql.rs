@@ -4,10 +4,11 @@ use inbox::mysql::{MySqlInbox, MySqlTx};
 use inbox::postgres::{PostgresInbox, PostgresTx};
 use inbox::sqlite::{SqliteInbox, SqliteTx};
 use inbox::{BoxError, Transactions};
-use sqlx::postgres::PgConnectOptions;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, MySqlPool, PgPool, query_as, raw_sql};
 
 use super::Ledger;
+use crate::early_end::{Statement, Tolerance};
 use crate::workload::{Effect, Event, Group, KEYS};
 
 // The statements contain only the test's own numbers and names. Without parameters, they work in every dialect.
@@ -51,15 +52,43 @@ fn effects(group: Group) -> String {
     )
 }
 
+fn age_records(group: Group, day: &str) -> String {
+    format!(
+        "UPDATE inbox_events SET processed_at = processed_at - {day} WHERE consumer_group = '{}'",
+        group.name()
+    )
+}
+
+/// Consumers log in as `service`, and switch to `app`. That role may not end or cancel the sessions of `service`.
+const ROLES: &str = "
+    CREATE ROLE app IN ROLE pg_read_all_stats;
+    GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app;
+    CREATE ROLE service LOGIN IN ROLE app;
+    -- By default, each deadlock lasts a second.
+    ALTER ROLE service SET deadlock_timeout = '50ms'";
+
+const SET_ROLE: &str = "SET ROLE app";
+
+/// This process has strict transactions, and its pool sets the role. In the others, only handlers do.
+const STRICT_PROCESS: usize = 2;
+
 impl Ledger for PostgresInbox {
-    async fn open_shards(url: &str) -> Result<Vec<Self>, BoxError> {
-        // By default, each deadlock lasts a second.
-        let options = url.parse::<PgConnectOptions>()?.options([("deadlock_timeout", "50ms")]);
-        Ok(vec![Self::new(PgPool::connect_with(options).await?)])
+    async fn open_shards(url: &str, process: Option<usize>) -> Result<Vec<Self>, BoxError> {
+        let Some(process) = process else {
+            return Ok(vec![Self::new(PgPool::connect(url).await?)]);
+        };
+        let (mut pool, is_strict) = (PgPoolOptions::new(), process == STRICT_PROCESS);
+        if is_strict {
+            pool = pool.after_connect(|conn, _| Box::pin(async { raw_sql(SET_ROLE).execute(conn).await.map(drop) }));
+        }
+        let login = url.parse::<PgConnectOptions>()?.username("service");
+        let builder = Self::builder(pool.connect_with(login).await?);
+        Ok(vec![builder.strict_transactions(is_strict).build()?])
     }
 
     async fn create_tables(&self) -> Result<(), BoxError> {
-        raw_sql(AssertSqlSafe(create_tables())).execute(self.pool()).await?;
+        let statements = format!("{}; {ROLES}", create_tables());
+        raw_sql(AssertSqlSafe(statements)).execute(self.pool()).await?;
         Ok(())
     }
 
@@ -76,10 +105,29 @@ impl Ledger for PostgresInbox {
     async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
         Ok(query_as(AssertSqlSafe(effects(group))).fetch_all(self.pool()).await?)
     }
+
+    async fn age_records(&self, group: Group) -> Result<(), BoxError> {
+        let statement = age_records(group, "INTERVAL '1 day'");
+        raw_sql(AssertSqlSafe(statement)).execute(self.pool()).await?;
+        Ok(())
+    }
+
+    fn tolerance(process: usize) -> Option<Tolerance> {
+        Some(match process {
+            STRICT_PROCESS => Tolerance::Anything,
+            _ => Tolerance::NoLaterWrites,
+        })
+    }
+
+    async fn end_early(tx: &mut PostgresTx, statement: Statement) -> Result<(), BoxError> {
+        let statements = format!("{SET_ROLE}; {}", statement.sql());
+        raw_sql(AssertSqlSafe(statements)).execute(&mut **tx).await?;
+        Ok(())
+    }
 }
 
 impl Ledger for MySqlInbox {
-    async fn open_shards(url: &str) -> Result<Vec<Self>, BoxError> {
+    async fn open_shards(url: &str, _: Option<usize>) -> Result<Vec<Self>, BoxError> {
         Ok(vec![Self::new(MySqlPool::connect(url).await?)])
     }
 
@@ -101,10 +149,25 @@ impl Ledger for MySqlInbox {
     async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
         Ok(query_as(AssertSqlSafe(effects(group))).fetch_all(self.pool()).await?)
     }
+
+    async fn age_records(&self, group: Group) -> Result<(), BoxError> {
+        let statement = age_records(group, "INTERVAL 1 DAY");
+        raw_sql(AssertSqlSafe(statement)).execute(self.pool()).await?;
+        Ok(())
+    }
+
+    fn tolerance(_: usize) -> Option<Tolerance> {
+        Some(Tolerance::NoCommitAfterRollback)
+    }
+
+    async fn end_early(tx: &mut MySqlTx, statement: Statement) -> Result<(), BoxError> {
+        raw_sql(statement.sql()).execute(&mut **tx).await?;
+        Ok(())
+    }
 }
 
 impl Ledger for SqliteInbox {
-    async fn open_shards(url: &str) -> Result<Vec<Self>, BoxError> {
+    async fn open_shards(url: &str, _: Option<usize>) -> Result<Vec<Self>, BoxError> {
         Ok(vec![Self::open(url).await?])
     }
 
@@ -126,5 +189,19 @@ impl Ledger for SqliteInbox {
         let tx = self.begin().await?;
         let mut query = tx.prepare(&effects(group))?;
         Ok(query.query_map([], |row| row.try_into())?.collect::<Result<_, _>>()?)
+    }
+
+    async fn age_records(&self, group: Group) -> Result<(), BoxError> {
+        let tx = self.begin().await?;
+        tx.execute_batch(&age_records(group, "24 * 60 * 60 * 1000"))?;
+        Ok(self.commit(tx).await?)
+    }
+
+    fn tolerance(_: usize) -> Option<Tolerance> {
+        Some(Tolerance::Anything)
+    }
+
+    async fn end_early(tx: &mut SqliteTx, statement: Statement) -> Result<(), BoxError> {
+        Ok(tx.execute_batch(statement.sql())?)
     }
 }
