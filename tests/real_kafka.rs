@@ -4,6 +4,7 @@
 
 #[path = "system/brokers/mod.rs"]
 mod brokers;
+#[allow(dead_code, reason = "the tests in that folder use the rest")]
 #[path = "system/program.rs"]
 mod program;
 

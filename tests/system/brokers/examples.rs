@@ -3,10 +3,13 @@
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Output;
+use std::thread;
 
 use inbox_test_servers::unique_name;
+use tokio::runtime::Handle;
 
 use super::orders::Orders;
+use super::stores::Database;
 use crate::program::{Store, assert_fails, assert_right, untidy_capture};
 
 #[track_caller]
@@ -38,19 +41,32 @@ pub(crate) async fn failed_events_are_retried(new: fn() -> Orders) {
     assert!(second.contains("\n1 events emitted"), "{second}");
 }
 
-pub(crate) async fn each_invoice_is_emitted_once_on_each_store(new: fn() -> Orders) {
-    for store in Store::one_of_each() {
-        let (orders, subject) = (new().with_sample().await, unique_name());
-        let shards = if matches!(store, Store::Redis(_)) { "3" } else { "1" };
-        if matches!(store, Store::Postgres(_)) {
-            let crashed = orders.bill(&store, &["--emit", &subject, "--crash-at", "150"]);
-            assert!(crashed.status.signal().is_some(), "{crashed:?}");
+/// With the three brokers, these are all twelve pairs.
+pub(crate) async fn each_store_gets_the_right_totals_and_emits_each_invoice_once(new: fn() -> Orders) {
+    let (databases, runtime) = (Database::one_of_each().await, Handle::current());
+    thread::scope(|scope| {
+        for database in &databases {
+            // A panic shows the name of its thread.
+            let row = thread::Builder::new().name(database.kind().into());
+            row.spawn_scoped(scope, || {
+                bill_and_emit(&runtime.block_on(new().with_sample()), database)
+            })
+            .unwrap();
         }
-        assert_right(&orders.bill(&store, &["--emit", &subject, "--shards", shards]));
-        let received = orders.emitted(&subject).bill(&Store::sqlite(), &[]);
-        assert_prints(&received, "296 processed, ");
-        assert_prints(&received, "of 296 events recorded");
+    });
+}
+
+fn bill_and_emit(orders: &Orders, database: &Database) {
+    let subject = unique_name();
+    let shards = if database.kind() == "redis" { "3" } else { "1" };
+    if database.kind().starts_with("postgres") {
+        let crashed = orders.bill_into(&database.url, &["--emit", &subject, "--crash-at", "150"]);
+        assert!(crashed.status.signal().is_some(), "{crashed:?}");
     }
+    assert_right(&orders.bill_into(&database.url, &["--emit", &subject, "--shards", shards]));
+    let received = orders.emitted(&subject).bill(&Store::sqlite(), &[]);
+    assert_prints(&received, "296 processed, ");
+    assert_prints(&received, "of 296 events recorded");
 }
 
 #[allow(clippy::unused_async, reason = "all tests are called in the same way")]

@@ -3,6 +3,7 @@
 pub(crate) mod crashes;
 pub(crate) mod examples;
 pub(crate) mod orders;
+mod stores;
 mod worker;
 
 /// Creates a module with all tests. `$orders` returns new [`orders::Orders`].
@@ -13,7 +14,7 @@ macro_rules! tests {
                 @each $orders:
                 examples::sample_gives_the_right_invoices,
                 examples::failed_events_are_retried,
-                examples::each_invoice_is_emitted_once_on_each_store,
+                examples::each_store_gets_the_right_totals_and_emits_each_invoice_once,
                 examples::untidy_files_and_missing_streams_are_handled,
                 crashes::message_that_kills_its_process_becomes_a_dead_letter,
                 crashes::thirty_restarts_during_a_database_outage_lose_nothing

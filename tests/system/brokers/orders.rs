@@ -76,7 +76,13 @@ impl Orders {
     }
 
     pub(super) fn bill(&self, store: &Store, arguments: &[&str]) -> Output {
-        let mut command = store.billing(&[self.flag, &self.url, "--stream", &self.name, "--durable", &self.name]);
+        self.bill_into(&store.url(), arguments)
+    }
+
+    pub(super) fn bill_into(&self, store_url: &str, arguments: &[&str]) -> Output {
+        let mut command = Command::new(example("billing"));
+        command.args(["--store", store_url, self.flag, &self.url]);
+        command.args(["--stream", &self.name, "--durable", &self.name]);
         command.args(arguments).output().unwrap()
     }
 }
