@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::deliveries::Receipt;
 use crate::endpoint::Endpoint;
-use crate::error::{unavailable, within_time};
+use crate::error::{after_start, within_time};
 use crate::order::take_turn;
 use crate::queue::Queue;
 use crate::subscription::{Standby, Subscription};
@@ -61,7 +61,8 @@ impl RabbitMq {
             tracing::warn!(
                 queue = queue.name,
                 "cannot check the settings of an existing queue; to lose no messages, it must be a durable classic \
-                 queue, or a quorum queue with a `delivery-limit` of 1000000"
+                 queue, or a quorum queue with a `delivery-limit` of 1000000; by default, RabbitMQ 4 deletes a message \
+                 after 21 deliveries"
             );
         }
         Ok(Self {
@@ -141,12 +142,9 @@ impl Broker for RabbitMq {
         if !matches!(*state, State::Subscribed(_)) {
             let node = self.endpoint.preferred();
             let subscribed = within_time(Box::pin(self.subscribe(mem::take(&mut state), limit))).await;
-            let subscribed = subscribed.inspect_err(|_| self.endpoint.pass_over(node));
-            *state = subscribed.map_err(|error| match error.kind() {
-                // The queue existed at the start, and a classic one is also "not found" while its node restarts.
-                ErrorKind::Broker => unavailable("the queue is unavailable").with_source(error),
-                _ => error,
-            })?;
+            *state = subscribed
+                .inspect_err(|_| self.endpoint.pass_over(node))
+                .map_err(after_start)?;
         }
         let State::Subscribed(subscription) = &mut *state else {
             sleep(STANDBY_PAUSE).await;
@@ -184,6 +182,11 @@ impl Broker for RabbitMq {
 
     fn ack_deadline(&self) -> Option<Duration> {
         None
+    }
+
+    fn source(&self) -> Option<String> {
+        let (queue, host) = (&self.queue.name, self.endpoint.virtual_host());
+        Some(format!("RabbitMQ queue {queue:?}, virtual host {host:?}"))
     }
 
     fn keep_order(&self) -> DeliveryOrder {

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{cannot, unavailable};
 use crate::tags::Tags;
+use crate::withheld::Unreadable;
 
 /// If a batch overtakes an earlier one, each of its messages needs an ack, which a quorum queue writes to its log. So
 /// more than this many wait until one ack covers them all, but not longer than [`ACK_DELAY`].
@@ -30,6 +31,7 @@ pub struct Receipt {
     /// A receipt reaches only its own channel. On another one, its tag would acknowledge a different message.
     owner: Weak<Deliveries>,
     pub(crate) delivery: Arc<Delivery>,
+    pub(crate) unreadable: Option<Arc<Unreadable>>,
     /// How often the delivery was repeated from memory.
     pub(crate) nacks: u32,
 }
@@ -93,10 +95,11 @@ impl Deliveries {
         }
     }
 
-    pub(crate) fn receipt(self: &Arc<Self>, delivery: Delivery) -> Receipt {
+    pub(crate) fn receipt(self: &Arc<Self>, delivery: Delivery, unreadable: Option<Unreadable>) -> Receipt {
         Receipt {
             owner: Arc::downgrade(self),
             delivery: Arc::new(delivery),
+            unreadable: unreadable.map(Arc::new),
             nacks: 0,
         }
     }

@@ -14,6 +14,7 @@ use lapin::{Channel, Connection, ConnectionProperties};
 use tokio::time::timeout;
 
 use crate::error::{cannot, unavailable};
+use crate::wire::{self, Observed};
 
 /// With the server's default of 60, the messages of a lost machine would wait for minutes.
 const HEARTBEAT_SECONDS: u16 = 10;
@@ -64,6 +65,10 @@ impl Endpoint {
         self
     }
 
+    pub(crate) fn virtual_host(&self) -> &str {
+        &self.nodes[0].vhost
+    }
+
     pub(crate) const fn node_count(&self) -> usize {
         self.nodes.len()
     }
@@ -86,13 +91,8 @@ impl Endpoint {
         let first = self.preferred();
         let mut position = first;
         loop {
-            let error = match self.connect_to(&self.nodes[position], name).await {
-                Ok(connection) => {
-                    return Ok(Link {
-                        connection,
-                        node: position,
-                    });
-                }
+            let error = match self.connect_to(position, name).await {
+                Ok(link) => return Ok(link),
                 Err(error) => error,
             };
             position = (position + 1) % self.nodes.len();
@@ -103,20 +103,27 @@ impl Endpoint {
         }
     }
 
-    async fn connect_to(&self, node: &AMQPUri, name: &str) -> Result<Connection> {
+    async fn connect_to(&self, position: usize, name: &str) -> Result<Link> {
+        let node = &self.nodes[position];
         let action = format!("connect to {}:{}", node.authority.host, node.authority.port);
         if self.tls.is_some() && node.scheme != AMQPScheme::AMQPS {
             let text = format!("cannot {action} with TLS; begin the URL with amqps://");
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
-        let connect = async {
-            // The client's own recovery stays off, so a delivery tag means one message for the life of its channel.
-            let properties = ConnectionProperties::default().with_connection_name(name.into());
-            let (tls, runtime) = (self.tls.clone().unwrap_or_default(), lapin::runtime::default_runtime()?);
-            Connection::connect_uri_with_config(node.clone(), properties, tls, runtime).await
-        };
-        match timeout(CONNECT, connect).await {
-            Ok(connected) => connected.map_err(|error| cannot(&action, error)),
+        // The client's own recovery stays off, so a delivery tag means one message for the life of its channel.
+        let properties = ConnectionProperties::default().with_connection_name(name.into());
+        let (tls, observed) = (self.tls.clone().unwrap_or_default(), Arc::default());
+        match timeout(
+            CONNECT,
+            wire::connect(node.clone(), properties, tls, Arc::clone(&observed)),
+        )
+        .await
+        {
+            Ok(connected) => Ok(Link {
+                connection: connected.map_err(|error| cannot(&action, error))?,
+                observed,
+                node: position,
+            }),
             Err(_elapsed) => Err(unavailable(format!("cannot {action}; RabbitMQ does not answer"))),
         }
     }
@@ -148,6 +155,7 @@ fn parse(url: &str) -> Result<AMQPUri> {
 #[derive(Debug)]
 pub(crate) struct Link {
     connection: Connection,
+    pub(crate) observed: Arc<Observed>,
     /// The position of its node in the endpoint.
     pub(crate) node: usize,
 }

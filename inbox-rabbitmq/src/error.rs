@@ -1,5 +1,6 @@
 //! Converts the errors of the client.
 
+use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
@@ -12,7 +13,6 @@ const ACCESS_REFUSED: u16 = 403;
 const NOT_FOUND: u16 = 404;
 pub(crate) const RESOURCE_LOCKED: u16 = 405;
 pub(crate) const PRECONDITION_FAILED: u16 = 406;
-const FRAME_ERROR: u16 = 501;
 const NOT_ALLOWED: u16 = 530;
 
 /// The time limit for a few requests to the server.
@@ -31,7 +31,10 @@ pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
         (Some(ACCESS_REFUSED), _) => (ErrorKind::Denied, "check the user's password and permissions"),
         (Some(NOT_FOUND), _) => (ErrorKind::Broker, "create what is missing, or start its node"),
         (Some(PRECONDITION_FAILED), _) => (ErrorKind::InvalidInput, "RabbitMQ refuses it"),
-        (Some(NOT_ALLOWED), _) => (ErrorKind::Broker, "check the virtual host and its connection limit"),
+        (Some(NOT_ALLOWED), _) => (
+            ErrorKind::Denied,
+            "check that the virtual host exists, that the user has permissions in it, and the connection limits",
+        ),
         (_, lapin::ErrorKind::IOError(cause)) if cause.kind() == io::ErrorKind::Unsupported => (
             ErrorKind::InvalidInput,
             "enable the feature `rabbitmq-tls` (in inbox-rabbitmq: `tls`)",
@@ -44,20 +47,16 @@ pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
     Error::new(kind, format!("cannot {action}; {advice}")).with_source(error)
 }
 
-/// Converts the error that ended a subscription.
-pub(crate) fn interrupted(queue: &str, error: lapin::Error) -> Error {
-    let is_unreadable =
-        matches!(error.kind(), lapin::ErrorKind::ParsingError(_)) || reply_code(&error) == Some(FRAME_ERROR);
-    if is_unreadable {
-        // Not retryable, because each try would bring all prefetched messages closer to the delivery limit.
-        let text = format!(
-            "the queue {queue} has a message that is not valid AMQP: its routing key, a property or a header name is \
-             not UTF-8, or its headers exceed one frame; move it to another queue with a different client \
-             before you restart, because each start counts towards the queue's delivery limit"
-        );
-        return Error::new(ErrorKind::InvalidInput, text).with_source(error);
+/// Converts the error of a consumer that subscribes to a queue which was in order at its start. Only
+/// [`ErrorKind::Broker`] stops a consumer that has worked.
+pub(crate) fn after_start(error: Error) -> Error {
+    let answer = error.source().and_then(|source| source.downcast_ref());
+    match answer.and_then(reply_code) {
+        // This does not prove that the queue is gone. A classic one is also "not found" while its node restarts.
+        Some(NOT_FOUND) => unavailable("the queue is unavailable").with_source(error),
+        Some(PRECONDITION_FAILED) => Error::new(ErrorKind::Broker, "the queue is unsuitable").with_source(error),
+        _ => error,
     }
-    unavailable(format!("the subscription to the queue {queue} has ended")).with_source(error)
 }
 
 pub(crate) fn unavailable(text: impl Into<String>) -> Error {

@@ -28,12 +28,14 @@
 //! The subject of a message is its routing key, and its id is the property `message_id`. Properties appear as the
 //! headers `Amqp-Message-Id`, `Amqp-Correlation-Id`, `Amqp-Content-Type`, `Amqp-Content-Encoding`, `Amqp-Reply-To`,
 //! `Amqp-Type`, `Amqp-App-Id`, `Amqp-User-Id` and `Amqp-Timestamp`. In headers, numbers become text, an array becomes
-//! one header per element, and a table becomes JSON.
+//! one header per element, and a table becomes JSON. The header `Amqp-Exchange` names the exchange, unless that is the
+//! default one.
 
 mod broker;
 mod deliveries;
 mod endpoint;
 mod error;
+mod losses;
 mod message;
 mod order;
 mod properties;
@@ -41,6 +43,9 @@ mod publisher;
 mod queue;
 mod subscription;
 mod tags;
+mod version;
+mod wire;
+mod withheld;
 
 pub use broker::RabbitMq;
 pub use deliveries::Receipt;
@@ -48,6 +53,6 @@ pub use endpoint::Endpoint;
 /// The RabbitMQ client.
 #[doc(no_inline)]
 pub use lapin;
-pub use properties::MESSAGE_ID_HEADER;
+pub use properties::{EXCHANGE_HEADER, MESSAGE_ID_HEADER};
 pub use publisher::RabbitMqPublisher;
 pub use queue::Queue;

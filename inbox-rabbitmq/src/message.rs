@@ -4,46 +4,66 @@ use std::fmt::Write;
 use std::sync::LazyLock;
 
 use inbox_consumer::{Fetched, IdSource};
-use inbox_core::{Error, ErrorKind, PendingMessage};
+use inbox_core::{Error, ErrorKind, Message};
 use lapin::types::DeliveryTag;
 
 use crate::deliveries::Receipt;
-use crate::properties::{MESSAGE_ID_HEADER, delivery_count, to_headers};
+use crate::properties::{EXCHANGE_HEADER, MESSAGE_ID_HEADER, delivery_count, to_headers};
 use crate::queue::Kind;
 
 /// Converts a delivery. Without `ids`, its id is the property `message_id`.
 pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Option<&IdSource>) -> Fetched<Receipt> {
     static PROPERTY: LazyLock<IdSource> = LazyLock::new(|| IdSource::header(MESSAGE_ID_HEADER));
 
-    // The receipt keeps the original, because a nack repeats it from memory.
-    let mut message = IdSource::unidentified(receipt.delivery.data.clone());
-    message.subject = receipt.delivery.routing_key.as_str().into();
-    message.headers = to_headers(&receipt.delivery.properties);
+    let mut message = content(&receipt);
     // A message without an id gets one from its origin. A hash of the content would drop the second of two equal ones.
     message.origin = origin(subscription, receipt.tag());
     let mut fetched = ids.unwrap_or(&PROPERTY).identify(message, receipt);
 
-    let delivery = &fetched.receipt.delivery;
-    if ids.is_none() && delivery.properties.message_id().is_none() {
+    if ids.is_none() && fetched.invalid.is_some() && fetched.message.headers.get_bytes(MESSAGE_ID_HEADER).is_none() {
         let text = "the message has no property message_id; configure the producer to set it to a unique id";
         fetched.invalid = Some(Error::new(ErrorKind::InvalidInput, text));
     }
+    let has_id = fetched.invalid.is_none();
+    if let Some(unreadable) = &fetched.receipt.unreadable {
+        fetched.invalid = Some(match fetched.invalid {
+            Some(missing_id) => unreadable.error().with_source(missing_id),
+            None => unreadable.error(),
+        });
+    }
+    let delivery = &fetched.receipt.delivery;
     if delivery.redelivered {
         // In a first delivery and in other queues, the count is whatever the producer wrote.
         let earlier = delivery_count(&delivery.properties).filter(|_| kind == Kind::Quorum);
         fetched.deliveries = earlier.unwrap_or(1).saturating_add(1);
         fetched.is_suspect = earlier.is_none();
-        fetched.invalid = fetched.invalid.map(|cause| {
-            // With this advice, the command and the page hold it back. Retrying both would repeat the effect.
-            let text = format!(
-                "this redelivery may be a copy of another dead letter; {}",
-                PendingMessage::CHECK_EFFECTS
-            );
-            Error::new(cause.kind(), text).with_source(cause)
-        });
+        if let Some(cause) = fetched.invalid.take_if(|_| !has_id) {
+            // Retrying both would repeat the effect.
+            let copy = Error::new(cause.kind(), "this redelivery may be a copy of another dead letter");
+            fetched.invalid = Some(copy.with_source(cause).with_possible_effects());
+        }
     }
     fetched.deliveries = fetched.deliveries.saturating_add(fetched.receipt.nacks);
     fetched
+}
+
+/// Copies the message. The receipt keeps the original, because a nack repeats it from memory.
+fn content(receipt: &Receipt) -> Message {
+    let (delivery, unreadable) = (&receipt.delivery, receipt.unreadable.as_deref());
+    let [exchange, key] = match unreadable.and_then(|unreadable| unreadable.route.as_ref()) {
+        Some(route) => route.each_ref().map(String::as_str),
+        None => [delivery.exchange.as_str(), delivery.routing_key.as_str()],
+    };
+    let mut message = IdSource::unidentified(delivery.data.clone());
+    message.subject = key.into();
+    message.headers = to_headers(&delivery.properties);
+    for (name, value) in unreadable.iter().flat_map(|unreadable| unreadable.headers.iter()) {
+        message.headers.push(name, value);
+    }
+    if !exchange.is_empty() {
+        message.headers.push(EXCHANGE_HEADER, exchange);
+    }
+    message
 }
 
 /// Allocates once, whereas `format!` would grow the text.

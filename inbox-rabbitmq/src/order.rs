@@ -1,10 +1,12 @@
 //! Lets one ordered consumer at a time subscribe to a queue.
 //!
 //! A queue with one consumer keeps its order, because it first delivers the messages of a lost connection.
-//! [`Overtaking`] detects the exception.
+//! [`Overtaking`] detects the exceptions.
 //!
 //! Quorum queues ignore a request for an exclusive consumer, and `x-single-active-consumer` can neither be read from a
 //! queue nor added to it. So the lock is an empty exclusive queue, which the server deletes with its connection.
+
+use std::mem;
 
 use inbox_core::Result;
 use lapin::Channel;
@@ -15,28 +17,90 @@ use lapin::types::FieldTable;
 use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short};
 use crate::properties::delivery_count;
 use crate::queue::{Kind, Queue};
+use crate::version::Version;
 
-/// Finds the deliveries of a subscription that later messages have overtaken.
+/// The highest priority that is normal for a quorum queue with two of them.
+const NORMAL_PRIORITY: u8 = 4;
+
+/// Finds the deliveries of a subscription at which the order may have broken.
 ///
 /// A quorum queue puts returned messages behind those that were returned before. So a consumer whose prefetch takes only
 /// some of these, and that returns them again, moves them to the back. The counts show that: as long as the order holds,
 /// no message was delivered more often than one before it.
+///
+/// A queue with priorities shows nothing. But it keeps the order within one priority, so between two messages that have
+/// changed places, the priority of the deliveries changes.
 #[derive(Debug)]
 pub(crate) struct Overtaking {
+    queue: String,
     kind: Kind,
     lowest_count: u32,
+    priorities: Priorities,
+    last_priority: Option<u8>,
+    has_warned: bool,
+}
+
+/// The priorities that a queue may tell apart.
+#[derive(Debug, Clone, Copy)]
+enum Priorities {
+    None,
+    Two,
+    /// Has the priority of a message without one.
+    Many(u8),
+}
+
+impl Priorities {
+    fn of(queue: &Queue, server: Option<Version>) -> Self {
+        match (queue.kind, server) {
+            (Kind::Classic, _) if !queue.has_argument("x-max-priority") => Self::None,
+            (Kind::Classic | Kind::Unknown, _) => Self::Many(0),
+            (Kind::Quorum, Some(version)) if version < Version::TWO_PRIORITIES => Self::None,
+            (Kind::Quorum, Some(version)) if version < Version::MANY_PRIORITIES => Self::Two,
+            (Kind::Quorum, _) => Self::Many(NORMAL_PRIORITY),
+        }
+    }
+
+    fn level(self, priority: Option<u8>) -> u8 {
+        match self {
+            Self::None => 0,
+            Self::Two => (priority > Some(NORMAL_PRIORITY)).into(),
+            Self::Many(default) => priority.unwrap_or(default),
+        }
+    }
 }
 
 impl Overtaking {
-    pub(crate) const fn new(kind: Kind) -> Self {
+    pub(crate) fn new(queue: &Queue, server: Option<Version>) -> Self {
         Self {
-            kind,
+            queue: queue.name.clone(),
+            kind: queue.kind,
             lowest_count: u32::MAX,
+            priorities: Priorities::of(queue, server),
+            last_priority: None,
+            has_warned: false,
         }
     }
 
     /// Call this for each delivery from the server, in order.
-    pub(crate) fn was_overtaken(&mut self, delivery: &Delivery) -> bool {
+    pub(crate) fn is_out_of_order(&mut self, delivery: &Delivery) -> bool {
+        let (was_moved_back, changes_priority) = (self.was_moved_back(delivery), self.changes_priority(delivery));
+        was_moved_back || changes_priority
+    }
+
+    fn changes_priority(&mut self, delivery: &Delivery) -> bool {
+        let level = self.priorities.level(*delivery.properties.priority());
+        let is_change = self.last_priority.replace(level).is_some_and(|last| last != level);
+        if is_change && !mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(
+                queue = self.queue,
+                "messages with different priorities overtake each other in RabbitMQ, whatever their ordering keys; \
+                 configure the producers to set no property `priority`"
+            );
+        }
+        is_change
+    }
+
+    fn was_moved_back(&mut self, delivery: &Delivery) -> bool {
         let count = match self.kind {
             _ if !delivery.redelivered => 0,
             Kind::Classic => 1,

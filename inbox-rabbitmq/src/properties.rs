@@ -12,6 +12,10 @@ use crate::error::short;
 /// The header in which a handler finds the property `message_id`.
 pub const MESSAGE_ID_HEADER: &str = "Amqp-Message-Id";
 
+/// The header in which a handler finds the exchange that a message was published to. It is absent for the default
+/// exchange.
+pub const EXCHANGE_HEADER: &str = "Amqp-Exchange";
+
 const USER_ID_HEADER: &str = "Amqp-User-Id";
 const TIMESTAMP_HEADER: &str = "Amqp-Timestamp";
 
@@ -19,7 +23,7 @@ const TIMESTAMP_HEADER: &str = "Amqp-Timestamp";
 const DELIVERY_COUNT_HEADER: &str = "x-delivery-count";
 
 /// The delivery mode in which a classic queue writes a message to disk.
-const PERSISTENT: u8 = 2;
+pub(crate) const PERSISTENT: u8 = 2;
 
 type Get = fn(&BasicProperties) -> &Option<ShortString>;
 type Set = fn(BasicProperties, ShortString) -> BasicProperties;
@@ -50,10 +54,11 @@ const TEXTS: [(&str, Get, Set); 6] = [
     ("Amqp-Type", BasicProperties::kind, BasicProperties::with_type),
 ];
 
-/// Headers with these names are dropped in both directions, so that none passes for a property or the server's count.
+/// Headers with these names are dropped in both directions, so that none passes for what the server says.
 fn is_reserved(name: &str) -> bool {
     let others = [
         MESSAGE_ID_HEADER,
+        EXCHANGE_HEADER,
         USER_ID_HEADER,
         TIMESTAMP_HEADER,
         DELIVERY_COUNT_HEADER,
@@ -81,15 +86,19 @@ pub(crate) fn to_headers(properties: &BasicProperties) -> Headers {
     }
     let table = properties.headers().iter().flatten();
     for (name, value) in table.filter(|(name, _)| !is_reserved(name.as_str())) {
-        let values = match value {
-            AMQPValue::FieldArray(values) => values.as_slice(),
-            value => std::slice::from_ref(value),
-        };
-        for value in values {
-            headers.push(name.as_str(), to_bytes(value));
-        }
+        push_header(&mut headers, name.as_str(), value);
     }
     headers
+}
+
+pub(crate) fn push_header(headers: &mut Headers, name: &str, value: &AMQPValue) {
+    let values = match value {
+        AMQPValue::FieldArray(values) => values.as_slice(),
+        value => std::slice::from_ref(value),
+    };
+    for value in values {
+        headers.push(name, to_bytes(value));
+    }
 }
 
 fn to_bytes(value: &AMQPValue) -> Vec<u8> {

@@ -1,6 +1,7 @@
 //! [`Queue`], the description of a queue.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Once};
 
 use inbox_core::{Error, ErrorKind, Result};
 use lapin::Channel;
@@ -9,6 +10,7 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use crate::endpoint::Endpoint;
 use crate::error::{PRECONDITION_FAILED, cannot, reply_code, short, within_time};
+use crate::losses::warn_of_arguments;
 
 /// Not -1 for "unlimited": RabbitMQ 3 takes that for 0, and RabbitMQ 4 then requeues messages out of order.
 const DELIVERY_LIMIT: i32 = 1_000_000;
@@ -21,6 +23,8 @@ pub struct Queue {
     /// Whether someone else declares it.
     pub(crate) is_existing: bool,
     arguments: BTreeMap<String, AMQPValue>,
+    /// An application may declare the queue again and again, to count its messages.
+    warnings: Arc<Once>,
     /// Pairs of an exchange and a routing key.
     bindings: Vec<(String, String)>,
 }
@@ -65,12 +69,13 @@ impl Queue {
         }
     }
 
-    const fn new(name: String, kind: Kind) -> Self {
+    fn new(name: String, kind: Kind) -> Self {
         Self {
             name,
             kind,
             is_existing: false,
             arguments: BTreeMap::new(),
+            warnings: Arc::new(Once::new()),
             bindings: Vec::new(),
         }
     }
@@ -84,9 +89,11 @@ impl Queue {
 
     /// Adds an argument to the declaration, such as `x-quorum-initial-group-size`. The declaration fails if this is
     /// `x-queue-type` or `x-delivery-limit`, or if the queue is [`existing`](Self::existing).
+    /// [`declare`](Self::declare) logs a warning for an argument with which RabbitMQ deletes messages.
     #[must_use]
     pub fn argument(mut self, name: impl Into<String>, value: impl Into<AMQPValue>) -> Self {
         self.arguments.insert(name.into(), value.into());
+        self.warnings = Arc::new(Once::new());
         self
     }
 
@@ -96,10 +103,12 @@ impl Queue {
     /// # Errors
     ///
     /// - [`ErrorKind::InvalidInput`] if a name or an argument is invalid, or the queue exists with other arguments.
-    /// - [`ErrorKind::Broker`] if the virtual host, an exchange or an [existing](Self::existing) queue is missing.
-    /// - [`ErrorKind::Denied`] if the password is wrong or a permission is missing.
+    /// - [`ErrorKind::Broker`] if an exchange or an [existing](Self::existing) queue is missing.
+    /// - [`ErrorKind::Denied`] if the password is wrong, or the virtual host or a permission is missing.
     /// - [`ErrorKind::Unavailable`] if the server does not answer.
     pub async fn declare(&self, endpoint: &Endpoint) -> Result<u32> {
+        self.warnings
+            .call_once(|| warn_of_arguments(&self.name, &self.arguments));
         let mut nodes_left = endpoint.node_count();
         loop {
             let link = endpoint.connect("inbox setup").await?;
@@ -148,6 +157,10 @@ impl Queue {
             bind.await.map_err(|error| cannot(&action, error))?;
         }
         Ok(state)
+    }
+
+    pub(crate) fn has_argument(&self, name: &str) -> bool {
+        self.arguments.contains_key(name)
     }
 
     pub(crate) fn short_name(&self) -> Result<ShortString> {

@@ -1,12 +1,12 @@
 //! The two states of a consumer's connection: [`Standby`] and [`Subscription`].
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
 use inbox_consumer::{FetchLimit, Fetched, IdSource};
 use inbox_core::Result;
+use inbox_core::uuid::Uuid;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::protocol::constants::REPLY_SUCCESS;
 use lapin::types::FieldTable;
@@ -15,7 +15,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::deliveries::{Deliveries, Receipt};
 use crate::endpoint::{Endpoint, Link};
-use crate::error::{cannot, interrupted, unavailable};
+use crate::error::{cannot, unavailable};
+use crate::losses::Losses;
 use crate::message::convert;
 use crate::order::Overtaking;
 use crate::queue::{Kind, Queue};
@@ -27,7 +28,7 @@ const WAIT: Duration = Duration::from_millis(100);
 const PAUSES: usize = 5;
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// How often to look whether the server has closed the channel.
+/// How often to look whether the server has ended the subscription.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
 /// A connection that has declared the queue, and gets no messages yet.
@@ -57,27 +58,31 @@ impl Standby {
             FieldTable::default(),
         );
         let stream = consume.await.map_err(failed)?;
-        let random = RandomState::new().hash_one(SystemTime::now());
         let link = Arc::new(self.link);
         if is_ordered {
-            tokio::spawn(close_with_channel(Arc::downgrade(&link), self.channel.status().clone()));
+            tokio::spawn(close_with_subscription(
+                Arc::downgrade(&link),
+                self.channel.status().clone(),
+            ));
         }
         Ok(Subscription {
             deliveries: Deliveries::new(self.channel.clone()),
+            overtaking: is_ordered.then(|| Overtaking::new(queue, link.observed.version())),
+            losses: Losses::new(queue),
             link,
             channel: self.channel,
             stream,
-            name: format!("{}/{random:016x}", queue.name),
+            name: format!("{}/{}", queue.name, Uuid::new_v4().simple()),
             kind: queue.kind,
-            overtaking: is_ordered.then(|| Overtaking::new(queue.kind)),
             ready: Vec::new(),
         })
     }
 }
 
-/// Frees the lock of an ordered consumer that has lost its channel. Without its database, it makes no fetch that would.
-async fn close_with_channel(link: Weak<Link>, channel: ChannelStatus) {
-    while channel.connected() && link.strong_count() > 0 {
+/// Frees the lock of an ordered consumer when the server closes its channel or cancels it. Without its database, the
+/// consumer makes no fetch that would.
+async fn close_with_subscription(link: Weak<Link>, channel: ChannelStatus) {
+    while channel.connected() && link.upgrade().is_some_and(|link| !link.observed.is_cancelled()) {
         sleep(WATCH_PAUSE).await;
     }
     // Lets the server's reason reach the stream first.
@@ -99,6 +104,7 @@ pub(crate) struct Subscription {
     kind: Kind,
     /// Only for an ordered consumer.
     overtaking: Option<Overtaking>,
+    losses: Losses,
     /// Messages that no fetch has returned yet.
     ready: Vec<Fetched<Receipt>>,
 }
@@ -156,19 +162,31 @@ impl Subscription {
 
     async fn receive(&mut self, ids: Option<&IdSource>) -> Result<()> {
         match self.stream.next().await {
-            Some(Ok(delivery)) => {
-                let was_overtaken = self
+            Some(Ok(mut delivery)) => {
+                let withheld = self.link.observed.take_withheld(delivery.delivery_tag);
+                let unreadable = withheld.and_then(|withheld| withheld.restore(&mut delivery));
+                self.losses.look_at(&delivery);
+                let is_out_of_order = self
                     .overtaking
                     .as_mut()
-                    .is_some_and(|order| order.was_overtaken(&delivery));
-                let mut fetched = convert(self.deliveries.receipt(delivery), &self.name, self.kind, ids);
-                fetched.is_out_of_order = was_overtaken;
+                    .is_some_and(|order| order.is_out_of_order(&delivery));
+                let mut fetched = convert(
+                    self.deliveries.receipt(delivery, unreadable),
+                    &self.name,
+                    self.kind,
+                    ids,
+                );
+                fetched.is_out_of_order = is_out_of_order;
                 self.ready.push(fetched);
                 Ok(())
             }
-            Some(Err(error)) => Err(interrupted(self.stream.queue().as_str(), error)),
+            Some(Err(error)) => {
+                let text = format!("the subscription to the queue {} has ended", self.stream.queue());
+                Err(unavailable(text).with_source(error))
+            }
             None => Err(unavailable(format!(
-                "RabbitMQ has cancelled the subscription to the queue {}; check whether the queue was deleted",
+                "RabbitMQ has cancelled the subscription to the queue {}; check whether the queue was deleted, \
+                 or a message has exceeded the server's `consumer_timeout`",
                 self.stream.queue()
             ))),
         }

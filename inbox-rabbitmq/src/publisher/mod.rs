@@ -26,10 +26,15 @@ const TIME_LIMIT: Duration = Duration::from_secs(14);
 ///
 /// A message that no queue is bound for, or that is too large, becomes a dead letter. If the exchange or a permission is
 /// missing, or a queue is full and rejects messages, they wait in the outbox.
+///
+/// **A cluster of RabbitMQ 3.10 or earlier skips a classic queue whose node is down.** It confirms a message that has
+/// reached another queue, and otherwise says that no queue is bound. So with these versions, the publisher logs a warning,
+/// and a message without a queue waits in the outbox, unless you call [`single_node`](Self::single_node).
 #[derive(Debug)]
 pub struct RabbitMqPublisher {
     endpoint: Endpoint,
     exchange: String,
+    is_single_node: bool,
     sender: Mutex<Option<Arc<Sender>>>,
 }
 
@@ -40,6 +45,7 @@ impl RabbitMqPublisher {
         Self {
             endpoint,
             exchange: String::new(),
+            is_single_node: false,
             sender: Mutex::default(),
         }
     }
@@ -51,12 +57,20 @@ impl RabbitMqPublisher {
         self
     }
 
+    /// Declares that the server is not part of a cluster, which a client cannot see. RabbitMQ 3.10 and earlier are then
+    /// treated like later versions: a message that no queue is bound for becomes a dead letter.
+    #[must_use]
+    pub const fn single_node(mut self) -> Self {
+        self.is_single_node = true;
+        self
+    }
+
     async fn sender(&self) -> Result<Arc<Sender>> {
         let mut current = self.sender.lock().await;
         if let Some(sender) = current.as_ref().filter(|sender| sender.is_usable()) {
             return Ok(Arc::clone(sender));
         }
-        let connected = Sender::connect(&self.endpoint, &self.exchange).await;
+        let connected = Sender::connect(&self.endpoint, &self.exchange, self.is_single_node).await;
         let sender = connected.map_err(|error| match error.kind() {
             // A wrong setting must not turn messages into dead letters.
             ErrorKind::InvalidInput => unavailable("the publisher's settings are invalid").with_source(error),

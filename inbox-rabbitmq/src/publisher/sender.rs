@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use crate::endpoint::{Endpoint, Link};
 use crate::error::{cannot, reply_code, short, unavailable};
 use crate::properties;
+use crate::version::Version;
 
 /// The most bytes that AMQP adds to the name and the value of a header.
 const HEADER_OVERHEAD: usize = 11;
@@ -24,9 +25,34 @@ const FRAME_RESERVE: usize = 1_024;
 pub(super) struct Sender {
     link: Link,
     exchange: ShortString,
+    routes: Routes,
     /// Channels without unconfirmed messages. Each batch has one to itself, so it sees only its own returns and errors.
     idle: Mutex<Vec<Channel>>,
     is_abandoned: AtomicBool,
+}
+
+/// What the server does with a classic queue whose node is down.
+#[derive(Debug, Clone, Copy)]
+enum Routes {
+    /// It refuses the messages for that queue, or has no other nodes.
+    Kept,
+    /// It routes as if the queue did not exist.
+    Forgotten,
+}
+
+impl Routes {
+    fn unroutable(self, key: &str) -> Error {
+        match self {
+            Self::Kept => {
+                let text = format!("no queue is bound for the routing key {key:?}; bind one, and retry the message");
+                Error::new(ErrorKind::InvalidInput, text)
+            }
+            Self::Forgotten => unavailable(format!(
+                "no queue is bound for the routing key {key:?}, or the node of its queue is down; bind a queue or \
+                 start the node"
+            )),
+        }
+    }
 }
 
 /// The routing key and the id, by which a returned message is recognized.
@@ -43,10 +69,26 @@ enum Answer {
 }
 
 impl Sender {
-    pub(super) async fn connect(endpoint: &Endpoint, exchange: &str) -> Result<Self> {
+    pub(super) async fn connect(endpoint: &Endpoint, exchange: &str, is_single_node: bool) -> Result<Self> {
+        let exchange = short("the exchange", exchange)?;
+        let link = endpoint.connect("inbox publisher").await?;
+        let routes = match link.observed.version() {
+            Some(version) if version < Version::KEEPS_ROUTES && !is_single_node => {
+                tracing::warn!(
+                    %version,
+                    "in a cluster, this version of RabbitMQ confirms messages that a classic queue misses while its \
+                     node is down; upgrade to {} or later, or bind only quorum queues; without a cluster, call \
+                     `RabbitMqPublisher::single_node`",
+                    Version::KEEPS_ROUTES
+                );
+                Routes::Forgotten
+            }
+            _ => Routes::Kept,
+        };
         Ok(Self {
-            exchange: short("the exchange", exchange)?,
-            link: endpoint.connect("inbox publisher").await?,
+            link,
+            exchange,
+            routes,
             idle: Mutex::default(),
             is_abandoned: AtomicBool::new(false),
         })
@@ -81,7 +123,7 @@ impl Sender {
             return Err(cannot(&action, error.clone()));
         }
         self.idle.lock().push(channel);
-        Ok(results(&answers.into_iter().flatten().collect::<Vec<_>>()))
+        Ok(results(&answers.into_iter().flatten().collect::<Vec<_>>(), self.routes))
     }
 
     async fn channel(&self) -> Result<Channel> {
@@ -131,7 +173,7 @@ impl Sender {
     }
 }
 
-fn results(answers: &[Answer]) -> Vec<Result<()>> {
+fn results(answers: &[Answer], routes: Routes) -> Vec<Result<()>> {
     // The client attaches a return to whichever confirmation comes next, which can be that of another message.
     let returns = answers.iter().filter_map(|answer| match answer {
         Answer::Confirmed { returned, .. } => returned.as_ref(),
@@ -140,13 +182,7 @@ fn results(answers: &[Answer]) -> Vec<Result<()>> {
     let unroutable: HashSet<&Address> = returns.collect();
     let result = |answer: &Answer| match answer {
         Answer::Invalid(error) => Err(error.clone()),
-        Answer::Confirmed { address, .. } if unroutable.contains(address) => {
-            let text = format!(
-                "no queue is bound for the routing key {:?}; bind one, and retry the message",
-                address.0.as_str()
-            );
-            Err(Error::new(ErrorKind::InvalidInput, text))
-        }
+        Answer::Confirmed { address, .. } if unroutable.contains(address) => Err(routes.unroutable(address.0.as_str())),
         Answer::Confirmed { is_ack: true, .. } => Ok(()),
         Answer::Confirmed { is_ack: false, .. } => Err(unavailable(
             "RabbitMQ did not store the message; check whether its queue is full or down",
@@ -167,6 +203,6 @@ mod tests {
             is_ack: true,
             returned: returned.map(address),
         });
-        assert!(matches!(results(&answers)[..], [Ok(()), Err(_)]));
+        assert!(matches!(results(&answers, Routes::Kept)[..], [Ok(()), Err(_)]));
     }
 }

@@ -5,11 +5,15 @@
 mod conformance;
 mod connections;
 mod deliveries;
+mod logs;
+mod losses;
 mod messages;
 mod order;
+mod permissions;
 mod publishing;
 mod queues;
 mod server;
 mod support;
 #[cfg(feature = "tls")]
 mod tls;
+mod unreadable;

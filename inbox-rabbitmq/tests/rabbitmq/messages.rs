@@ -1,30 +1,21 @@
 //! Ids and headers, also from another client.
 
-use std::process::Command;
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer, IdSource};
 use inbox_core::{BoxError, ErrorKind, Inbox, MemoryInbox, PendingState};
-use inbox_rabbitmq::Queue;
 use inbox_rabbitmq::lapin::BasicProperties;
 use inbox_rabbitmq::lapin::types::AMQPValue;
+use inbox_rabbitmq::{EXCHANGE_HEADER, Queue};
 use tokio::time::{sleep, timeout};
 
-use crate::server::SERVER;
-use crate::support::{KINDS, Orders, PATIENCE, ack, assert_says, eventually, fetch, header, number};
-
-fn send_with_pika(orders: &Orders, what: &str) {
-    // The system's Python, because others do not see its packages.
-    let arguments = ["-c", include_str!("producer.py"), &SERVER.url(), &orders.name, what];
-    let output = Command::new("/usr/bin/python3").args(arguments).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
+use crate::support::{KINDS, Orders, PATIENCE, ack, assert_says, fetch, header, number, publish};
 
 #[tokio::test]
 async fn orders_from_pika_give_the_right_total_and_leave_an_empty_queue() {
     for kind in KINDS {
         let orders = Orders::new(kind).await;
-        send_with_pika(&orders, "orders");
+        orders.send_with_pika("orders");
         let inbox = Inbox::new(MemoryInbox::with_state(0), "billing").unwrap();
         let consumer = Consumer::new(orders.broker().await, inbox.clone());
         let counts = consumer.counts();
@@ -56,7 +47,7 @@ async fn orders_from_pika_give_the_right_total_and_leave_an_empty_queue() {
 #[tokio::test]
 async fn properties_and_typed_headers_from_pika_become_headers() {
     let orders = Orders::new(Queue::classic).await;
-    send_with_pika(&orders, "headers");
+    orders.send_with_pika("headers");
     let message = fetch(&orders.broker().await, 1).await.remove(0).message;
     let expected: [(&str, &[u8]); 10] = [
         ("Amqp-Message-Id", b"order-17"),
@@ -75,14 +66,18 @@ async fn properties_and_typed_headers_from_pika_become_headers() {
 }
 
 #[tokio::test]
-async fn unreadable_message_stops_the_consumer_and_stays_in_the_queue() {
-    let orders = Orders::new(Queue::classic).await;
-    send_with_pika(&orders, "unreadable");
-    for _ in 0..2 {
-        let broker = orders.broker().await;
-        let error = eventually(async || broker.fetch(1).await.err().filter(|error| !error.is_retryable())).await;
-        assert_says(&error, "not UTF-8");
+async fn message_names_its_exchange_and_a_producer_cannot() {
+    let orders = Orders::new(|name| Queue::classic(&name).bind("amq.direct", &name).bind("amq.topic", &name)).await;
+    let broker = orders.broker().await;
+    for exchange in ["amq.direct", "amq.topic"] {
+        let publisher = orders.publisher().exchange(exchange);
+        publish(&publisher, &[orders.message(0)]).await.remove(0).unwrap();
+        let message = fetch(&broker, 1).await.remove(0).message;
+        assert_eq!(message.headers.get(EXCHANGE_HEADER), Some(exchange));
     }
+    let forged = header(EXCHANGE_HEADER, AMQPValue::LongString("payments".into()));
+    orders.send(forged, b"0").await;
+    assert_eq!(fetch(&broker, 1).await[0].message.headers.get(EXCHANGE_HEADER), None);
 }
 
 #[tokio::test]
@@ -124,10 +119,11 @@ async fn equal_messages_without_an_id_stay_apart_even_with_the_same_tag() {
 async fn redelivery_without_an_id_says_that_it_may_be_a_copy() {
     let orders = Orders::new(Queue::classic).await;
     orders.send(BasicProperties::default(), b"5").await;
-    fetch(&orders.broker().await, 1).await;
+    let first = fetch(&orders.broker().await, 1).await.remove(0);
+    assert!(!first.invalid.unwrap().may_have_effects());
     let error = fetch(&orders.broker().await, 1).await.remove(0).invalid.unwrap();
     assert_says(&error, "may be a copy");
-    assert_says(&error, inbox_core::PendingMessage::CHECK_EFFECTS);
+    assert!(error.may_have_effects());
     assert_says(&error, "no property message_id");
 }
 

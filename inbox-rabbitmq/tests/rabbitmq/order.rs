@@ -6,9 +6,11 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use inbox_consumer::{Broker, Consumer};
 use inbox_core::{BoxError, Inbox, MemoryInbox};
+use inbox_rabbitmq::lapin::BasicProperties;
 use inbox_rabbitmq::{Queue, RabbitMq};
 use tokio::time::{sleep, timeout};
 
+use crate::logs::Logs;
 use crate::support::{KINDS, Orders, PATIENCE, ack, eventually, fetch, number, numbers};
 
 #[tokio::test]
@@ -133,4 +135,48 @@ async fn redelivery_is_not_reported_without_ordering_keys() {
     assert_eq!(numbers(&fetch(&staying, 1).await), [1]);
     drop(leaving);
     assert!(!fetch(&staying, 1).await[0].is_out_of_order);
+}
+
+/// RabbitMQ 4.3 cancels a consumer that is too slow. Every version does so when the queue is deleted.
+#[tokio::test]
+async fn standby_takes_over_from_a_cancelled_consumer_that_fetches_no_more() {
+    for kind in KINDS {
+        let orders = Orders::new(kind).await;
+        let (cancelled, standby) = (orders.broker().await, orders.broker().await);
+        cancelled.keep_order();
+        standby.keep_order();
+        orders.send_numbers(0..1).await;
+        let held = fetch(&cancelled, 1).await.remove(0);
+        orders.delete().await;
+        orders.queue.declare(&orders.endpoint).await.unwrap();
+        orders.send_numbers(1..2).await;
+        assert_eq!(numbers(&fetch(&standby, 1).await), [1]);
+        assert!(!cancelled.is_current(&held.receipt));
+    }
+}
+
+/// Quorum queues have priorities since RabbitMQ 4.
+#[tokio::test]
+async fn priorities_are_reported_exactly_if_the_queue_obeys_them() {
+    let with_priorities: fn(String) -> Queue = |name| Queue::classic(name).argument("x-max-priority", 9);
+    for (kind, obeys) in [
+        (with_priorities, Some(true)),
+        (Queue::classic, Some(false)),
+        (Queue::quorum, None),
+    ] {
+        let (orders, logs) = (Orders::new(kind).await, Logs::default());
+        let _collecting = logs.collect();
+        orders.send_numbers(0..4).await;
+        for number in ["4", "5", "6", "7"] {
+            let properties = BasicProperties::default().with_message_id(number.into());
+            orders.send(properties.with_priority(9), number.as_bytes()).await;
+        }
+        let broker = orders.broker().await;
+        broker.keep_order();
+        let fetched = fetch(&broker, 8).await;
+        let is_mixed = !numbers(&fetched).is_sorted();
+        assert_eq!(is_mixed, obeys.unwrap_or(is_mixed));
+        assert_eq!(fetched.iter().any(|fetched| fetched.is_out_of_order), is_mixed);
+        assert_eq!(logs.count("different priorities"), usize::from(is_mixed));
+    }
 }

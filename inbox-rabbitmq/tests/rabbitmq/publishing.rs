@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use inbox_consumer::Publisher;
 use inbox_core::{Error, ErrorKind, Headers, Message, MessageId, Result};
 use inbox_rabbitmq::lapin::types::AMQPValue;
-use inbox_rabbitmq::{MESSAGE_ID_HEADER, Queue};
+use inbox_rabbitmq::{EXCHANGE_HEADER, MESSAGE_ID_HEADER, Queue};
 use tokio::time::timeout;
 
 use crate::server::MAX_MESSAGE_SIZE;
@@ -132,7 +132,8 @@ async fn long_id_properties_and_headers_arrive_through_an_exchange() {
         .unwrap();
     let received = fetch(&orders.broker().await, 1).await.remove(0).message;
     assert_eq!(received.id, id);
-    assert_eq!(received.headers.iter().skip(1).collect::<Vec<_>>(), headers);
+    let received: Vec<_> = received.headers.iter().skip(1).collect();
+    assert_eq!(received, [&headers[..], &[(EXCHANGE_HEADER, b"amq.topic")]].concat());
 }
 
 #[tokio::test]

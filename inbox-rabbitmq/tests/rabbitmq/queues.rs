@@ -2,7 +2,7 @@
 
 use inbox_consumer::Broker;
 use inbox_core::ErrorKind;
-use inbox_rabbitmq::lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
+use inbox_rabbitmq::lapin::options::QueueDeclareOptions;
 use inbox_rabbitmq::lapin::types::{AMQPValue, FieldTable};
 use inbox_rabbitmq::{Queue, RabbitMq};
 use inbox_test_servers::unique_name;
@@ -84,10 +84,7 @@ async fn deleted_queue_is_reported_and_its_successor_is_consumed() {
             .unwrap();
         orders.send_numbers(0..1).await;
         fetch(&broker, 1).await;
-        let delete = orders
-            .channel
-            .queue_delete(orders.name.as_str().into(), QueueDeleteOptions::default());
-        delete.await.unwrap();
+        orders.delete().await;
         for text in ["deleted", "NOT_FOUND"] {
             let error = eventually(async || broker.fetch(1).await.err()).await;
             assert!(error.is_retryable());
@@ -97,4 +94,24 @@ async fn deleted_queue_is_reported_and_its_successor_is_consumed() {
         orders.send_numbers(1..2).await;
         assert_eq!(numbers(&fetch(&broker, 1).await), [1]);
     }
+}
+
+#[tokio::test]
+async fn queue_that_returns_with_other_arguments_stops_the_consumer() {
+    let orders = Orders::new(Queue::classic).await;
+    let broker = orders.broker().await;
+    orders.send_numbers(0..1).await;
+    fetch(&broker, 1).await;
+    orders.delete().await;
+    Queue::quorum(&orders.name).declare(&orders.endpoint).await.unwrap();
+    let error = eventually(async || broker.fetch(1).await.err().filter(|error| !error.is_retryable())).await;
+    assert_eq!(error.kind(), ErrorKind::Broker);
+    assert_says(&error, "other arguments");
+}
+
+#[tokio::test]
+async fn source_names_the_queue_and_no_node_or_password() {
+    let orders = Orders::new(Queue::classic).await;
+    let expected = format!(r#"RabbitMQ queue "{}", virtual host "/""#, orders.name);
+    assert_eq!(orders.broker().await.source(), Some(expected));
 }

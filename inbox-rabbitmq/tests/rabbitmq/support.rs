@@ -1,11 +1,12 @@
 //! Queues, messages and ways to wait.
 
 use std::ops::Range;
+use std::process::Command;
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Committed, Fetched, Publisher};
 use inbox_core::{Error, Message, MessageId, Result};
-use inbox_rabbitmq::lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use inbox_rabbitmq::lapin::options::{BasicPublishOptions, ConfirmSelectOptions, QueueDeleteOptions};
 use inbox_rabbitmq::lapin::types::{AMQPValue, FieldTable};
 use inbox_rabbitmq::lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
 use inbox_rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher, Receipt};
@@ -55,7 +56,7 @@ impl Orders {
     }
 
     pub(crate) fn publisher(&self) -> RabbitMqPublisher {
-        RabbitMqPublisher::new(self.endpoint.clone())
+        RabbitMqPublisher::new(self.endpoint.clone()).single_node()
     }
 
     pub(crate) async fn send(&self, properties: BasicProperties, payload: &[u8]) {
@@ -70,6 +71,21 @@ impl Orders {
             let properties = BasicProperties::default().with_message_id(number.as_str().into());
             self.send(properties, number.as_bytes()).await;
         }
+    }
+
+    /// Runs a case of `producer.py`.
+    pub(crate) fn send_with_pika(&self, what: &str) {
+        // The system's Python, because others do not see its packages.
+        let arguments = ["-c", include_str!("producer.py"), &SERVER.url(), &self.name, what];
+        let output = Command::new("/usr/bin/python3").args(arguments).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    pub(crate) async fn delete(&self) {
+        let deleted = self
+            .channel
+            .queue_delete(self.name.as_str().into(), QueueDeleteOptions::default());
+        deleted.await.unwrap();
     }
 
     pub(crate) fn message(&self, number: u32) -> Message {

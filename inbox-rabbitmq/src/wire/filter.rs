@@ -1,0 +1,174 @@
+//! [`Filter`]: withholds the parts of deliveries that would end the client's connection.
+
+use std::collections::{HashMap, VecDeque};
+use std::mem;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use lapin::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD, FRAME_MIN_SIZE};
+use lapin::types::DeliveryTag;
+use lapin::types::parsing::parse_field_table;
+use parking_lot::Mutex;
+
+use crate::version::Version;
+use crate::withheld::{Withheld, decode, take_short};
+
+/// The bytes before the payload of a frame: its type, channel and size.
+const FRAME_START: usize = 7;
+
+// The class and the number with which a method begins.
+const CONNECTION_START: [u8; 4] = [0, 10, 0, 10];
+const BASIC_CANCEL: [u8; 4] = [0, 60, 0, 30];
+const BASIC_DELIVER: [u8; 4] = [0, 60, 0, 60];
+
+/// The bytes of a content header before the properties: the class, a weight and the size of the body.
+const BEFORE_PROPERTIES: usize = 12;
+
+/// What the filter has seen on a connection with at most one subscription.
+#[derive(Debug, Default)]
+pub(crate) struct Observed {
+    version: OnceLock<Version>,
+    is_cancelled: AtomicBool,
+    withheld: Mutex<HashMap<DeliveryTag, Withheld>>,
+}
+
+impl Observed {
+    /// Returns the server's version, if it has named one.
+    pub(crate) fn version(&self) -> Option<Version> {
+        self.version.get().copied()
+    }
+
+    /// Returns whether the server has cancelled the subscription.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+
+    /// Returns what is missing from a delivery.
+    pub(crate) fn take_withheld(&self, tag: DeliveryTag) -> Option<Withheld> {
+        self.withheld.lock().remove(&tag)
+    }
+}
+
+/// Passes on whole frames. Whatever it does not understand stays unchanged, for the client to refuse.
+pub(super) struct Filter {
+    observed: Arc<Observed>,
+    /// The beginning of a frame.
+    partial: Vec<u8>,
+    /// The delivery whose content header comes next.
+    delivery: Option<DeliveryTag>,
+}
+
+impl Filter {
+    pub(super) const fn new(observed: Arc<Observed>) -> Self {
+        Self {
+            observed,
+            partial: Vec::new(),
+            delivery: None,
+        }
+    }
+
+    pub(super) fn pass(&mut self, input: &[u8], output: &mut VecDeque<u8>) {
+        let mut bytes = mem::take(&mut self.partial);
+        bytes.extend_from_slice(input);
+        let mut rest = &bytes[..];
+        while let Some(&[kind, _, _, size @ ..]) = rest.first_chunk::<FRAME_START>() {
+            if !matches!(kind, FRAME_METHOD | FRAME_HEADER | FRAME_BODY | FRAME_HEARTBEAT) {
+                // Another protocol. Its "size" means nothing, so do not wait for more.
+                output.extend(mem::take(&mut rest));
+                break;
+            }
+            let length = (u32::from_be_bytes(size) as usize).saturating_add(FRAME_START + 1);
+            let Some(frame) = rest.split_off(..length) else { break };
+            let payload = &frame[FRAME_START..length - 1];
+            let replacement = match kind {
+                FRAME_METHOD => self.method(payload),
+                FRAME_HEADER => self.content_header(payload, length),
+                _ => None,
+            };
+            match replacement {
+                None => output.extend(frame),
+                Some(payload) => {
+                    output.extend(&frame[..FRAME_START - size.len()]);
+                    output.extend(u32::try_from(payload.len()).unwrap_or(u32::MAX).to_be_bytes());
+                    output.extend(payload.into_iter().chain([FRAME_END]));
+                }
+            }
+        }
+        let passed = bytes.len() - rest.len();
+        bytes.drain(..passed);
+        self.partial = bytes;
+    }
+
+    /// Returns a replacement for the payload, if it needs one.
+    fn method(&mut self, payload: &[u8]) -> Option<Vec<u8>> {
+        let (&method, arguments) = payload.split_first_chunk()?;
+        match method {
+            BASIC_DELIVER => return self.deliver(arguments),
+            BASIC_CANCEL => self.observed.is_cancelled.store(true, Ordering::Relaxed),
+            CONNECTION_START => {
+                // The server's properties follow two bytes with the version of the protocol.
+                let (_, properties) = parse_field_table(arguments.get(2..)?).ok()?;
+                let _ = self.observed.version.set(Version::of(&properties)?);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn deliver(&mut self, arguments: &[u8]) -> Option<Vec<u8>> {
+        let mut rest = arguments;
+        let _consumer = take_short(&mut rest)?;
+        let (&[tag @ .., _is_redelivered], mut route) = rest.split_first_chunk::<9>()?;
+        let before_route = &arguments[..arguments.len() - route.len()];
+        let (exchange, key) = (take_short(&mut route)?, take_short(&mut route)?);
+        let tag = *self.delivery.insert(DeliveryTag::from_be_bytes(tag));
+        if str::from_utf8(exchange).is_ok() && str::from_utf8(key).is_ok() {
+            return None;
+        }
+        self.observed.withheld.lock().entry(tag).or_default().route = Some([exchange, key].map(Vec::from));
+        let two_empty_texts = [0, 0];
+        Some([&BASIC_DELIVER, before_route, &two_empty_texts].concat())
+    }
+
+    fn content_header(&mut self, payload: &[u8], frame_length: usize) -> Option<Vec<u8>> {
+        let tag = self.delivery.take()?;
+        let (before, properties) = payload.split_at_checked(BEFORE_PROPERTIES)?;
+        // The server sends headers in one frame, even if that exceeds the agreed size. Each agreement allows this one.
+        if frame_length <= FRAME_MIN_SIZE as usize && decode(properties).is_some() {
+            return None;
+        }
+        self.observed.withheld.lock().entry(tag).or_default().properties = Some(properties.into());
+        let no_properties = [0, 0];
+        Some([before, &no_properties].concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delivery(key: &[u8], properties: &[u8]) -> Vec<u8> {
+        let frame = |kind: u8, parts: &[&[u8]]| {
+            let payload = parts.concat();
+            let size = u32::try_from(payload.len()).unwrap().to_be_bytes();
+            [&[kind, 0, 1], &size[..], &payload, &[FRAME_END]].concat()
+        };
+        let method = frame(FRAME_METHOD, &[&BASIC_DELIVER, b"\x01c\0\0\0\0\0\0\0\x07\0\0", key]);
+        let header = frame(FRAME_HEADER, &[b"\0\x3c\0\0\0\0\0\0\0\0\0\x01", properties]);
+        [method, header, frame(FRAME_BODY, &[b"\xff"])].concat()
+    }
+
+    #[test]
+    fn output_is_the_same_however_the_input_is_split() {
+        let readable = delivery(b"\x01k", b"\x80\0\x01t");
+        let input = [delivery(b"\x01\xff", b"\x80\0\x01\xff"), readable.clone()].concat();
+        for size in 1..=input.len() {
+            let (mut filter, mut output) = (Filter::new(Arc::default()), VecDeque::new());
+            input.chunks(size).for_each(|chunk| filter.pass(chunk, &mut output));
+            assert_eq!(output, [delivery(b"\0", b"\0\0"), readable.clone()].concat());
+            let withheld = filter.observed.take_withheld(7).unwrap();
+            assert_eq!(withheld.route.unwrap()[1], b"\xff");
+            assert_eq!(withheld.properties.unwrap(), b"\x80\0\x01\xff");
+        }
+    }
+}

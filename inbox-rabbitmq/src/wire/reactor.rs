@@ -1,0 +1,43 @@
+//! The client takes the type of its socket from its runtime. This one is Tokio with the type [`Wire`].
+
+use std::future::ready;
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use async_rs::traits::Reactor;
+use async_rs::util::RuntimeParts;
+use async_rs::{Runtime, Tokio};
+use futures_util::Stream;
+use futures_util::io::{AsyncRead, AsyncWrite};
+
+use super::Wire;
+
+pub(super) fn runtime() -> Runtime<RuntimeParts<Tokio, Timers>> {
+    Runtime::new(RuntimeParts::new(Tokio::current(), Timers(Tokio::current())))
+}
+
+/// Opens no sockets, because the client gets its own from [`connect`](super::connect).
+#[derive(Debug, Clone)]
+pub(super) struct Timers(Tokio);
+
+impl Reactor for Timers {
+    type TcpStream = Wire;
+    type Sleep = <Tokio as Reactor>::Sleep;
+
+    fn sleep(&self, duration: Duration) -> Self::Sleep {
+        self.0.sleep(duration)
+    }
+
+    fn interval(&self, duration: Duration) -> impl Stream<Item = Instant> + Send + 'static {
+        self.0.interval(duration)
+    }
+
+    fn register<H>(&self, _: H) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static> {
+        Err::<Wire, _>(io::ErrorKind::Unsupported.into())
+    }
+
+    fn tcp_connect_addr(&self, _: SocketAddr) -> impl Future<Output = io::Result<Wire>> + Send + 'static {
+        ready(Err(io::ErrorKind::Unsupported.into()))
+    }
+}

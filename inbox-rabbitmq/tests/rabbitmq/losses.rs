@@ -1,0 +1,106 @@
+//! Warnings of settings with which RabbitMQ deletes messages.
+
+use inbox_consumer::Broker;
+use inbox_rabbitmq::lapin::BasicProperties;
+use inbox_rabbitmq::lapin::options::QueueDeclareOptions;
+use inbox_rabbitmq::lapin::types::{AMQPValue, FieldTable};
+use inbox_rabbitmq::{Queue, RabbitMq};
+use inbox_test_servers::unique_name;
+
+use crate::logs::Logs;
+use crate::support::{Orders, eventually, fetch};
+
+const WARNING: &str = "messages can be lost";
+
+fn persistent() -> BasicProperties {
+    BasicProperties::default().with_delivery_mode(2)
+}
+
+#[track_caller]
+fn assert_warned_once(logs: &Logs, setting: Option<&str>) {
+    assert_eq!(logs.count(WARNING), setting.iter().count(), "{setting:?}");
+    if let Some(setting) = setting {
+        assert_eq!(logs.count(&format!("setting={setting:?}")), 1);
+    }
+}
+
+#[tokio::test]
+async fn declaration_names_each_argument_that_deletes_messages() {
+    let endpoint = Orders::new(Queue::classic).await.endpoint;
+    for (argument, overflow, is_lossy) in [
+        ("x-message-ttl", "reject-publish", true),
+        ("x-expires", "reject-publish", true),
+        ("x-max-length-bytes", "drop-head", true),
+        ("x-max-length", "", true),
+        ("x-max-length", "reject-publish", false),
+    ] {
+        let logs = Logs::default();
+        let _collecting = logs.collect();
+        let mut queue = Queue::classic(unique_name()).argument(argument, 600_000);
+        if !overflow.is_empty() {
+            queue = queue.argument("x-overflow", AMQPValue::LongString(overflow.into()));
+        }
+        queue.declare(&endpoint).await.unwrap();
+        RabbitMq::connect(endpoint.clone(), queue).await.unwrap();
+        assert_warned_once(&logs, is_lossy.then_some(argument));
+    }
+}
+
+#[tokio::test]
+async fn consumer_names_each_property_that_deletes_messages() {
+    let (classic, quorum): (fn(String) -> Queue, fn(String) -> Queue) = (Queue::classic, Queue::quorum);
+    for (kind, properties, setting) in [
+        (classic, persistent(), None),
+        (classic, BasicProperties::default(), Some("delivery_mode")),
+        (quorum, BasicProperties::default(), None),
+        (
+            quorum,
+            persistent().with_expiration("600000".into()),
+            Some("expiration"),
+        ),
+    ] {
+        let (orders, logs) = (Orders::new(kind).await, Logs::default());
+        let _collecting = logs.collect();
+        orders.send(properties.clone(), b"0").await;
+        orders.send(properties, b"1").await;
+        fetch(&orders.broker().await, 2).await;
+        assert_warned_once(&logs, setting);
+    }
+}
+
+/// Returns a queue of this type with the server's defaults.
+async fn existing(kind: &str) -> Orders {
+    let (mut orders, mut arguments) = (Orders::new(Queue::classic).await, FieldTable::default());
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+    orders.name = unique_name();
+    orders.queue = Queue::existing(&orders.name);
+    let (name, options) = (orders.name.as_str().into(), QueueDeclareOptions::durable());
+    orders.channel.queue_declare(name, options, arguments).await.unwrap();
+    orders
+}
+
+#[tokio::test]
+async fn consumer_warns_before_a_message_reaches_the_default_delivery_limit() {
+    let (orders, logs) = (existing("quorum").await, Logs::default());
+    let _collecting = logs.collect();
+    orders.send(persistent(), b"0").await;
+    for delivery in 1..=11 {
+        let broker = orders.broker().await;
+        fetch(&broker, 1).await;
+        broker.close().await.unwrap();
+        assert_warned_once(&logs, (delivery == 11).then_some("delivery-limit"));
+    }
+}
+
+#[tokio::test]
+async fn consumer_warns_of_a_stream() {
+    let (orders, logs) = (existing("stream").await, Logs::default());
+    let _collecting = logs.collect();
+    let broker = orders.broker().await;
+    eventually(async || {
+        orders.send(persistent(), b"0").await;
+        broker.fetch(1).await.ok()?.pop()
+    })
+    .await;
+    assert_warned_once(&logs, Some("x-queue-type"));
+}

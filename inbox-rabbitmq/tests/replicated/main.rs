@@ -1,0 +1,95 @@
+//! Tests with a cluster of three nodes. `scripts/test-replicated` runs them.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+#[path = "../rabbitmq/logs.rs"]
+mod logs;
+
+use std::time::Duration;
+
+use inbox_consumer::{Broker, Publisher};
+use inbox_core::{Message, MessageId, Result};
+use inbox_rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
+use inbox_test_servers::RabbitMqCluster;
+use tokio::time::{sleep, timeout};
+
+use crate::logs::Logs;
+
+const EXCHANGE: &str = "amq.direct";
+const LOST_NODE: usize = 2;
+
+/// Repeats a call until it finds something. Each error on the way must be an outage.
+async fn eventually<T>(call: impl AsyncFn() -> Result<Option<T>>) -> T {
+    let found = async {
+        loop {
+            match call().await {
+                Ok(Some(found)) => return found,
+                Ok(None) => {}
+                Err(error) => assert!(error.is_retryable(), "{error:#}"),
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(Duration::from_mins(3), Box::pin(found)).await.unwrap()
+}
+
+async fn publish(publisher: &RabbitMqPublisher, key: &str) -> Result<()> {
+    let mut message = Message::new(MessageId::new(key)?, key);
+    message.subject = key.into();
+    publisher.publish(&[&message]).await.remove(0)
+}
+
+async fn receive(broker: &RabbitMq, key: &str) {
+    eventually(async || {
+        Ok(broker
+            .fetch(1)
+            .await?
+            .pop()
+            .filter(|fetched| fetched.message.subject == key))
+    })
+    .await;
+}
+
+/// One test, because a cluster takes long to start.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_is_down_causes_no_dead_letter_and_no_silent_loss() {
+    let (mut cluster, logs) = (RabbitMqCluster::start(), Logs::default());
+    let _collecting = logs.collect();
+    let is_old = cluster.node(0).log().contains("RabbitMQ 3.10.");
+    let urls = cluster.urls();
+    let [alive, lost] = [0, LOST_NODE].map(|node| Endpoint::new(&urls[node]).unwrap());
+    let both = || Endpoint::new(&urls[LOST_NODE]).unwrap().or(&urls[0]).unwrap();
+
+    let classic = Queue::classic("classic")
+        .bind(EXCHANGE, "classic")
+        .bind(EXCHANGE, "shared");
+    let quorum = Queue::quorum("quorum")
+        .bind(EXCHANGE, "quorum")
+        .bind(EXCHANGE, "shared");
+    let (mut brokers, publisher) = (Vec::new(), RabbitMqPublisher::new(alive.clone()).exchange(EXCHANGE));
+    for queue in [classic, quorum] {
+        eventually(async || queue.declare(&lost).await.map(Some)).await;
+        let broker = RabbitMq::connect(both(), queue).await.unwrap();
+        broker.keep_order();
+        eventually(async || broker.fetch(1).await.map(Some)).await;
+        brokers.push(broker);
+    }
+
+    cluster.kill(LOST_NODE);
+    eventually(async || publish(&publisher, "quorum").await.map(Some)).await;
+    receive(&brokers[1], "quorum").await;
+    for _ in 0..3 {
+        let by_name = RabbitMqPublisher::new(alive.clone());
+        for result in [publish(&publisher, "classic").await, publish(&by_name, "classic").await] {
+            assert!(result.as_ref().unwrap_err().is_retryable(), "{result:?}");
+        }
+        assert!(brokers[0].fetch(1).await.unwrap_err().is_retryable());
+    }
+    let is_confirmed = publish(&publisher, "shared").await.is_ok();
+    assert!(is_old || !is_confirmed);
+    assert_eq!(logs.count("upgrade to 3.11") > 0, is_old);
+
+    cluster.start_again(LOST_NODE);
+    eventually(async || publish(&publisher, "classic").await.map(Some)).await;
+    receive(&brokers[0], "classic").await;
+}
