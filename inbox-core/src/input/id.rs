@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use super::text::{check_size, invalid, trim};
+use super::text::{check_size, invalid, trim, unescaped};
 use crate::{MessageId, Result};
 
 /// The most bytes in a typed id. For a message with a longer one, type its UUID.
@@ -15,7 +15,8 @@ pub const HTTP_KEY_HINT: &str =
 /// Returns the ids that a typed text can mean. Look them up in this order, and use the first that is known:
 ///
 /// 1. the exact text, as [`MessageId::new`] reads it,
-/// 2. the text without the spaces around it, and then without quotes,
+/// 2. the text without the spaces around it, then without quotes, and then with the invisible characters that its
+///    [escapes](super::printable) stand for,
 /// 3. the UUID that it is apart from braces, spaces, hyphens and `urn:uuid:`,
 /// 4. for `METHOD /PATH KEY` and `METHOD /PATH KEY CALLER`, the [id of that request](http_id).
 ///
@@ -28,7 +29,7 @@ pub fn ids(text: &str) -> Result<Vec<MessageId>> {
     let trimmed = trim(text);
     let bare = unquoted(trimmed);
     let mut ids = vec![exact];
-    ids.extend([trimmed, bare].into_iter().flat_map(MessageId::new));
+    ids.extend([trimmed, bare, &*unescaped(bare)].into_iter().flat_map(MessageId::new));
     ids.extend(uuid(bare));
     ids.extend(requests(bare).into_iter().flatten());
     ids.dedup();

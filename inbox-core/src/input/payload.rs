@@ -2,6 +2,7 @@
 
 use serde::de::IgnoredAny;
 
+use super::encoding::{decode, has_mark, is_narrow_text, require_utf_8, wide_encoding};
 use super::text::{check_size, invalid};
 use crate::Result;
 
@@ -11,18 +12,42 @@ pub const MAX_PAYLOAD: usize = 4 * 1024 * 1024;
 /// The most levels of arrays and objects in a corrected JSON payload.
 pub const MAX_DEPTH: usize = 100;
 
-/// Checks a corrected payload for slips. If the `previous` one was a JSON object or array, the new one must be JSON, too.
+const NAME: &str = "the payload";
+
+/// Reads a file with a corrected payload, and [checks](check_payload) it. If the `previous` payload was text without a
+/// byte order mark, a file with one is [converted](decode) to plain UTF-8.
 ///
 /// # Errors
 ///
-/// Fails if the payload is empty, too long, too deeply nested, or no longer JSON.
+/// Returns the errors of [`decode`] and [`check_payload`].
+pub fn payload(mut file: Vec<u8>, previous: &[u8]) -> Result<Vec<u8>> {
+    check_size(NAME, file.len(), MAX_PAYLOAD)?;
+    if has_mark(&file) && is_narrow_text(previous) && !has_mark(previous) {
+        file = decode(NAME, &file)?.into();
+    }
+    check_payload(&file, previous)?;
+    Ok(file)
+}
+
+/// Checks a corrected payload for slips. If the `previous` one was a JSON object or array, the new one must be JSON, too.
+/// If it was text in UTF-8, the new one must not be text in another encoding.
+///
+/// # Errors
+///
+/// Fails if the payload is empty, too long, too deeply nested, in another encoding, or no longer JSON.
 pub fn check_payload(new: &[u8], previous: &[u8]) -> Result<()> {
-    check_size("the payload", new.len(), MAX_PAYLOAD)?;
+    check_size(NAME, new.len(), MAX_PAYLOAD)?;
     if new.is_empty() {
         return Err(invalid("the payload is empty; give the whole corrected payload"));
     }
+    // This does not look at the bytes inside strings.
     let check_json = |bytes| serde_json::from_slice::<IgnoredAny>(bytes).map(drop);
-    if !matches!(previous.trim_ascii_start(), [b'{' | b'[', ..]) || check_json(previous).is_err() {
+    let was_json = matches!(previous.trim_ascii_start(), [b'{' | b'[', ..]) && check_json(previous).is_ok();
+    let was_utf_8 = is_narrow_text(previous) && std::str::from_utf8(previous).is_ok();
+    if was_utf_8 && (was_json || is_narrow_text(new) || wide_encoding(new).is_some()) {
+        require_utf_8(NAME, new)?;
+    }
+    if !was_json {
         return Ok(());
     }
     if is_too_deep(new) {

@@ -21,17 +21,29 @@ pub fn search_text(text: &str) -> Result<String> {
     }
 }
 
-/// Replaces control characters and characters that change the direction of text by escapes such as `\u001b`. Otherwise,
-/// a message could control a terminal, or hide what it contains. Filters also accept errors in this form.
+/// Returns whether people cannot see a character, or cannot tell it from a space: control and format characters, such as
+/// those that change the direction of text, other white space, and all that Unicode lets fonts ignore.
+pub fn is_invisible(character: char) -> bool {
+    // The category Cf, the property Default_Ignorable_Code_Point, and the blank of Braille.
+    let is_ignored = matches!(
+        u32::from(character),
+        0xad | 0x34f | 0x600..=0x605 | 0x61c | 0x6dd | 0x70f | 0x890..=0x891 | 0x8e2 | 0x115f..=0x1160
+            | 0x17b4..=0x17b5 | 0x180b..=0x180f | 0x200b..=0x200f | 0x202a..=0x202e | 0x2060..=0x206f | 0x2800 | 0x3164
+            | 0xfe00..=0xfe0f | 0xfeff | 0xffa0 | 0xfff0..=0xfffb | 0x1_10bd | 0x1_10cd | 0x1_3430..=0x1_343f
+            | 0x1_bca0..=0x1_bca3 | 0x1_d173..=0x1_d17a | 0xe_0000..=0xe_0fff
+    );
+    !matches!(character, ' '..='~') && (is_ignored || character.is_control() || character.is_whitespace())
+}
+
+/// Replaces [invisible](is_invisible) characters by JSON's escapes, such as `\u001b`. Otherwise, a message could control
+/// a terminal, or hide what it contains. Filters and [`ids`](super::ids) also accept text in this form.
 pub fn printable(text: &str) -> String {
     let mut clean = String::with_capacity(text.len());
     for character in text.chars() {
-        let changes_direction = matches!(
-            character,
-            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
-        );
-        if character.is_control() || changes_direction {
-            let _ = write!(clean, "\\u{:04x}", u32::from(character));
+        if is_invisible(character) {
+            for unit in character.encode_utf16(&mut [0; 2]) {
+                let _ = write!(clean, "\\u{unit:04x}");
+            }
         } else {
             clean.push(character);
         }
@@ -39,9 +51,54 @@ pub fn printable(text: &str) -> String {
     clean
 }
 
+/// Like [`printable`], but keeps line breaks and tabs.
+pub fn printable_lines(text: &str) -> String {
+    // Many producers end lines with CR LF.
+    let text = text.replace("\r\n", "\n");
+    let parts = text.split_inclusive(['\n', '\t']);
+    parts.fold(String::with_capacity(text.len()), |lines, part| {
+        let (line, end) = part.split_at(part.len() - usize::from(part.ends_with(['\n', '\t'])));
+        lines + &printable(line) + end
+    })
+}
+
+/// Returns at most the first 300 characters, for a list or an error. `…` marks a cut.
+pub fn short(text: &str) -> String {
+    const LONGEST: usize = 300;
+    match text.char_indices().nth(LONGEST) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.into(),
+    }
+}
+
+/// Undoes [`printable`], because people copy what they see.
+pub(crate) fn unescaped(text: &str) -> Cow<'_, str> {
+    if !text.contains("\\u") {
+        return text.into();
+    }
+    let (mut plain, mut rest) = (String::new(), text);
+    while let Some(start) = rest.find("\\u") {
+        let (character, length) = escape_at(&rest[start..]).unwrap_or(('\\', 1));
+        plain.push_str(&rest[..start]);
+        plain.push(character);
+        rest = &rest[start + length..];
+    }
+    (plain + rest).into()
+}
+
+/// Returns the invisible character whose escape begins the text, and the length of the escape.
+fn escape_at(text: &str) -> Option<(char, usize)> {
+    const LENGTH: usize = 6;
+    let unit = |start: usize| u16::from_str_radix(text.get(start..start + LENGTH)?.strip_prefix("\\u")?, 16).ok();
+    let character = char::decode_utf16([0, LENGTH].into_iter().map_while(unit))
+        .next()?
+        .ok()?;
+    is_invisible(character).then(|| (character, LENGTH * character.len_utf16()))
+}
+
 /// Removes the spaces and invisible characters that copying adds.
 pub(super) fn trim(text: &str) -> &str {
-    text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{200b}' | '\u{feff}'))
+    text.trim_matches(|character| character == ' ' || is_invisible(character))
 }
 
 pub(super) fn check_size(what: &str, bytes: usize, limit: usize) -> Result<()> {

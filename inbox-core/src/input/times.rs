@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::text::{MAX_TEXT, check_size, invalid, trim};
+use super::text::{MAX_TEXT, check_size, invalid, short, trim};
 use crate::Result;
 
 /// Reads a duration such as `30d`, `1h 30m` or `6 months`. Upper and lower case are the same, except that `m` means
@@ -15,7 +15,8 @@ pub fn duration(text: &str) -> Result<Duration> {
     check_size("the duration", text.len(), MAX_TEXT)?;
     let text = trim(text);
     humantime::parse_duration(text).or_else(|error| {
-        let lowered = humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|_| invalid(error.to_string()))?;
+        let lowered =
+            humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|_| invalid(short(&error.to_string())))?;
         // In `1H 30M`, either reading could be meant.
         refuse_capital_m(text)?;
         Ok(lowered)

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_core::input::{MAX_DEPTH, MAX_ID, MAX_PAYLOAD, MAX_TEXT, check_payload, duration, ids, search_text, time};
+use inbox_core::input::{
+    MAX_DEPTH, MAX_ID, MAX_PAYLOAD, MAX_TEXT, check_payload, duration, ids, payload, printable, search_text, time,
+};
 use inbox_core::uuid::Uuid;
 use inbox_core::{ErrorKind, MessageId};
 use proptest::prelude::*;
@@ -23,6 +25,16 @@ proptest! {
             let ids = ids(&format!("{space}{quote}{form}{quote}{space}")).unwrap();
             prop_assert!(ids.iter().any(|id| id.as_uuid() == uuid));
         }
+    }
+
+    #[test]
+    fn invisible_characters_are_escaped_and_read_back(
+        id in r"é[\p{Cc}\p{Cf}\p{Default_Ignorable_Code_Point}[\p{Z}--\x20]]{0,9}[\p{Cf}\p{Zl}]{9}é",
+    ) {
+        let shown = printable(&id);
+        prop_assert!(shown.trim_matches('é').bytes().all(|byte| byte.is_ascii_graphic()), "{shown}");
+        prop_assert_eq!(&serde_json::from_str::<String>(&format!("\"{shown}\"")).unwrap(), &id);
+        prop_assert!(ids(&shown).unwrap().contains(&MessageId::new(&id).unwrap()));
     }
 
     #[test]
@@ -87,5 +99,47 @@ fn limits_are_exact() {
         assert_eq!(duration(&text(MAX_TEXT)).is_ok(), is_accepted);
         assert_eq!(time(&text(MAX_TEXT), UNIX_EPOCH).is_ok(), is_accepted);
         assert_eq!(check_payload(text(MAX_PAYLOAD).as_bytes(), b"").is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn other_encodings_are_converted_or_named() {
+    let json = "{\n\"name\": \"Müller\"}";
+    let marked = format!("\u{feff}{json}");
+    let utf_16 = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+    let utf_32 = |text: &str| {
+        text.chars()
+            .flat_map(|c| u32::from(c).to_le_bytes())
+            .collect::<Vec<u8>>()
+    };
+    for previous in [&b"{}"[..], b"{ broken"] {
+        for file in [
+            marked.clone().into(),
+            utf_16(&marked, u16::to_le_bytes),
+            utf_16(&marked, u16::to_be_bytes),
+        ] {
+            assert_eq!(payload(file, previous).unwrap(), json.as_bytes());
+        }
+        for (file, problem) in [
+            (
+                b"{\n\"name\": \"M\xfcller\"}".to_vec(),
+                "line 2 of the payload seems to be in Windows-1252",
+            ),
+            (utf_16(json, u16::to_le_bytes), "UTF-16"),
+            (utf_16(json, u16::to_be_bytes), "UTF-16"),
+            (utf_32(&marked), "UTF-32"),
+            (utf_32(json), "UTF-32"),
+        ] {
+            let error = payload(file, previous).unwrap_err().to_string();
+            assert!(error.contains(problem), "{error}");
+        }
+    }
+    // A producer that does not use plain UTF-8 has a consumer that expects this.
+    for (file, previous) in [
+        (&b"\xff\xfeb\0"[..], &b"\xff\xfea\0"[..]),
+        (b"[\"\xfc\"]", b"[\"\xe4\"]"),
+        (b"\x08\xff\x01", b"text"),
+    ] {
+        assert_eq!(payload(file.into(), previous).unwrap(), file);
     }
 }

@@ -75,7 +75,7 @@ async fn selected_dead_letters_are_retried_or_discarded() {
     let task = tokio::spawn(async move {
         let is_timeout = |message: &PendingMessage| message.error_pattern() == "order *: timeout";
         for id in operator.select_pending(PendingState::Dead, is_timeout).await? {
-            assert!(operator.retry(id).await?);
+            assert!(operator.retry_checked(id).await?);
         }
         for id in operator.select_pending(PendingState::Dead, |_| true).await? {
             assert!(operator.discard(id).await?);
@@ -110,7 +110,7 @@ async fn outcome_of_a_retry_is_reported() {
             park(&inbox, *id, PendingState::Dead, "old").await;
         }
         for id in &ids {
-            assert!(inbox.retry(*id).await.unwrap());
+            assert!(inbox.retry_checked(*id).await.unwrap());
         }
         let outcome = inbox.retry_outcome(&ids).await.unwrap();
         assert!(outcome.is_open());
@@ -142,4 +142,84 @@ async fn outcome_of_a_retry_is_reported() {
             "1 processed"
         );
     }
+}
+
+fn pattern(error: &str) -> String {
+    let mut message = PendingMessage::new(
+        "billing".parse().unwrap(),
+        Message::new(id("a"), ""),
+        PendingState::Dead,
+    );
+    message.error = error.into();
+    message.error_pattern()
+}
+
+#[test]
+fn pattern_keeps_the_cause_and_drops_the_values() {
+    for (error, expected) in [
+        ("", ""),
+        (
+            "order e519b160-7c2d of c-1 not found: HTTP 404\ndetails",
+            "order * of * not found: HTTP 404",
+        ),
+        (
+            "missing field `amount` at line 1 column 503",
+            "missing field `amount` at line * column *",
+        ),
+        (
+            "unknown variant `GBP`, expected `EUR`",
+            "unknown variant `*`, expected `*`",
+        ),
+        (r#"invalid type: string "a \"b\"""#, r#"invalid type: string "*""#),
+        (
+            "can't find 'O'Neil' or “Ann”, it's 5\"",
+            "can't find '*' or “*”, it's *\"",
+        ),
+        (
+            r#"violates constraint "positive" (os error 28)"#,
+            r#"violates constraint "positive" (os error 28)"#,
+        ),
+        ("-12.50 for [1, 2, 3] at 2026-12-01T10:30:05.25Z", "* for [*] at *"),
+        (
+            "mailbox o'neil@example.com: full, to=<a.b@example.org>",
+            "mailbox *: full, to=<*>",
+        ),
+        (
+            "GET (https://example.com/ann?a=b): status: 503",
+            "GET (https://example.com/*): status: 503",
+        ),
+    ] {
+        assert_eq!(pattern(error), expected);
+    }
+    // A pattern must fit into a URL.
+    let long = format!("{} {} at the end", "x".repeat(100_000), "SELECT ".repeat(1_000));
+    assert_eq!(pattern(&long), format!("* {}…", "SELECT ".repeat(43)));
+    assert!(pattern(&"“".repeat(100_000)).len() < 400);
+}
+
+#[tokio::test]
+async fn errors_of_serde_with_one_cause_are_one_group() {
+    let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
+    for (number, id) in ids(120).into_iter().enumerate() {
+        let json = format!("{}\"{}\"", "\n".repeat(number), "a".repeat(number));
+        let error = serde_json::from_str::<bool>(&json).unwrap_err();
+        park(&inbox, id, PendingState::Dead, &error.to_string()).await;
+    }
+    let errors = inbox.count_errors().await.unwrap();
+    assert_eq!((errors.len(), errors[0].count), (1, 120));
+    assert!(errors[0].example.ends_with("at line 1 column 2"), "{errors:?}");
+}
+
+#[tokio::test]
+async fn failures_are_not_counted_as_done() {
+    let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
+    for id in ids(1_001) {
+        park(&inbox, id, PendingState::Waiting, "timeout").await;
+    }
+    park(&inbox, id("delayed"), PendingState::Waiting, "").await;
+    let done = inbox.process(id("done"), async |_| Ok::<_, Error>(())).await;
+    assert!(done.unwrap().may_acknowledge());
+    let stats = inbox.group_stats(60).await.unwrap();
+    let sums = [stats.done_per_minute, stats.failed_per_minute].map(|minutes| minutes.iter().sum::<u64>());
+    assert_eq!(sums, [1, 1_001]);
 }

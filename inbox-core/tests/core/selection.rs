@@ -138,6 +138,15 @@ async fn pages_of_a_search_continue_each_other() {
     }
 }
 
+/// Patterns leave digits out.
+fn in_letters(number: u32) -> String {
+    number
+        .to_string()
+        .bytes()
+        .map(|digit| char::from(digit - b'0' + b'a'))
+        .collect()
+}
+
 #[tokio::test]
 async fn frequent_error_is_found_among_more_groups_than_are_kept() {
     let inbox = inbox();
@@ -146,7 +155,7 @@ async fn frequent_error_is_found_among_more_groups_than_are_kept() {
     park(
         &inbox,
         Dead,
-        (0..5_100).map(|number| format!("row {} seat {}", number / 100, number % 100)),
+        (0..5_100).map(|number| format!("seat {}", in_letters(number))),
     )
     .await;
     park(&inbox, Dead, (1..10).map(mailbox)).await;
@@ -200,4 +209,45 @@ fn text_is_found_in_escaped_json() {
     let pending = PendingMessage::new(inbox().group().clone(), message, Dead);
     let found = ["münchen", "2026/17", "2026/18"].map(|text| dead().text(text).matches(&pending));
     assert_eq!(found, [true, true, false]);
+}
+
+#[tokio::test]
+async fn restore_returns_to_the_state_before() {
+    let inbox = inbox();
+    park(&inbox, Waiting, ["key#first", "key#second"]).await;
+    park(&inbox, Dead, ["dead"]).await;
+    let all = inbox.select(&PendingFilter::new()).await.unwrap();
+    let discarded = inbox.apply(Discard, &all, |_| {}).await.unwrap();
+    assert_eq!(inbox.restore(&discarded, |_| {}).await.unwrap().len(), 3);
+    assert_eq!(inbox.select(&PendingFilter::new()).await.unwrap(), all);
+    assert!(inbox.restore(&all, |_| {}).await.unwrap().is_empty());
+    assert_eq!(take(&inbox).await.error, "key#first");
+}
+
+#[tokio::test]
+async fn restore_never_runs_a_message_that_may_have_effects() {
+    let inbox = inbox();
+    park(&inbox, Dead, [PendingMessage::CHECK_EFFECTS]).await;
+    let shown = inbox.select(&dead()).await.unwrap();
+    let discarded = inbox.apply(Discard, &shown, |_| {}).await.unwrap();
+    inbox.restore(&discarded.discarded_from(Waiting), |_| {}).await.unwrap();
+    assert_eq!(inbox.count_matching(&dead()).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn filter_accepts_escapes_and_the_patterns_of_earlier_versions() {
+    let inbox = inbox();
+    park(
+        &inbox,
+        Dead,
+        ["a\u{202e}#x", "no 'ann' in line 7", "no 'bob' in line 8"],
+    )
+    .await;
+    for filter in [
+        dead().ordering_key(r"a\u202e"),
+        dead().text(r"A\u202e#"),
+        dead().error_group("no 'ann' in line 7"),
+    ] {
+        assert_eq!(inbox.count_matching(&filter).await.unwrap(), 1, "{filter:?}");
+    }
 }

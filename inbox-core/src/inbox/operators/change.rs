@@ -3,7 +3,8 @@
 use std::collections::HashSet;
 
 use super::selection::{Selected, Selection};
-use crate::{Inbox, MessageId, Pending, PendingChange, PendingFilter, Result, Revision};
+use crate::input::printable;
+use crate::{Inbox, MessageId, Pending, PendingChange, PendingFilter, PendingState, Result, Revision};
 
 /// The most messages that one transaction changes. Consumers may have to wait for it.
 const LARGEST_BATCH: usize = 1_000;
@@ -39,8 +40,8 @@ impl<S: Pending> Inbox<S> {
         Ok(Selection(selected))
     }
 
-    /// Changes the selected messages, and no others. Returns those that were changed, so applying
-    /// [`Restore`](PendingChange::Restore) to the result undoes a discard.
+    /// Changes the selected messages, and no others. Returns those that were changed, so
+    /// [restoring](Self::restore) the result undoes a discard.
     ///
     /// Skips messages whose state has changed since they were selected, and dead letters that have run again. A retry
     /// also skips those that [may have effects](Selection::may_have_effects).
@@ -58,6 +59,46 @@ impl<S: Pending> Inbox<S> {
         &self,
         change: PendingChange,
         selection: &Selection,
+        progress: impl FnMut(&[MessageId]),
+    ) -> Result<Selection> {
+        self.apply_as(change, change, selection, progress).await
+    }
+
+    /// Undoes a discard: dead letters are dead again, and waiting messages wait again. Returns those that were changed.
+    /// Batches, `progress` and cancelling are as for [`apply`](Self::apply).
+    ///
+    /// The result of a discard knows the earlier states. In another selection, only messages without an error count as
+    /// waiting, unless you [say otherwise](Selection::discarded_from). Messages that may have effects always become dead
+    /// letters.
+    ///
+    /// Stores do not keep the time for which a discarded message waited. So it is **due at once**, even if it was delayed,
+    /// and its attempts start again at 1. To let nothing run, apply [`PendingChange::Restore`] instead.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::change_batch`].
+    pub async fn restore(&self, discarded: &Selection, mut progress: impl FnMut(&[MessageId])) -> Result<Selection> {
+        let (mut waiting, dead) = discarded.split_by_earlier_state();
+        waiting
+            .0
+            .retain(|selected| selected.revision.state == PendingState::Discarded);
+        let mut restored = Vec::new();
+        for (change, part) in [(PendingChange::Restore, dead), (PendingChange::Retry, waiting)] {
+            restored.extend(
+                self.apply_as(PendingChange::Restore, change, &part, &mut progress)
+                    .await?
+                    .0,
+            );
+        }
+        Ok(Selection(restored))
+    }
+
+    /// Applies a change, and logs what the operator has `asked` for.
+    async fn apply_as(
+        &self,
+        asked: PendingChange,
+        change: PendingChange,
+        selection: &Selection,
         mut progress: impl FnMut(&[MessageId]),
     ) -> Result<Selection> {
         let mut changed = Vec::new();
@@ -66,8 +107,8 @@ impl<S: Pending> Inbox<S> {
             let ids = batch.ids();
             if !ids.is_empty() {
                 tracing::info!(
-                    group = %self.group(),
-                    change = change.as_str(),
+                    group = %printable(self.group().as_str()),
+                    change = asked.as_str(),
                     count = ids.len(),
                     message_ids = ?ids.iter().map(MessageId::as_uuid).collect::<Vec<_>>(),
                     "an operator changed messages"

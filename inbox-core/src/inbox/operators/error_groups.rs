@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use super::selection::Selected;
 use crate::error::POISON;
+use crate::input::short;
 use crate::{Inbox, Pending, PendingFilter, PendingMessage, PendingState, Result, Snapshot};
 
 /// The number of patterns to keep in memory, unless the caller asks for more.
@@ -16,6 +17,8 @@ const PATTERNS: usize = 5_000;
 pub struct ErrorCount {
     /// The [pattern](PendingMessage::error_pattern) of their errors.
     pub pattern: String,
+    /// The first line of one of the errors, cut after 300 characters.
+    pub example: String,
     /// The number of dead letters.
     pub count: u64,
     /// When the first of these messages failed for the first time.
@@ -27,7 +30,7 @@ pub struct ErrorCount {
 impl ErrorCount {
     /// Returns whether these messages can never be processed. See [`PendingMessage::is_poison`].
     pub fn is_poison(&self) -> bool {
-        self.pattern.contains(POISON)
+        self.pattern.contains(POISON) || self.example.contains(POISON)
     }
 }
 
@@ -101,6 +104,7 @@ impl Tally {
     fn add(&mut self, pattern: String, pending: &PendingMessage) {
         let group = self.groups.entry(pattern).or_insert_with_key(|pattern| ErrorCount {
             pattern: pattern.clone(),
+            example: short(pending.error_line()),
             count: 0,
             oldest: pending.created_at,
             snapshot: Snapshot::default(),

@@ -1,13 +1,14 @@
 //! [`PendingFilter`]. It is evaluated here and not in the stores, so it means the same for all of them.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::time::SystemTime;
 
-use super::error_text::{may_have_address, without_ids};
-use crate::input::printable;
+use crate::input::{printable, unescaped};
 use crate::{PendingMessage, PendingState, stored_ordering_key};
 
 /// Says which pending messages to list, count, change or export. A message must meet all conditions that are set.
+/// In texts, invisible characters can also be written as their [escapes](crate::input::printable).
 ///
 /// ```
 /// # use inbox_core::{Inbox, MemoryInbox, PendingChange, PendingFilter, PendingState};
@@ -24,7 +25,7 @@ use crate::{PendingMessage, PendingState, stored_ordering_key};
 pub struct PendingFilter {
     /// The message has one of these states. Empty for any state.
     pub states: Vec<PendingState>,
-    /// Its error has exactly this [pattern](PendingMessage::error_pattern), in which the addresses may be spelled out.
+    /// Its error has exactly this [pattern](PendingMessage::error_pattern), or had it in an earlier version.
     pub error_group: Option<String>,
     /// Its error contains this text, or has it as its pattern.
     pub error: Option<String>,
@@ -111,7 +112,11 @@ impl PendingFilter {
 
     /// Checks the conditions that need no payload.
     pub(super) fn matches_summary(&self, pending: &PendingMessage) -> bool {
-        let has_key = |key| pending.ordering_key.as_deref().map(stored_ordering_key) == Some(stored_ordering_key(key));
+        let has_key = |key| {
+            let stored = pending.ordering_key.as_deref().map(stored_ordering_key);
+            readings(key).any(|key| stored == Some(stored_ordering_key(&key)))
+        };
+        let has_subject = |subject| readings(subject).any(|subject| subject == pending.message.subject);
         let is_in_group = |group| patterns(pending).any(|pattern| pattern == printable(group));
         let was_discarded = |period: &Range<SystemTime>| {
             pending.state == PendingState::Discarded && pending.available_at.is_some_and(|at| period.contains(&at))
@@ -120,21 +125,22 @@ impl PendingFilter {
             && self.since.is_none_or(|since| pending.created_at >= since)
             && self.until.is_none_or(|until| pending.created_at < until)
             && self.discarded_at.as_ref().is_none_or(was_discarded)
-            && self
-                .subject
-                .as_ref()
-                .is_none_or(|subject| *subject == pending.message.subject)
+            && self.subject.as_deref().is_none_or(has_subject)
             && self.ordering_key.as_deref().is_none_or(has_key)
             && self.error_group.as_deref().is_none_or(is_in_group)
             && self.error.as_deref().is_none_or(|text| has_error(pending, text))
     }
 
     pub(super) fn matches_text(&self, PendingMessage { message, error, .. }: &PendingMessage) -> bool {
-        let Some(text) = self.text.as_deref().map(str::to_uppercase) else {
+        let Some(text) = self.text.as_deref() else {
             return true;
         };
         // Unlike its lower case, the upper case of a letter does not depend on its neighbours.
-        let is_in = |field: &str| field.to_uppercase().contains(&text);
+        let texts: Vec<String> = readings(text).map(|text| text.to_uppercase()).collect();
+        let is_in = |field: &str| {
+            let field = field.to_uppercase();
+            texts.iter().any(|text| field.contains(text.as_str()))
+        };
         is_in(&message.original_id)
             || is_in(error)
             || is_in(&String::from_utf8_lossy(&message.payload))
@@ -158,13 +164,14 @@ fn has_error(pending: &PendingMessage, text: &str) -> bool {
     printable(&pending.error).contains(&text) || patterns(pending).any(|pattern| pattern.trim() == text)
 }
 
-/// Returns the error's pattern, and that of earlier versions, which kept addresses. Scripts may still contain it.
 fn patterns(pending: &PendingMessage) -> impl Iterator<Item = String> {
-    let line = pending.error_line();
-    let earlier = may_have_address(line).then(|| without_ids(line));
-    std::iter::once(pending.error_pattern())
-        .chain(earlier)
-        .map(|pattern| printable(&pattern))
+    pending.error_patterns().map(|pattern| printable(&pattern))
+}
+
+/// Returns what a text can mean: itself, and if it has escapes, the invisible characters that they stand for.
+fn readings(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
+    let plain = Some(unescaped(text)).filter(|plain| plain != text);
+    std::iter::once(text.into()).chain(plain)
 }
 
 /// Rewrites JSON without the needless escapes that some producers use, such as `\u00fc` and `\/`.

@@ -4,6 +4,7 @@ mod blocked;
 mod change;
 mod effects;
 mod error_groups;
+mod error_pattern;
 mod error_text;
 mod export;
 mod filter;
@@ -107,7 +108,7 @@ impl<S: Pending> Inbox<S> {
     /// Gives up a dead letter or a waiting message. Consumers no longer process it, and redeliveries are duplicates.
     /// Returns `false` if there is no such message.
     ///
-    /// To undo this, [retry](Self::retry_checked) the message. This is possible until a [purge](Self::purge) deletes the
+    /// To undo this, [restore](Self::restore) the message. This is possible until a [purge](Self::purge) deletes the
     /// message, which is when it was discarded longer ago than the purge keeps records.
     ///
     /// # Errors

@@ -1,5 +1,6 @@
 //! Retries a message with a corrected payload.
 
+use crate::input::printable;
 use crate::{Error, ErrorKind, Inbox, Message, Pending, PendingChange, PendingMessage, Result, Revision};
 
 impl PendingMessage {
@@ -58,7 +59,7 @@ impl<S: Pending> Inbox<S> {
         let is_repaired = self.store.repair(&pending).await?;
         if is_repaired {
             tracing::info!(
-                group = %self.group(),
+                group = %printable(self.group().as_str()),
                 change = "repair",
                 count = 1,
                 message_ids = ?[id.as_uuid()],

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::{Error, ErrorKind, MessageId, PendingChange, PendingMessage, Result, Revision, to_ticks};
+use crate::{Error, ErrorKind, MessageId, PendingChange, PendingMessage, PendingState, Result, Revision, to_ticks};
 
 /// A fixed list of distinct pending messages of one group, as they were when they were selected. It needs about 60 bytes
 /// per message.
@@ -22,6 +22,8 @@ pub(super) struct Selected {
     pub(super) created_at: i64,
     pub(super) may_have_effects: bool,
     pub(super) has_ordering_key: bool,
+    /// Whether it waits, or did before it was discarded.
+    pub(super) was_waiting: bool,
 }
 
 impl Selected {
@@ -31,7 +33,16 @@ impl Selected {
             created_at: to_ticks(pending.created_at, Duration::from_micros(1)),
             may_have_effects: pending.may_have_effects(),
             has_ordering_key: pending.ordering_key.is_some(),
+            was_waiting: match pending.state {
+                // Stores do not keep the earlier state, but a dead letter has an error.
+                PendingState::Discarded => pending.error.is_empty(),
+                state => state == PendingState::Waiting,
+            },
         }
+    }
+
+    pub(super) const fn waits_again(&self) -> bool {
+        self.was_waiting && !self.may_have_effects
     }
 
     pub(super) fn allows(&self, change: PendingChange) -> bool {
@@ -80,6 +91,28 @@ impl Selection {
     pub fn effects_checked(mut self) -> Self {
         for selected in &mut self.0 {
             selected.may_have_effects = false;
+        }
+        self
+    }
+
+    /// Counts the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again. The others become dead letters.
+    pub fn count_waiting(&self) -> usize {
+        self.0.iter().filter(|selected| selected.waits_again()).count()
+    }
+
+    /// Returns the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again, and those that it makes dead
+    /// letters.
+    pub fn split_by_earlier_state(&self) -> (Self, Self) {
+        let (waiting, dead) = self.0.iter().copied().partition(Selected::waits_again);
+        (Self(waiting), Self(dead))
+    }
+
+    /// Tells [`Inbox::restore`](crate::Inbox::restore) the state that the messages had before they were discarded. Any
+    /// other than [`Waiting`](PendingState::Waiting) means dead.
+    #[must_use]
+    pub fn discarded_from(mut self, state: PendingState) -> Self {
+        for selected in &mut self.0 {
+            selected.was_waiting = state == PendingState::Waiting;
         }
         self
     }

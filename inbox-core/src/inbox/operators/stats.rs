@@ -1,6 +1,14 @@
 //! Statistics of all groups.
 
-use crate::{ConsumerGroup, Inbox, Pending, PendingCounts, RecordCounts, Result, Upkeep};
+use std::time::{Duration, SystemTime};
+
+use crate::{
+    ConsumerGroup, Inbox, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, RecordCounts,
+    Result, Upkeep,
+};
+
+/// The number of messages to read at once.
+const PAGE: u32 = 1_000;
 
 /// The numbers of records and pending messages of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,6 +20,11 @@ pub struct GroupStats {
     pub records: RecordCounts,
     /// The pending messages.
     pub pending: PendingCounts,
+    /// The messages that were processed in each of the last minutes, newest first. Unlike
+    /// [`RecordCounts::per_minute`], this leaves out pending messages. Only [`Inbox::group_stats`] fills it.
+    pub done_per_minute: Vec<u64>,
+    /// The messages that became pending in these minutes, have failed, and are still not processed.
+    pub failed_per_minute: Vec<u64>,
 }
 
 impl GroupStats {
@@ -33,12 +46,70 @@ impl<S: Upkeep + Pending> Inbox<S> {
     pub async fn stats(&self) -> Result<Vec<GroupStats>> {
         let mut stats = Vec::new();
         for group in self.store.groups().await? {
-            stats.push(GroupStats {
-                records: self.store.count_records(&group).await?,
-                pending: self.store.count_pending(&group).await?,
-                group,
-            });
+            stats.push(self.for_group(group)?.group_stats(0).await?);
         }
         Ok(stats)
+    }
+
+    /// Counts the records and pending messages of the inbox's group, and what was done or has failed in each of the last
+    /// `minutes`, at most 60.
+    ///
+    /// This reads the messages that became pending in these minutes. It assumes that this machine's clock agrees with the
+    /// store's.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::count_records`], [`Pending::count_pending`] and [`Pending::list_pending`].
+    pub async fn group_stats(&self, minutes: u8) -> Result<GroupStats> {
+        let now = SystemTime::now();
+        let mut stats = GroupStats {
+            group: self.group().clone(),
+            records: self.store.count_records(self.group()).await?,
+            pending: self.count_pending().await?,
+            done_per_minute: Vec::new(),
+            failed_per_minute: Vec::new(),
+        };
+        let (mut unfinished, mut failed) = (RecordCounts::default(), RecordCounts::default());
+        if minutes > 0 && stats.done() < stats.records.total {
+            let start = now - Duration::from_secs(60 * u64::from(minutes.min(60)));
+            self.each_pending_since(start, |pending| {
+                unfinished.add(pending.created_at, now);
+                if pending.state == PendingState::Dead || !pending.error.is_empty() {
+                    failed.add(pending.created_at, now);
+                }
+            })
+            .await?;
+        }
+        // The store has counted a moment later, so it may have put a record into the minute before.
+        let mut surplus = 0;
+        for minute in 0..usize::from(minutes.min(60)) {
+            let (records, unfinished) = (
+                stats.records.per_minute[minute],
+                unfinished.per_minute[minute] + surplus,
+            );
+            surplus = unfinished.saturating_sub(records);
+            let done = records.saturating_sub(unfinished).min(stats.done());
+            stats.done_per_minute.push(done);
+            stats.failed_per_minute.push(failed.per_minute[minute]);
+        }
+        Ok(stats)
+    }
+
+    /// Visits the pending messages that have a record, and were created after `start`.
+    async fn each_pending_since(&self, start: SystemTime, mut visit: impl FnMut(&PendingMessage)) -> Result<()> {
+        let any = Message::new(MessageId::new("any")?, []);
+        let mut after = PendingMessage::new(self.group().clone(), any, PendingState::Dead);
+        after.created_at = start;
+        loop {
+            let mut page = self.list_pending(None::<PendingState>, Some(&after), PAGE).await?;
+            for pending in page.iter().filter(|pending| pending.state != PendingState::Leased) {
+                visit(pending);
+            }
+            let is_full = page.len() == PAGE as usize;
+            match page.pop() {
+                Some(last) if is_full => after = last,
+                _ => return Ok(()),
+            }
+        }
     }
 }
