@@ -10,7 +10,9 @@ use inbox_core::{
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::patience::{finished, in_time, patiently};
+use crate::options::Options;
+use crate::patience::{finished, patiently, within};
+use crate::problem::Problem;
 use crate::recent::{Jobs, Selections};
 
 /// Viewers share counts for this long, or for longer if counting takes long.
@@ -21,7 +23,9 @@ const ERRORS: usize = 1_000;
 
 /// The state that all requests share.
 pub(crate) struct App<S> {
-    pub(crate) inbox: Inbox<S>,
+    /// Pages get their inbox from [`inbox_of`](Self::inbox_of), which knows the groups that they may use.
+    inbox: Inbox<S>,
+    pub(crate) options: Options,
     counted: Mutex<Option<Counted>>,
     pub(crate) selections: Selections,
     pub(crate) jobs: Jobs,
@@ -45,14 +49,34 @@ pub(crate) enum Found {
     Pending(Box<PendingMessage>),
 }
 
+impl<S> App<S> {
+    /// Waits for the answer to a simple question.
+    pub(crate) async fn in_time<T>(&self, answer: impl Future<Output = Result<T>>) -> Result<T> {
+        within(self.options.timeout, answer).await
+    }
+
+    fn shows(&self, group: &ConsumerGroup) -> bool {
+        self.options.group.as_ref().is_none_or(|only| only == group)
+    }
+}
+
 impl<S: Upkeep + Pending> App<S> {
-    pub(crate) fn new(inbox: Inbox<S>) -> Self {
+    pub(crate) fn new(inbox: Inbox<S>, options: Options) -> Self {
         Self {
             inbox,
+            options,
             counted: Mutex::new(None),
             selections: Selections::default(),
             jobs: Jobs::default(),
         }
+    }
+
+    pub(crate) fn inbox_of(&self, name: &str) -> Result<Inbox<S>, Problem> {
+        let inbox = self.inbox.for_group(name)?;
+        if !self.shows(inbox.group()) {
+            return Err(Problem::other_group(name));
+        }
+        Ok(inbox)
     }
 
     /// Returns the numbers of all groups. Counting can take a second on huge tables, so all viewers share the result.
@@ -65,7 +89,7 @@ impl<S: Upkeep + Pending> App<S> {
                 return counted.groups.clone();
             }
             let start = Instant::now();
-            let groups = patiently(count(&app.inbox)).await;
+            let groups = patiently(app.count()).await;
             // Show soon that the store works again.
             let fresh = groups.as_ref().map_or(FRESH, |_| FRESH.max(5 * start.elapsed()));
             *counted = Some(Counted {
@@ -79,7 +103,9 @@ impl<S: Upkeep + Pending> App<S> {
 
     /// Returns the names of all groups. Unlike [`groups`](Self::groups), this does not count anything.
     pub(crate) async fn names(&self) -> Result<Vec<ConsumerGroup>> {
-        in_time(self.inbox.store().groups()).await
+        let mut groups = self.in_time(self.inbox.store().groups()).await?;
+        groups.retain(|group| self.shows(group));
+        Ok(groups)
     }
 
     /// Counts the pending messages of the inbox's group again, so that viewers see a change immediately.
@@ -88,25 +114,25 @@ impl<S: Upkeep + Pending> App<S> {
         let groups = counted.as_mut().and_then(|counted| counted.groups.as_mut().ok());
         let group = groups.and_then(|groups| groups.iter_mut().find(|group| group.stats.group == *inbox.group()));
         if let Some(group) = group {
-            group.stats.pending = in_time(inbox.count_pending()).await?;
+            group.stats.pending = self.in_time(inbox.count_pending()).await?;
             group.errors = errors(inbox, &dead_letters()).await?;
         }
         Ok(())
     }
-}
 
-async fn count<S: Upkeep + Pending>(inbox: &Inbox<S>) -> Result<Vec<Group>> {
-    // Counting can take long, so find out first whether the store answers.
-    in_time(inbox.store().groups()).await?;
-    let mut groups = Vec::new();
-    for stats in inbox.stats().await? {
-        let errors = match stats.pending.dead {
-            0 => ErrorGroups::default(),
-            _ => errors(&inbox.for_group(stats.group.clone())?, &dead_letters()).await?,
-        };
-        groups.push(Group { stats, errors });
+    async fn count(&self) -> Result<Vec<Group>> {
+        let mut groups = Vec::new();
+        for name in self.names().await? {
+            let inbox = self.inbox.for_group(name)?;
+            let stats = inbox.group_stats(60).await?;
+            let errors = match stats.pending.dead {
+                0 => ErrorGroups::default(),
+                _ => errors(&inbox, &dead_letters()).await?,
+            };
+            groups.push(Group { stats, errors });
+        }
+        Ok(groups)
     }
-    Ok(groups)
 }
 
 /// Groups the messages that match by error.
@@ -119,11 +145,11 @@ fn dead_letters() -> PendingFilter {
 }
 
 /// Looks up a typed id in the inbox's group: first the exact text, and then its other [readings](input::ids).
-pub(crate) async fn find<S: Upkeep + Pending>(inbox: &Inbox<S>, text: &str) -> Result<Option<Found>> {
+pub(crate) async fn find<S: Upkeep + Pending>(app: &App<S>, inbox: &Inbox<S>, text: &str) -> Result<Option<Found>> {
     for id in input::ids(text)? {
         // In this order, a message that is being taken over from the broker does not look processed.
-        let record = in_time(inbox.find(id)).await?;
-        if let Some(pending) = in_time(inbox.find_pending(id)).await? {
+        let record = app.in_time(inbox.find(id)).await?;
+        if let Some(pending) = app.in_time(inbox.find_pending(id)).await? {
             return Ok(Some(Found::Pending(Box::new(pending))));
         }
         if let Some(record) = record {

@@ -6,6 +6,7 @@ use maud::{Markup, html};
 use crate::change::buttons_of;
 use crate::html::{count, short};
 use crate::names::link_to;
+use crate::options::Mode;
 use crate::patience::patiently;
 
 /// The number of keys to show.
@@ -31,7 +32,12 @@ pub(crate) fn summary(key: &BlockedKey) -> Markup {
 }
 
 /// Shows the keys with the most waiting messages, or only one key.
-pub(crate) async fn section<S: Pending>(inbox: &Inbox<S>, only: Option<&str>, back: &str) -> Result<Markup> {
+pub(crate) async fn section<S: Pending>(
+    inbox: &Inbox<S>,
+    only: Option<&str>,
+    back: &str,
+    mode: Mode,
+) -> Result<Markup> {
     let keys = patiently(inbox.blocked(only, (KEYS + 1).into())).await?;
     Ok(html! {
         @if !keys.is_empty() {
@@ -44,7 +50,7 @@ pub(crate) async fn section<S: Pending>(inbox: &Inbox<S>, only: Option<&str>, ba
                                 (summary(key))
                                 @if let Some(error) = key.first.error.lines().next() { p.error { (short(error)) } }
                             }
-                            (buttons_of(&key.first, back))
+                            @if mode == Mode::ReadWrite { (buttons_of(&key.first, back)) }
                         }
                     }
                 }

@@ -2,38 +2,60 @@
 
 use std::fmt::Write as _;
 
-use inbox_core::RecordCounts;
+use inbox_core::GroupStats;
 use maud::{Markup, html};
 
 use crate::html::{count, number};
 
 const HEIGHT: f64 = 20.0;
 
-/// Draws one bar per minute, the newest on the right.
-pub(crate) fn chart(records: &RecordCounts) -> Markup {
-    let most = records.per_minute.iter().copied().max().unwrap_or(0).max(1);
-    let mut bars = String::new();
-    for (minute, &amount) in (0..60).rev().zip(&records.per_minute) {
-        if amount > 0 {
-            #[expect(clippy::cast_precision_loss, reason = "a chart has few pixels")]
-            let height = (amount as f64 / most as f64 * HEIGHT).max(1.0);
-            let _ = write!(bars, "M{minute} {HEIGHT}v-{height:.1}h.8v{height:.1}z");
-        }
-    }
-    let total = records.per_minute.iter().sum();
+/// Draws one bar per minute, the newest on the right. Messages that failed are on top of those that are done.
+pub(crate) fn chart(stats: &GroupStats) -> Markup {
+    let (done, failed) = (&stats.done_per_minute, &stats.failed_per_minute);
+    let both: Vec<u64> = done.iter().zip(failed).map(|(done, failed)| done + failed).collect();
+    let most = both.iter().copied().max().unwrap_or(0).max(1);
     html! {
         svg.chart viewBox="0 0 60 20" preserveAspectRatio="none" role="img" {
-            title { (count(total, "new message")) " in the last hour, at most " (number(most)) " in a minute" }
-            path d=(bars) {}
+            title {
+                "In the last hour: " (count(done.iter().sum(), "message")) " done, " (number(failed.iter().sum()))
+                " failed, at most " (number(most)) " in a minute"
+            }
+            path d=(bars(done, &both, most, Part::Lower)) {}
+            path.failed d=(bars(failed, &both, most, Part::Upper)) {}
         }
     }
 }
 
-/// Returns the number of new messages per minute, on average over the last five minutes.
-pub(crate) fn rate(records: &RecordCounts) -> String {
-    match records.per_minute[..5].iter().sum() {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Lower,
+    Upper,
+}
+
+/// Draws a part of each bar. `totals` are the amounts of the whole bars.
+fn bars(amounts: &[u64], totals: &[u64], most: u64, part: Part) -> String {
+    #[expect(clippy::cast_precision_loss, reason = "a chart has few pixels")]
+    let height = |amount: u64| (amount as f64 / most as f64 * HEIGHT).max(1.0);
+    let mut bars = String::new();
+    for ((minute, &amount), &total) in (0..60).rev().zip(amounts).zip(totals) {
+        if amount > 0 {
+            let top = HEIGHT - height(if part == Part::Upper { total } else { amount });
+            let _ = write!(bars, "M{minute} {top:.1}h.8v{:.1}h-.8z", height(amount));
+        }
+    }
+    bars
+}
+
+/// Returns the number of messages per minute, on average over the last five minutes.
+pub(crate) fn rate(per_minute: &[u64]) -> String {
+    match per_minute.iter().take(5).sum() {
         0 => "0".into(),
         1..5 => "<1".into(),
         sum => number(sum / 5),
     }
+}
+
+/// Returns the rate of failures, unless there are none.
+pub(crate) fn failure_rate(stats: &GroupStats) -> Option<String> {
+    Some(rate(&stats.failed_per_minute)).filter(|rate| rate != "0")
 }

@@ -41,7 +41,7 @@ pub(crate) async fn export<S: Upkeep + Pending>(
     Query(which): Query<Which>,
     Query(filter): Query<Filter>,
 ) -> Result<Response, Problem> {
-    let scan = app.inbox.for_group(&which.group)?.export(&filter.parse()?);
+    let scan = app.inbox_of(&which.group)?.export(&filter.parse()?);
     // Until the first line, a page can still explain a failure.
     let body = match next_line(scan).await? {
         Some((first, scan)) => Body::from_stream(stream::iter([Ok(first)]).chain(stream::try_unfold(scan, next_line))),

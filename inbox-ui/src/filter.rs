@@ -6,7 +6,10 @@ use inbox_core::{Error, ErrorKind, PendingFilter, PendingState, Result, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::html::{hidden, link};
+use crate::html::{hidden, link, short};
+
+/// A longer condition is refused, and not kept for a correction.
+const LONGEST: usize = 2 * input::MAX_TEXT;
 
 /// The conditions as they were typed. Empty texts select everything.
 #[derive(Clone, Default, Deserialize)]
@@ -52,7 +55,28 @@ impl Filter {
         }
     }
 
+    /// Cuts the conditions that are much too long, because a page repeats them in each of its links.
+    pub(crate) fn shortened(mut self) -> Self {
+        let typed = [
+            &mut self.text,
+            &mut self.subject,
+            &mut self.key,
+            &mut self.since,
+            &mut self.until,
+        ];
+        for value in typed.into_iter().chain(&mut self.error) {
+            if value.len() > LONGEST {
+                *value = short(value);
+            }
+        }
+        self
+    }
+
     pub(crate) fn parse(&self) -> Result<PendingFilter> {
+        if self.fields().iter().any(|(_, value)| value.len() > LONGEST) {
+            let problem = format!("a condition is too long; the limit is {} bytes", input::MAX_TEXT);
+            return Err(Error::new(ErrorKind::InvalidInput, problem));
+        }
         let text = |text: &str| (!text.trim().is_empty()).then(|| input::search_text(text)).transpose();
         let time = |text: &str| {
             (!text.trim().is_empty())
@@ -128,9 +152,9 @@ impl Filter {
     /// Shows the conditions as entries of a description list.
     pub(crate) fn description(&self) -> Markup {
         html! {
-            @if !self.state.is_empty() { dt { "State" } dd { (self.state) } }
-            @if let Some(error) = &self.error { dt { "Error" } dd { (error) } }
-            @for field in self.typed() { @if !field.value.is_empty() { dt { (field.label) } dd { (field.value) } } }
+            @if !self.state.is_empty() { dt { "State" } dd { (short(&self.state)) } }
+            @if let Some(error) = &self.error { dt { "Error" } dd { (short(error)) } }
+            @for field in self.typed() { @if !field.value.is_empty() { dt { (field.label) } dd { (short(field.value)) } } }
         }
     }
 }

@@ -7,7 +7,7 @@ use inbox_core::{Pending, RecordCounts, Upkeep};
 use maud::{Markup, html};
 
 use crate::app::{App, Group};
-use crate::chart::{chart, rate};
+use crate::chart::{chart, failure_rate, rate};
 use crate::html::{Page, count, link, number, relative};
 use crate::problem::Problem;
 
@@ -78,8 +78,11 @@ fn row(group: &Group) -> Markup {
             td.number { (amount(pending.waiting)) }
             td.number.wide { (amount(pending.running)) }
             td.number.wide { (done(group.stats.done(), records)) }
-            td.wide { (chart(records)) }
-            td.number.wide { (rate(records)) }
+            td.wide { (chart(&group.stats)) }
+            td.number.wide {
+                (rate(&group.stats.done_per_minute)) " done"
+                @if let Some(rate) = failure_rate(&group.stats) { div.bad { (rate) " failed" } }
+            }
         }
     }
 }

@@ -3,9 +3,13 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::{Html, IntoResponse, Response};
+use inbox_core::input::MAX_TEXT;
+pub(crate) use inbox_core::input::short;
 use inbox_core::to_ticks;
 use maud::{DOCTYPE, Markup, html};
+
+use crate::reveal::reveal;
 
 /// A page.
 pub(crate) struct Page {
@@ -36,6 +40,8 @@ impl Page {
 
 impl IntoResponse for Page {
     fn into_response(self) -> Response {
+        // A part of an id would find another message.
+        let search = if self.search.len() > MAX_TEXT { "" } else { &self.search };
         let page = html! {
             (DOCTYPE)
             html lang="en" {
@@ -43,7 +49,7 @@ impl IntoResponse for Page {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     meta name="color-scheme" content="light dark";
-                    title { (self.title) " · Inbox" }
+                    title { (short(&self.title)) " · Inbox" }
                     link rel="icon" href="icon.svg";
                     link rel="stylesheet" href="style.css";
                     script src="script.js" defer {}
@@ -52,7 +58,7 @@ impl IntoResponse for Page {
                     header {
                         a.home href="groups" { "Inbox" }
                         form role="search" action="search" {
-                            input type="search" name="id" value=(self.search) required aria-label="Message id" placeholder="Find a message id"
+                            input type="search" name="id" value=(search) required aria-label="Message id" placeholder="Find a message id"
                                 autocapitalize="none" autocomplete="off" autocorrect="off" spellcheck="false";
                             button { "Find" }
                         }
@@ -63,7 +69,7 @@ impl IntoResponse for Page {
                 }
             }
         };
-        (self.status, page).into_response()
+        (self.status, Html(reveal(&page.into_string()))).into_response()
     }
 }
 
@@ -78,15 +84,6 @@ pub(crate) fn link(path: &str, query: &[(&str, &str)]) -> String {
 /// Returns the hidden fields of a form.
 pub(crate) fn hidden(fields: &[(&str, &str)]) -> Markup {
     html! { @for (name, value) in fields { input type="hidden" name=(name) value=(value); } }
-}
-
-/// Cuts text that would be too long for a list.
-pub(crate) fn short(text: &str) -> String {
-    const LONGEST: usize = 300;
-    match text.char_indices().nth(LONGEST) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.into(),
-    }
 }
 
 /// Returns a number with a comma between thousands.

@@ -12,8 +12,9 @@ use serde::Deserialize;
 use crate::app::{App, Found, find};
 use crate::blocked;
 use crate::change::{Notice, buttons_of};
-use crate::html::{Page, absolute, count, link, relative};
+use crate::html::{Page, absolute, count, link, relative, short};
 use crate::names::{name_of, page_of};
+use crate::options::Mode;
 use crate::payload::{PayloadText, bytes_as_text, cut};
 use crate::problem::Problem;
 
@@ -29,7 +30,7 @@ pub(crate) struct Which {
 impl Which {
     /// Returns the message with its payload.
     pub(crate) async fn pending<S: Upkeep + Pending>(&self, app: &App<S>) -> Result<PendingMessage, Problem> {
-        match find(&app.inbox.for_group(&self.group)?, &self.id).await? {
+        match find(app, &app.inbox_of(&self.group)?, &self.id).await? {
             Some(Found::Pending(message)) => Ok(*message),
             _ => Err(Problem {
                 status: StatusCode::NOT_FOUND,
@@ -47,19 +48,22 @@ pub(crate) async fn message<S: Upkeep + Pending>(
     Query(which): Query<Which>,
     Query(notice): Query<Notice>,
 ) -> Result<Page, Problem> {
-    let inbox = app.inbox.for_group(&which.group)?;
-    let found = find(&inbox, &which.id).await?;
+    let inbox = app.inbox_of(&which.group)?;
+    let found = find(&app, &inbox, &which.id).await?;
     let here = link("message", &[("group", &which.group), ("id", &which.id)]);
     let (title, details) = match &found {
         Some(Found::Pending(message)) => {
             let blocked = blocked::key_of(&inbox, message).await?;
-            (name_of(message), pending(message, blocked.as_ref(), &here))
+            (
+                name_of(message),
+                pending(message, blocked.as_ref(), &here, app.options.mode),
+            )
         }
-        Some(Found::Processed(record)) => (which.id.clone(), processed(record)),
+        Some(Found::Processed(record)) => (short(&which.id), processed(record)),
         None => {
             let reasons = reasons(MessageId::new(&which.id)?);
             (
-                which.id.clone(),
+                short(&which.id),
                 html! { p { "The group has no record of this message." } (reasons) },
             )
         }
@@ -107,7 +111,7 @@ fn processed(record: &Record) -> Markup {
     }
 }
 
-fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str) -> Markup {
+fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, mode: Mode) -> Markup {
     let message = &pending.message;
     let original = pending.original_payload();
     let is_shown = |name| original.is_none() || name != PendingMessage::ORIGINAL_PAYLOAD_HEADER;
@@ -116,10 +120,12 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str) -
         div.state.bad[pending.state == PendingState::Dead] {
             (state(pending))
             @if let Some(blocked) = blocked { (blocked::summary(blocked)) }
-            div.buttons {
-                (buttons_of(pending, here))
-                @if PendingChange::Retry.applies_to(pending) && !pending.may_have_effects() {
-                    a.button href=(page_of(pending, "repair")) { "Correct the payload…" }
+            @if mode == Mode::ReadWrite {
+                div.buttons {
+                    (buttons_of(pending, here))
+                    @if PendingChange::Retry.applies_to(pending) && !pending.may_have_effects() {
+                        a.button href=(page_of(pending, "repair")) { "Correct the payload…" }
+                    }
                 }
             }
         }
@@ -179,7 +185,12 @@ fn state(pending: &PendingMessage) -> Markup {
             h2 { "Discarded" }
             p {
                 "Somebody discarded it " (relative(at)) ", and it was never processed. If the broker delivers it again, it is "
-                "skipped. Restore it to make it a dead letter, or retry it."
+                "skipped. "
+                @if pending.error.is_empty() {
+                    "It has never failed, so a restore lets it wait again, and it is due at once."
+                } @else {
+                    "Restore it to make it a dead letter, or retry it."
+                }
             }
         },
         PendingState::Waiting if at > now => html! {

@@ -1,6 +1,6 @@
 //! How the pages name a message.
 
-use inbox_core::{MessageId, PendingMessage};
+use inbox_core::{MessageId, PendingMessage, input};
 use maud::{Markup, html};
 
 use crate::html::{link, short};
@@ -17,7 +17,7 @@ pub(crate) fn name_of(message: &PendingMessage) -> String {
 pub(crate) fn id_of(message: &PendingMessage) -> String {
     let original = message.message.original_id.as_str();
     // Browsers change line breaks in forms, and servers reject long URLs.
-    let is_safe = original.len() <= 300 && !original.contains(char::is_control);
+    let is_safe = original.len() <= 300 && !original.contains(input::is_invisible);
     if is_safe && MessageId::new(original).is_ok_and(|id| id == message.message.id) {
         original.into()
     } else {

@@ -6,17 +6,12 @@ use inbox_core::{Error, ErrorKind, Result};
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
-/// Waits for the answer to a simple question.
-pub(crate) fn in_time<T>(answer: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
-    within(Duration::from_secs(5), answer)
-}
-
 /// Waits for a call that may read all messages, or wait for locks.
 pub(crate) fn patiently<T>(answer: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
     within(Duration::from_secs(120), answer)
 }
 
-async fn within<T>(limit: Duration, answer: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) async fn within<T>(limit: Duration, answer: impl Future<Output = Result<T>>) -> Result<T> {
     timeout(limit, answer).await.unwrap_or_else(|_| {
         let message = format!("the store did not answer within {limit:?}; check that the database is running");
         Err(Error::new(ErrorKind::Unavailable, message))

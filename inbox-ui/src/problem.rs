@@ -1,12 +1,14 @@
 //! [`Problem`], a page that says what went wrong and what to do.
 
+use axum::body::to_bytes;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use inbox_core::{Error, ErrorKind};
 use maud::html;
 
-use crate::html::Page;
+use crate::html::{Page, short};
 
 /// A page that says what went wrong and what to do.
 pub(crate) struct Problem {
@@ -28,6 +30,55 @@ impl Problem {
         problem.live = false;
         problem
     }
+
+    pub(crate) fn read_only() -> Self {
+        Self {
+            status: StatusCode::FORBIDDEN,
+            title: "This page is read-only".into(),
+            details: String::new(),
+            advice: "Nothing was changed. Ask somebody who may change messages.",
+            live: false,
+        }
+    }
+
+    /// Describes a request for a group that the page's options leave out.
+    pub(crate) fn other_group(name: &str) -> Self {
+        Self {
+            status: StatusCode::NOT_FOUND,
+            title: "This page does not show this group".into(),
+            details: name.into(),
+            advice: "It is limited to another group, so nothing was read or changed.",
+            live: false,
+        }
+    }
+}
+
+/// Turns the bare text with which axum refuses a form or an address into a page.
+pub(crate) async fn explain_rejection(response: Response) -> Response {
+    let (status, format) = (response.status(), response.headers().get(CONTENT_TYPE));
+    if !status.is_client_error() || !format.is_some_and(|format| format.as_bytes().starts_with(b"text/plain")) {
+        return response;
+    }
+    let text = to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
+    let (title, advice, details) = if status == StatusCode::PAYLOAD_TOO_LARGE {
+        let advice = "Nothing was changed. A corrected payload can have 4 MiB, and one form can name 1,000 messages.";
+        ("The form is too large", advice, String::new())
+    } else {
+        let advice = "Nothing was changed. Go back, load the page again, and use its links and buttons.";
+        (
+            "This is not a valid form or address",
+            advice,
+            String::from_utf8_lossy(&text).into(),
+        )
+    };
+    let problem = Problem {
+        status,
+        title: title.into(),
+        details,
+        advice,
+        live: false,
+    };
+    problem.into_response()
 }
 
 /// Answers requests for pages that do not exist.
@@ -50,7 +101,8 @@ impl From<Error> for Problem {
             ),
             ErrorKind::Schema => (
                 "The inbox's tables are missing or outdated",
-                "Run `inbox setup`, or start a consumer that creates them. Also check that this page uses the database of the consumers.",
+                "Check that this page uses the database of the consumers. If so, start a consumer that creates them, or run \
+                 `inbox setup` with --store and --table set to this database.",
             ),
             ErrorKind::Denied => (
                 "The database user lacks a privilege",
@@ -90,10 +142,16 @@ impl From<Error> for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
+        // These details repeat the request, which can have any length.
+        let details = if self.status.is_client_error() {
+            short(&self.details)
+        } else {
+            self.details
+        };
         let content = html! {
             h1.bad { (self.title) }
             p { (self.advice) }
-            pre { (self.details) }
+            @if !details.is_empty() { pre { (details) } }
             p { a href="groups" { "All groups" } }
         };
         let mut page = Page::new(self.title, content);

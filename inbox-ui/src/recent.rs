@@ -2,11 +2,11 @@
 //! another one can answer the next request.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use inbox_core::{ConsumerGroup, Error, Selection};
 use tokio::sync::watch;
+use uuid::Uuid;
 
 const MAX_ENTRIES: usize = 100;
 
@@ -53,8 +53,7 @@ impl<T: Clone> Recent<T> {
             let Some(oldest) = entries.pop_front() else { break };
             total -= oldest.messages;
         }
-        // Each hasher has other random keys.
-        let (group, number) = (group.clone(), RandomState::new().hash_one(()));
+        let (group, number) = (group.clone(), Uuid::new_v4().as_u64_pair().1);
         entries.push_back(Entry {
             group,
             number,

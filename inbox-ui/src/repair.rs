@@ -2,21 +2,22 @@
 
 use std::sync::Arc;
 
-use axum::Form;
-use axum::extract::{Query, State};
+use axum::extract::{Query, RawForm, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use inbox_core::{Error, ErrorKind, Fingerprint, Inbox, Pending, PendingMessage, Result, Revision, Upkeep, input};
 use maud::html;
+use percent_encoding::percent_decode;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::app::App;
 use crate::html::{Page, hidden, short};
 use crate::message::Which;
 use crate::names::{link_to, page_of};
-use crate::patience::{in_time, patiently};
+use crate::patience::patiently;
 use crate::problem::Problem;
 
 /// The largest form. Browsers send up to six bytes for one: `%0D%0A` for a line break.
@@ -40,15 +41,35 @@ fn revision(message: &PendingMessage) -> String {
     )
 }
 
+/// Returns a text that shows all of a payload, and means the same when a browser sends it back.
+fn editable(payload: &str) -> Option<String> {
+    let shown = input::printable_lines(payload);
+    // In JSON, an escape means the same as its character. But browsers change a carriage return.
+    let is_json = || serde_json::from_str::<IgnoredAny>(payload).is_ok();
+    (shown == payload || !payload.contains('\r') && is_json()).then_some(shown)
+}
+
 impl Correction {
+    fn read(form: &[u8]) -> Result<Self, Problem> {
+        let refused = |status, details| Problem {
+            status,
+            title: "Nothing was changed".into(),
+            details,
+            advice: "Go back, load the form again, and use its button.",
+            live: false,
+        };
+        // The parser would silently replace what is not UTF-8.
+        let bytes: Vec<u8> = percent_decode(form).collect();
+        input::decode("the form", &bytes).map_err(|error| refused(StatusCode::BAD_REQUEST, error.to_string()))?;
+        serde_urlencoded::from_bytes(form).map_err(|error| refused(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))
+    }
+
     fn unchanged(message: &PendingMessage) -> Self {
         let payload = &message.message.payload;
-        // Browsers would change other control characters, such as a carriage return.
-        let is_safe = |text: &&str| !text.contains(|c: char| c.is_control() && !matches!(c, '\n' | '\t'));
-        let text = std::str::from_utf8(payload).ok().filter(is_safe);
+        let text = std::str::from_utf8(payload).ok().and_then(editable);
         Self {
-            payload: text.map_or_else(|| BASE64_STANDARD.encode(payload), Into::into),
             base64: text.is_none(),
+            payload: text.unwrap_or_else(|| BASE64_STANDARD.encode(payload)),
             shown: revision(message),
         }
     }
@@ -109,17 +130,18 @@ pub(crate) async fn form<S: Upkeep + Pending>(
 pub(crate) async fn repair<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
     Query(which): Query<Which>,
-    Form(mut correction): Form<Correction>,
+    RawForm(form): RawForm,
 ) -> Result<Response, Problem> {
+    let mut correction = Correction::read(&form)?;
     let message = which
         .pending(&app)
         .await
         .map_err(|problem| Problem { live: false, ..problem })?;
-    let inbox = app.inbox.for_group(&which.group)?;
+    let inbox = app.inbox_of(&which.group)?;
     let (status, problem) = match correction.apply(&inbox, &message).await {
         Ok(true) => {
             // If this fails, the numbers are only a little late.
-            let _ = in_time(app.recount(&inbox)).await;
+            let _ = app.in_time(app.recount(&inbox)).await;
             return Ok(Redirect::to(&(page_of(&message, "message") + "&did=repair")).into_response());
         }
         Ok(false) => {

@@ -28,7 +28,7 @@ pub(crate) async fn search<S: Upkeep + Pending>(
     let groups = app.names().await?;
     let mut found = Vec::new();
     for group in &groups {
-        if let Some(message) = find(&app.inbox.for_group(group.clone())?, &search.id).await? {
+        if let Some(message) = find(&app, &app.inbox_of(group.as_str())?, &search.id).await? {
             let link = link("message", &[("group", group.as_str()), ("id", &search.id)]);
             found.push((message, group.as_str(), link));
         }
@@ -37,10 +37,10 @@ pub(crate) async fn search<S: Upkeep + Pending>(
         return Ok(Redirect::to(only).into_response());
     }
     let content = html! {
-        h1 { (search.id) }
+        h1 { (short(&search.id)) }
         @if found.is_empty() {
             p { "No group has a record of this message." }
-            @if !groups.is_empty() {
+            @if !groups.is_empty() && input::search_text(&search.id).is_ok() {
                 div.state {
                     p { "If this is not an id, but for example an order number, search the payloads and errors of a group:" }
                     div.buttons {

@@ -10,7 +10,6 @@ use super::target::Target;
 use crate::app::App;
 use crate::html::{Page, count, number};
 use crate::names::link_to;
-use crate::patience::in_time;
 
 /// The number of messages to name.
 const NAMED: usize = 10;
@@ -32,9 +31,10 @@ pub(super) async fn page<S: Pending>(
     }
     let mut named = Vec::new();
     for id in selection.ids().into_iter().take(NAMED) {
-        named.extend(in_time(inbox.find_pending(id)).await?.as_ref().map(link_to));
+        named.extend(app.in_time(inbox.find_pending(id)).await?.as_ref().map(link_to));
     }
     let (amount, risky) = (selection.len(), selection.may_have_effects());
+    let has_waiting = selection.count_waiting() > 0;
     let target = Target {
         shown: Some(selection.snapshot()),
         confirmed: Some(app.selections.add(inbox.group(), amount, Arc::new(selection))),
@@ -64,7 +64,7 @@ pub(super) async fn page<S: Pending>(
                     }
                 }
             }
-            p { (consequence(change)) " Messages that arrive or fail from now on are not changed." }
+            p { (consequence(change, has_waiting)) " Messages that arrive or fail from now on are not changed." }
             div.buttons {
                 button.danger[is_discard].primary[!is_discard] { (action) }
                 a.button href=(target.back()) { "Cancel" }
@@ -78,12 +78,19 @@ pub(super) async fn page<S: Pending>(
     })
 }
 
-const fn consequence(change: PendingChange) -> &'static str {
-    match change {
-        PendingChange::Retry => "Consumers process what you retry as soon as they can.",
-        PendingChange::Discard => {
+const fn consequence(change: PendingChange, has_waiting: bool) -> &'static str {
+    match (change, has_waiting) {
+        (PendingChange::Retry, _) => "Consumers process what you retry as soon as they can.",
+        (PendingChange::Discard, false) => {
             "Consumers skip what you discard, even if the broker delivers it again. You can undo this."
         }
-        PendingChange::Restore => "What you restore becomes a dead letter, and is not retried automatically.",
+        (PendingChange::Discard, true) => {
+            "Consumers skip what you discard, even if the broker delivers it again. You can undo this, but waiting \
+             messages are then due at once, even if they were delayed."
+        }
+        (PendingChange::Restore, false) => "What you restore becomes a dead letter, and is not retried automatically.",
+        (PendingChange::Restore, true) => {
+            "Messages that were waiting wait again, and are due at once. The others become dead letters."
+        }
     }
 }

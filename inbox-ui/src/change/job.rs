@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use inbox_core::{Inbox, Pending, PendingChange, Result, Selection, Upkeep};
+use inbox_core::{Inbox, MessageId, Pending, PendingChange, Result, Selection, Upkeep};
 use tokio::sync::watch;
 use tracing::Instrument;
 
@@ -27,7 +27,7 @@ pub(super) fn start<S: Upkeep + Pending>(
         let stage = match apply(&inbox, change, &selection, &job).await {
             Ok(changed) => Stage::Done(app.selections.add(inbox.group(), changed.len(), Arc::new(changed))),
             Err(error) => {
-                tracing::warn!(group = %inbox.group(), error = format!("{error:#}"), "an operator's change was interrupted");
+                tracing::warn!(group = ?inbox.group().as_str(), error = format!("{error:#}"), "an operator's change was interrupted");
                 Stage::Failed(error)
             }
         };
@@ -48,9 +48,13 @@ async fn apply<S: Pending>(
     job: &watch::Sender<Job>,
 ) -> Result<Selection> {
     let mut batches = job.subscribe();
-    let mut applied = pin!(inbox.apply(change, selection, |ids| {
-        job.send_modify(|job| job.changed += ids.len() as u64);
-    }));
+    let count = |ids: &[MessageId]| job.send_modify(|job| job.changed += ids.len() as u64);
+    let mut applied = pin!(async {
+        match change {
+            PendingChange::Restore => inbox.restore(selection, count).await,
+            change => inbox.apply(change, selection, count).await,
+        }
+    });
     loop {
         tokio::select! {
             changed = patiently(&mut applied) => return changed,

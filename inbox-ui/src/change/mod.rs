@@ -14,7 +14,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
-use inbox_core::{Pending, PendingChange, Result, Upkeep};
+use inbox_core::{Inbox, Pending, PendingChange, Result, Upkeep};
 use maud::html;
 use tokio::time::timeout;
 
@@ -32,7 +32,10 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub(crate) fn routes<S: Upkeep + Pending>() -> Router<Arc<App<S>>> {
     let asks = |change| get(move |State(app), target| ask::<S>(app, change, target));
     let applies = |change| {
-        post(move |State(app), target| async move { apply::<S>(app, change, target).await.map_err(Problem::of_change) })
+        post(move |State(app): State<Arc<App<S>>>, target: Target| async move {
+            let inbox = app.inbox_of(&target.group)?;
+            apply(app, inbox, change, target).await.map_err(Problem::of_change)
+        })
     };
     Router::new()
         .route(
@@ -46,19 +49,23 @@ pub(crate) fn routes<S: Upkeep + Pending>() -> Router<Arc<App<S>>> {
 }
 
 async fn ask<S: Upkeep + Pending>(app: Arc<App<S>>, change: PendingChange, target: Target) -> Result<Page, Problem> {
-    let inbox = app.inbox.for_group(&target.group)?;
-    let selection = target.select(&inbox).await?;
+    let inbox = app.inbox_of(&target.group)?;
+    let selection = target.select(&app, &inbox).await?;
     Ok(confirm::page(&app, &inbox, change, target, selection).await?)
 }
 
-async fn apply<S: Upkeep + Pending>(app: Arc<App<S>>, change: PendingChange, target: Target) -> Result<Response> {
-    let inbox = app.inbox.for_group(&target.group)?;
+async fn apply<S: Upkeep + Pending>(
+    app: Arc<App<S>>,
+    inbox: Inbox<S>,
+    change: PendingChange,
+    target: Target,
+) -> Result<Response> {
     let confirmed = target
         .confirmed
         .and_then(|number| app.selections.get(inbox.group(), number));
     let mut selection = match confirmed {
         Some(selection) => Arc::unwrap_or_clone(selection),
-        None => target.select(&inbox).await?,
+        None => target.select(&app, &inbox).await?,
     };
     let is_different = target.shown.is_some_and(|shown| shown != selection.snapshot());
     // Scripts send no state. They cannot answer a question, so their retry just leaves such messages out.

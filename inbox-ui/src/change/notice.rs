@@ -1,6 +1,6 @@
 //! [`Notice`] says what the last button did.
 
-use inbox_core::{Inbox, Pending, PendingChange, PendingState, Result, Selection};
+use inbox_core::{Inbox, Pending, PendingChange, PendingState, Result, Selection, Snapshot};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -34,7 +34,7 @@ pub(super) fn link_for(target: &Target, change: PendingChange, job: &Job, number
     }
     if change == PendingChange::Retry {
         fields.push(("retry", number.to_string()));
-    } else if !is_done || target.shown.is_some() {
+    } else if !is_done || target.shown.is_some() || target.discarded_from.is_some() {
         fields.push(("job", number.to_string()));
     }
     form_urlencoded::Serializer::for_suffix(back, 0)
@@ -83,18 +83,22 @@ impl Notice {
                     Some(changed) => Some(patiently(inbox.retry_outcome(&changed.ids())).await?),
                     None => None,
                 };
+                let restored = changed.as_ref().filter(|_| change == PendingChange::Restore);
+                let waiting = restored.map_or(0, |restored| restored.count_waiting() as u64);
                 let undo = changed
                     .filter(|_| change == PendingChange::Discard)
                     .map(|changed| Target {
                         all: true,
                         messages: ids_for_form(&changed),
-                        shown: Some(changed.snapshot()),
+                        shown: snapshot_for_form(&changed),
                         confirmed: Some(*entry),
+                        discarded_from: earlier_state(&changed),
                         ..in_state(group, PendingState::Discarded, here)
                     });
                 html! {
                     p {
                         (result(change, job.changed)) @if let Some(outcome) = &outcome { ": " (outcome) } "."
+                        @if waiting > 0 { " " (count(waiting, "message")) " now waiting, and due at once." }
                         @if outcome.is_some_and(|outcome| outcome.waiting == job.changed) {
                             " If this does not change, check that a consumer of the group is running."
                         }
@@ -121,6 +125,19 @@ impl Notice {
     }
 }
 
+/// Returns the state that all these messages had, for another process. The store does not keep it.
+fn earlier_state(discarded: &Selection) -> Option<PendingState> {
+    match discarded.count_waiting() {
+        0 => Some(PendingState::Dead),
+        waiting => (waiting == discarded.len()).then_some(PendingState::Waiting),
+    }
+}
+
+/// The snapshot of waiting messages changes when they are discarded. So only their ids can name them for another process.
+fn snapshot_for_form(discarded: &Selection) -> Option<Snapshot> {
+    (discarded.count_waiting() == 0 || discarded.len() > MAX_IDS).then(|| discarded.snapshot())
+}
+
 /// Returns the ids, so that another process finds the same messages. If they do not fit, that process has to ask.
 fn ids_for_form(selection: &Selection) -> Vec<String> {
     if selection.len() > MAX_IDS {
@@ -131,9 +148,8 @@ fn ids_for_form(selection: &Selection) -> Vec<String> {
 
 fn result(change: PendingChange, changed: u64) -> String {
     let messages = count(changed, "message");
-    match (changed, change) {
-        (0, _) => "Nothing changed: the messages are no longer as they were shown".into(),
-        (_, PendingChange::Restore) => format!("Restored {messages} to the dead letters"),
+    match changed {
+        0 => "Nothing changed: the messages are no longer as they were shown".into(),
         _ => format!("{} {messages}", past(change)),
     }
 }

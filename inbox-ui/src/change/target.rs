@@ -7,9 +7,10 @@ use axum::response::{IntoResponse, Response};
 use inbox_core::{Inbox, MessageId, Pending, PendingState, Result, Selection, Snapshot};
 use maud::{Markup, html};
 
+use crate::app::App;
 use crate::filter::Filter;
 use crate::html::{hidden, link};
-use crate::patience::{in_time, patiently};
+use crate::patience::patiently;
 use crate::problem::Problem;
 
 /// The most ids in one form.
@@ -30,6 +31,8 @@ pub(crate) struct Target {
     pub(crate) confirmed: Option<u64>,
     /// Whether to retry messages whose effects may be stored.
     pub(crate) effects_checked: bool,
+    /// The state to which a restore returns the messages, if the page knows it.
+    pub(crate) discarded_from: Option<PendingState>,
     /// The page to return to.
     pub(crate) back: String,
 }
@@ -46,6 +49,7 @@ impl Target {
                 "shown" => target.shown = Some(value.parse()?),
                 "confirmed" => target.confirmed = value.parse().ok(),
                 "effects" => target.effects_checked = value == "checked",
+                "to" => target.discarded_from = PendingState::from_name(&value),
                 "back" => target.back = value,
                 name => target.filter.set(name, value),
             }
@@ -74,6 +78,7 @@ impl Target {
             @for id in &self.messages { (hidden(&[("message", id)])) }
             @if self.all { (hidden(&[("all", "matching")])) }
             @if let Some(shown) = self.shown { (hidden(&[("shown", &shown.to_string())])) }
+            @if let Some(state) = self.discarded_from { (hidden(&[("to", state.as_str())])) }
             @if let Some(number) = self.confirmed { (hidden(&[("confirmed", &number.to_string())])) }
         }
     }
@@ -81,7 +86,8 @@ impl Target {
     /// Returns a link to the page with the button. It cannot lead to another website, whatever the form contains.
     pub(super) fn back(&self) -> String {
         let is_own = ["group?", "message?"].iter().any(|page| self.back.starts_with(page));
-        if is_own {
+        // A redirect to other characters would fail after the change.
+        if is_own && self.back.bytes().all(|byte| byte.is_ascii_graphic()) {
             self.back.clone()
         } else {
             link("group", &[("name", &self.group)])
@@ -89,7 +95,15 @@ impl Target {
     }
 
     /// Returns the messages that the fields describe now, without those that are newer than all that were shown.
-    pub(super) async fn select<S: Pending>(&self, inbox: &Inbox<S>) -> Result<Selection> {
+    pub(super) async fn select<S: Pending>(&self, app: &App<S>, inbox: &Inbox<S>) -> Result<Selection> {
+        let selection = self.find(app, inbox).await?;
+        Ok(match self.discarded_from {
+            Some(state) => selection.discarded_from(state),
+            None => selection,
+        })
+    }
+
+    async fn find<S: Pending>(&self, app: &App<S>, inbox: &Inbox<S>) -> Result<Selection> {
         let filter = self.filter.parse()?;
         let has_state = !filter.states.is_empty();
         if self.messages.is_empty() {
@@ -106,7 +120,7 @@ impl Target {
         }
         let mut messages = Vec::new();
         for id in &self.messages {
-            let found = in_time(inbox.find_pending(MessageId::new(id)?)).await?;
+            let found = app.in_time(inbox.find_pending(MessageId::new(id)?)).await?;
             if let Some(mut found) = found.filter(|found| !has_state || filter.states.contains(&found.state)) {
                 found.message.payload = Vec::new(); // it can be large
                 messages.push(found);

@@ -39,12 +39,15 @@ fn row(error: &ErrorCount, view: &View) -> Markup {
         li id={ "error-" (Fingerprint::of(&error.pattern)) } {
             div {
                 a.error href=(view.first_page(&filter)) { @if pattern.is_empty() { "No error text" } @else { (pattern) } }
+                @if error.example != error.pattern { p.quiet.example { "Such as: " (error.example) } }
                 p.quiet {
                     (count(error.count, "message")) ", the oldest " (relative(error.oldest))
                     @if error.is_poison() { ". A retry only helps after a change of the consumer or payload." }
                 }
             }
-            (buttons(&view.target(filter, Some(error.snapshot)), view.state, error.count, pattern, error.is_poison()))
+            @if view.has_buttons() {
+                (buttons(&view.target(filter, Some(error.snapshot)), view.state, error.count, pattern, error.is_poison()))
+            }
         }
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn section<S: Pending>(
                 h2 { (title) }
                 @if is_filtered { a href=(view.first_page(&Filter::default().with_state(view.state))) { "Clear the filter" } }
                 @if total.count > 0 { a href=(view.filter.link("export", &[("group", &view.group)])) { "Export" } }
-                @if total.count > 1 {
+                @if total.count > 1 && view.has_buttons() {
                     (buttons(&view.target(view.filter.clone(), total.shown), view.state, total.count, &title, false))
                 }
             }
@@ -44,13 +44,13 @@ pub(super) async fn section<S: Pending>(
                 p.quiet { @if is_filtered { "Messages in the other states may match." } @else { (nothing(view.state)) } }
             }
             ul.rows.messages {
-                @if !messages.is_empty() && PendingChange::Retry.starts_from(view.state) {
+                @if view.has_buttons() && !messages.is_empty() && PendingChange::Retry.starts_from(view.state) {
                     li #selection {
                         div { label.scripted { input #page type="checkbox"; span.quiet { "Select this page" } } }
                         (buttons_of_selected(&view.group, view.state, &here))
                     }
                 }
-                @for message in &messages { (row(message, &here)) }
+                @for message in &messages { (row(message, view, &here)) }
             }
             @if view.after.is_some() || has_more {
                 nav.pages aria-label="Pages" {
@@ -74,11 +74,11 @@ const fn nothing(state: PendingState) -> &'static str {
     }
 }
 
-fn row(message: &PendingMessage, here: &str) -> Markup {
+fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
     let next = message.available_at.filter(|_| message.state == PendingState::Waiting);
     html! {
         li id={ "message-" (message.message.id) } {
-            @if PendingChange::Retry.applies_to(message) {
+            @if view.has_buttons() && PendingChange::Retry.applies_to(message) {
                 // Without `autocomplete`, a reload could restore the tick to the message that has moved to this row.
                 input type="checkbox" form="selected" name="message" value=(message.message.id) autocomplete="off"
                     aria-label={ "Select " (name_of(message)) };
@@ -96,7 +96,7 @@ fn row(message: &PendingMessage, here: &str) -> Markup {
                     p { "Waits for earlier messages with the ordering key " (short(key)) }
                 }
             }
-            (buttons_of(message, here))
+            @if view.has_buttons() { (buttons_of(message, here)) }
         }
     }
 }

@@ -16,10 +16,10 @@ use self::view::{Total, View};
 use crate::app::{self, App, Group};
 use crate::blocked;
 use crate::change::Notice;
-use crate::chart::{chart, rate};
+use crate::chart::{chart, failure_rate, rate};
 use crate::filter::Filter;
 use crate::groups::done;
-use crate::html::{Page, number, relative};
+use crate::html::{Page, number, relative, short};
 use crate::problem::Problem;
 
 #[derive(Deserialize)]
@@ -35,7 +35,7 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     Query(filter): Query<Filter>,
     Query(notice): Query<Notice>,
 ) -> Result<Page, Problem> {
-    let inbox = app.inbox.for_group(&options.name)?;
+    let inbox = app.inbox_of(&options.name)?;
     let groups = app.groups().await?;
     let Some(group) = groups.into_iter().find(|group| group.stats.group == *inbox.group()) else {
         return Err(Problem {
@@ -48,13 +48,16 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     };
     let pending = &group.stats.pending;
     let state = PendingState::from_name(&filter.state).unwrap_or_else(|| most_important(pending));
+    let filter = filter.with_state(state);
+    let parsed = filter.parse();
     let view = View {
         group: options.name,
         state,
-        filter: filter.with_state(state),
-        after: options.after,
+        filter: filter.shortened(),
+        after: options.after.as_deref().map(short),
+        mode: app.options.mode,
     };
-    let (status, results) = match view.filter.parse() {
+    let (status, results) = match parsed {
         Ok(filter) => (StatusCode::OK, results(&inbox, &group, &view, &filter).await?),
         Err(error) => (
             StatusCode::BAD_REQUEST,
@@ -85,7 +88,9 @@ async fn results<S: Pending>(inbox: &Inbox<S>, group: &Group, view: &View, filte
     };
     let causes = match (view.state, &errors) {
         (PendingState::Dead, Some(errors)) => errors::section(errors, view),
-        (PendingState::Waiting, _) => blocked::section(inbox, filter.ordering_key.as_deref(), &view.link()).await?,
+        (PendingState::Waiting, _) => {
+            blocked::section(inbox, filter.ordering_key.as_deref(), &view.link(), view.mode).await?
+        }
         _ => html! {},
     };
     let messages = list::section(inbox, view, filter, total).await?;
@@ -148,8 +153,12 @@ fn history(group: &Group) -> Markup {
                 }
             }
             figure {
-                (chart(records))
-                figcaption.quiet { "Last hour, now " (rate(records)) " per minute" }
+                (chart(&group.stats))
+                figcaption.quiet {
+                    "Last hour, now " (rate(&group.stats.done_per_minute)) " done"
+                    @if let Some(rate) = failure_rate(&group.stats) { " and " span.bad { (rate) " failed" } }
+                    " per minute"
+                }
             }
         }
     }

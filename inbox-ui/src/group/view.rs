@@ -4,6 +4,7 @@ use inbox_core::{ErrorGroups, PendingState, Snapshot};
 
 use crate::change::Target;
 use crate::filter::Filter;
+use crate::options::Mode;
 
 pub(super) struct View {
     pub(super) group: String,
@@ -11,9 +12,14 @@ pub(super) struct View {
     pub(super) filter: Filter,
     /// The position of the last message on the previous page.
     pub(super) after: Option<String>,
+    pub(super) mode: Mode,
 }
 
 impl View {
+    pub(super) fn has_buttons(&self) -> bool {
+        self.mode == Mode::ReadWrite
+    }
+
     /// Returns a link to this page.
     pub(super) fn link(&self) -> String {
         match &self.after {

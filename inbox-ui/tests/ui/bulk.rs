@@ -185,3 +185,26 @@ async fn pattern_of_an_earlier_version_selects_the_same_messages() {
     post(&router, "/retry", &format!("group=billing&{error}")).await;
     assert_eq!(dead_waiting_discarded(&inbox).await, [1, 1, 0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn undo_lets_waiting_messages_wait_again() {
+    for is_restarted in [false, true] {
+        let inbox = billing();
+        for (id, error) in [("failed", "timeout"), ("new", "")] {
+            let mut message = dead(&inbox, id, error);
+            message.state = PendingState::Waiting;
+            park(&inbox, &message).await;
+        }
+        let (mut router, page) = open(&inbox).await;
+        let question = press(&router, &page, "Discard…", &[]).await;
+        question.assert_shows("due at once");
+        let done = press(&router, &question, "Discard 2 messages", &[]).await;
+        if is_restarted {
+            router = inbox_ui::router(inbox.clone());
+        }
+        press(&router, &done, "Undo", &[])
+            .await
+            .assert_shows("2 messages now waiting");
+        assert_eq!(dead_waiting_discarded(&inbox).await, [0, 2, 0]);
+    }
+}

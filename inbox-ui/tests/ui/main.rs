@@ -9,6 +9,8 @@ mod changes;
 mod down;
 mod filter;
 mod forms;
+mod input;
+mod options;
 mod pages;
 mod repair;
 

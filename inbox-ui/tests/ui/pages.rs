@@ -330,3 +330,18 @@ async fn address_can_end_with_a_slash() {
     assert_eq!(get(&router, "/inbox/").await.location(), "groups");
     get(&router, "/inbox/groups").await.assert_shows("No messages yet");
 }
+
+#[tokio::test]
+async fn failures_are_not_shown_as_work_done() {
+    let inbox = billing();
+    for number in 0..10 {
+        park(&inbox, &dead(&inbox, &format!("order-{number}"), "no amount")).await;
+    }
+    let router = inbox_ui::router(inbox);
+    for path in ["/groups", "/group?name=billing"] {
+        let page = get(&router, path).await;
+        for text in ["0 messages done, 10 failed", "0 done", ">2 failed<"] {
+            page.assert_shows(text);
+        }
+    }
+}

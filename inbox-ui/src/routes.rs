@@ -1,0 +1,61 @@
+//! The addresses of the pages.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, OriginalUri, Request};
+use axum::http::header::CONTENT_TYPE;
+use axum::middleware::{self, Next};
+use axum::response::Redirect;
+use axum::routing::get;
+use inbox_core::{Pending, Upkeep};
+
+use crate::app::App;
+use crate::options::Mode;
+use crate::problem::Problem;
+use crate::{change, download, group, groups, guard, message, problem, repair, search};
+
+pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
+    let file = |format, text| get(async move || ([(CONTENT_TYPE, format)], text));
+    Router::new()
+        .route("/", get(start))
+        .route("/groups", get(groups::groups))
+        .route("/group", get(group::group))
+        .route("/message", get(message::message))
+        .route("/payload", get(download::payload))
+        .route("/search", get(search::search))
+        .route("/original", get(download::original))
+        .route("/export", get(download::export))
+        .merge(changes(app.options.mode))
+        .route("/style.css", file("text/css; charset=utf-8", include_str!("style.css")))
+        .route(
+            "/script.js",
+            file("text/javascript; charset=utf-8", include_str!("script.js")),
+        )
+        .route("/icon.svg", file("image/svg+xml", include_str!("icon.svg")))
+        .route("/{page}", get(problem::no_page))
+        .with_state(Arc::new(app))
+        .layer(middleware::map_response(problem::explain_rejection))
+        .layer(middleware::from_fn(guard::protect))
+}
+
+/// All that changes messages, and the forms that lead to it.
+fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
+    let repair = get(repair::form).post(repair::repair);
+    let routes = change::routes().route("/repair", repair.layer(DefaultBodyLimit::max(repair::MAX_FORM)));
+    match mode {
+        Mode::ReadWrite => routes,
+        Mode::ReadOnly => routes.route_layer(middleware::from_fn(async |_: Request, _: Next| Problem::read_only())),
+    }
+}
+
+/// Redirects to the first page. All pages are in the same folder, so that relative links work wherever the router is
+/// mounted.
+async fn start(OriginalUri(uri): OriginalUri) -> Redirect {
+    let folder = uri.path().rsplit('/').next().unwrap_or_default();
+    Redirect::to(&if folder.is_empty() {
+        "groups".into()
+    } else {
+        format!("./{folder}/groups")
+    })
+}
