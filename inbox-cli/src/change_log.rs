@@ -10,6 +10,7 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 
 use crate::failure::{Failure, Result};
+use crate::text::echo_path;
 
 /// The path that means standard error.
 pub(crate) const STDERR: &str = "-";
@@ -20,7 +21,7 @@ pub(crate) fn open(path: &Path) -> Result<EnteredSpan> {
         BoxMakeWriter::new(std::io::stderr)
     } else {
         let file = File::options().create(true).append(true).open(path);
-        let unusable = |error| Failure::usage(format!("could not open the log {}: {error}", path.display()));
+        let unusable = |error| Failure::usage(format!("could not open the log {}: {error}", echo_path(path)));
         BoxMakeWriter::new(file.map_err(unusable)?)
     };
     let is_change = filter_fn(|entry| {

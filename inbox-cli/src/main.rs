@@ -7,32 +7,35 @@ mod change_log;
 mod commands;
 mod confirm;
 mod failure;
+mod file;
 mod interrupts;
 mod progress;
 mod session;
+mod shell;
 mod store;
+mod suggest;
 mod text;
+mod usage;
 
-use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use inbox::Inbox;
 use serde_json::json;
 
-use crate::args::{Command, Options};
+use crate::args::{Command, Options, TIMEOUT};
 use crate::commands::{pending, setup, show, stats, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print, print_json};
-use crate::store::{Location, TimeLimited, open_mysql, open_postgres, open_redis, open_sqlite};
+use crate::store::{Location, Patience, TimeLimited, open_mysql, open_postgres, open_redis, open_sqlite};
+use crate::suggest::Suggester;
 
 fn main() -> ExitCode {
     #[cfg(unix)]
     if let Some(code) = commands::exec::become_command() {
         return code.into();
     }
-    let result = Options::try_parse().map_err(|error| usage(&error)).and_then(|options| {
+    let result = Options::try_parse().map_err(usage::explain).and_then(|options| {
         // With a single thread, so that the main thread starts the command of `inbox exec`.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let result = runtime.block_on(run(&options));
@@ -51,45 +54,26 @@ fn main() -> ExitCode {
     }
 }
 
-/// Prints the help, or returns what is wrong with the arguments.
-fn usage(error: &clap::Error) -> Failure {
-    if std::env::args_os().len() == 1 {
-        let _ = Options::command().print_help();
-        return Failure::silent(code::USAGE);
-    }
-    if !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        let _ = error.print();
-        return Failure::silent(error.exit_code().try_into().unwrap_or(code::USAGE));
-    }
-    // The message can contain an argument, such as a URL without `--store`.
-    let text = std::env::args_os()
-        .filter(hides_password)
-        .fold(error.to_string(), |text, argument| {
-            let argument = argument.to_string_lossy();
-            let text = text.replace(&*argument, "***");
-            match argument.split_once('=') {
-                Some((_, value)) if !value.is_empty() => text.replace(value, "***"),
-                _ => text,
-            }
-        });
-    Failure::usage(text.trim_start_matches("error: ").trim_end())
-}
-
-fn hides_password(argument: &OsString) -> bool {
-    let argument = argument.to_string_lossy();
-    argument.contains('@') || argument.contains("password")
-}
-
 async fn run(options: &Options) -> Result<()> {
+    for option in options.without_effect() {
+        note(&format!("{option} has no effect on this command"));
+    }
     if let Command::Completions { shell } = options.command {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Options::command(), "inbox", &mut script);
         return print(script);
     }
-    let (store, table) = (options.global.store(), options.global.table());
-    let table = table.as_deref();
+    let location = options.global.store().and_then(|url| Location::parse(url.as_deref()));
+    let location = location.map_err(|failure| failure_of(&options.command, failure))?;
+    let suggest = Suggester::new(&options.global, &location);
+    let result = run_at(location, options, &suggest).await;
+    result.map_err(|Failure { code, message }| Failure::new(code, suggest.complete(&message)))
+}
+
+async fn run_at(location: Location, options: &Options, suggest: &Suggester) -> Result<()> {
     let failed = |failure| failure_of(&options.command, failure);
-    let location = Location::parse(store.as_deref()).map_err(failed)?;
+    let table = options.global.table().map_err(failed)?;
+    let (table, patience) = (table.as_deref(), Patience::new(options.global.timeout));
     // Other commands print what they change.
     let usual_log = matches!(options.command, Command::Ui(_)).then(|| change_log::STDERR.into());
     let log = options.global.log().or(usual_log);
@@ -103,13 +87,22 @@ async fn run(options: &Options) -> Result<()> {
                 print(sql)
             }
         }
-        (_, Location::Postgres(url)) => run_on(open_postgres(*url, table).await.map_err(failed)?, options).await,
-        (_, Location::MySql(url)) => run_on(open_mysql(*url, table).await.map_err(failed)?, options).await,
-        (command, Location::Sqlite(path)) => {
-            let create = matches!(command, Command::Setup(_));
-            run_on(open_sqlite(&path, table, create).await.map_err(failed)?, options).await
+        (_, Location::Postgres(url)) => {
+            let store = open_postgres(*url, table, patience).await;
+            run_on(store.map_err(failed)?, options, suggest).await
         }
-        (_, Location::Redis(url)) => run_on(open_redis(url, table).await.map_err(failed)?, options).await,
+        (_, Location::MySql(url)) => {
+            let store = open_mysql(*url, table, patience).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
+        (command, Location::Sqlite(path)) => {
+            let store = open_sqlite(&path, table, patience, matches!(command, Command::Setup(_))).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
+        (_, Location::Redis(url)) => {
+            let store = open_redis(url, table, patience).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
     }
 }
 
@@ -122,12 +115,14 @@ fn failure_of(command: &Command, failure: Failure) -> Failure {
     }
 }
 
-async fn run_on<S: Store>(store: S, options: &Options) -> Result<()> {
-    let limit = options.global.timeout;
+async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> Result<()> {
+    let limit = options.global.timeout.unwrap_or(TIMEOUT);
     let session = &Session {
         inbox: Inbox::new(TimeLimited { store, limit }, "inbox")?,
         group: options.global.group.clone(),
         json: options.global.json,
+        timeout: options.global.timeout,
+        suggest: suggest.clone(),
     };
     if !matches!(options.command, Command::Setup(_) | Command::Check) {
         let usable = session.require_current_schema().await;

@@ -1,13 +1,16 @@
 //! [`Session`]: the open store, with what all commands need.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use inbox::{ConsumerGroup, Inbox, MessageId, Pending, PendingMessage, Transactions, Upkeep, input};
 use serde::Serialize;
 
 use crate::args::Id;
 use crate::failure::{Failure, Result};
-use crate::text::{clean, clean_lines, is_plain, quoted};
+use crate::shell::is_plain;
+use crate::suggest::Suggester;
+use crate::text::{clean, clean_lines, echo};
 
 /// What this program needs from a store.
 pub(crate) trait Store: Transactions + Upkeep + Pending {}
@@ -20,6 +23,9 @@ pub(crate) struct Session<S> {
     /// The group in `--group`.
     pub(crate) group: Option<ConsumerGroup>,
     pub(crate) json: bool,
+    /// The duration in `--timeout`.
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) suggest: Suggester,
 }
 
 impl<S: Store> Session<S> {
@@ -76,7 +82,7 @@ impl<S: Store> Session<S> {
         if found.len() > 1 {
             return Err(Failure::usage(format!(
                 "several groups have the message {}: {}; choose one with --group",
-                clean(&id.text),
+                echo(&id.text),
                 names(found.iter().map(Inbox::group))
             )));
         }
@@ -85,18 +91,18 @@ impl<S: Store> Session<S> {
 
     /// Returns the failure for an id that no group knows.
     pub(crate) async fn unknown(&self, id: &Id) -> Result<Failure> {
-        let (name, groups) = (clean(&id.text), self.inbox.store().groups().await?);
+        let (name, groups) = (echo(&id.text), self.inbox.store().groups().await?);
         Ok(Failure::not_found(
-            if groups.iter().any(|group| group.as_str() == id.text) {
+            if let Some(group) = groups.iter().find(|group| group.as_str() == id.text) {
                 format!(
-                    "{name} is a consumer group, and not the id of a message; `inbox pending list --group {}` lists its \
-                     messages",
-                    option(&id.text)
+                    "{name} is a consumer group, and not the id of a message; `{}` lists its messages",
+                    self.suggest.in_group(group, "pending list")
                 )
             } else {
                 format!(
                     "the message {name} is unknown; check the spelling, also upper and lower case; otherwise, no group has \
-                     processed it, or its record was purged; `inbox pending list --text TEXT` searches payloads; {}",
+                     processed it, or its record was purged; `{}` searches payloads; {}",
+                    self.suggest.command("pending list --text TEXT"),
                     input::HTTP_KEY_HINT
                 )
             },
@@ -133,22 +139,6 @@ pub(crate) fn name(message: &PendingMessage) -> String {
         Ok(same) if is_plain(original) && same == message.message.id => original.clone(),
         _ => message.message.id.to_string(),
     }
-}
-
-/// Returns the value of an option as a user types it into a shell.
-pub(crate) fn option(value: &str) -> String {
-    if is_plain(value) && !value.is_empty() {
-        value.into()
-    } else {
-        quoted(&clean(value))
-    }
-}
-
-/// Returns an option with its value, for a suggested command.
-pub(crate) fn flag(name: &str, value: &str) -> String {
-    // After a space, such a value would count as the next option.
-    let separator = if value.starts_with('-') { '=' } else { ' ' };
-    format!("--{name}{separator}{}", option(value))
 }
 
 /// Writes a line to standard error. Unlike `eprintln!`, does not panic if nobody reads it.

@@ -1,19 +1,20 @@
-//! Text for people: aligned, and without control characters from messages.
+//! Text for people: aligned, and without invisible characters from messages.
 
 use std::fmt::Write;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use console::{Term, measure_text_width, truncate_str};
-pub(crate) use inbox::input::printable as clean;
+use inbox::input::short;
+pub(crate) use inbox::input::{printable as clean, printable_lines as clean_lines};
 
-/// Like [`clean`], but keeps line breaks and tabs.
-pub(crate) fn clean_lines(text: &str) -> String {
-    let parts = text.split_inclusive(['\n', '\t']);
-    parts.fold(String::with_capacity(text.len()), |lines, part| {
-        let end = part.len() - usize::from(part.ends_with(['\n', '\t']));
-        // Many producers end lines with CR LF.
-        lines + &clean(part[..end].trim_end_matches('\r')) + &part[end..]
-    })
+/// Repeats what the user has typed, which can have any length.
+pub(crate) fn echo(typed: &str) -> String {
+    clean(&short(typed))
+}
+
+pub(crate) fn echo_path(path: &Path) -> String {
+    echo(&path.to_string_lossy())
 }
 
 /// Cuts lines to the width of the terminal.
@@ -109,17 +110,6 @@ pub(crate) fn duration(duration: Duration) -> String {
 /// A number with its noun, such as `1 message` or `2 messages`.
 pub(crate) fn count(amount: u64, noun: &str) -> String {
     format!("{amount} {noun}{}", if amount == 1 { "" } else { "s" })
-}
-
-/// Quotes text for the shell.
-pub(crate) fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
-/// Returns whether a user can type the text into a shell without quotes.
-pub(crate) fn is_plain(text: &str) -> bool {
-    let is_plain = |character: char| character.is_alphanumeric() || "-_.:/@+=,".contains(character);
-    text.len() <= 64 && !text.starts_with('-') && text.chars().all(is_plain)
 }
 
 #[cfg(test)]

@@ -15,9 +15,16 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use inbox::ConsumerGroup;
 
-pub(crate) use self::pending::{Choice, Discard, Export, Filter, List, Pending, Repair, Retry};
+pub(crate) use self::pending::{Choice, Discard, Export, Filter, List, Pending, Repair, Restore, Retry};
 pub(crate) use self::values::Id;
 use self::values::{address, age, seconds};
+use crate::failure::{Failure, Result};
+
+/// The default of `--timeout`.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The most bytes in `--table`. Databases allow fewer.
+const MAX_TABLE: usize = 512;
 
 /// See what happened to your messages, and retry those that failed.
 #[derive(Parser)]
@@ -28,6 +35,35 @@ pub(crate) struct Options {
 
     #[command(flatten)]
     pub(crate) global: Global,
+}
+
+impl Options {
+    /// Returns the options of all commands that are given, but mean nothing to this command. Refusing them would break
+    /// scripts that pass the same options to each command.
+    pub(crate) fn without_effect(&self) -> Vec<&'static str> {
+        let global = &self.global;
+        let unused: &[&str] = match &self.command {
+            Command::Completions { .. } => &["--store", "--table", "--group", "--json", "--timeout", "--log"],
+            Command::Setup(setup) if setup.print_sql => &["--group", "--timeout", "--log"],
+            Command::Setup(_) => &["--group"],
+            Command::Check if global.json => &["--group"],
+            Command::Show(show) if show.payload || show.original_payload => &["--json"],
+            command if command.is_exec() => &["--json", "--log"],
+            _ => &[],
+        };
+        let options = [
+            ("--store", global.store.is_some()),
+            ("--table", global.table.is_some()),
+            ("--group", global.group.is_some()),
+            ("--json", global.json),
+            ("--timeout", global.timeout.is_some()),
+            ("--log", global.log.is_some()),
+        ];
+        let options = options
+            .into_iter()
+            .filter(|(name, is_given)| *is_given && unused.contains(name));
+        options.map(|(name, _)| name).collect()
+    }
 }
 
 const OVERVIEW: &str = "\
@@ -54,6 +90,7 @@ Words:
 Passwords:
   Other users of this machine can read the arguments of a program. So write a URL that
   contains a password into INBOX_STORE. For PostgreSQL, PGPASSWORD and ~/.pgpass also work.
+  If --store has a password, suggested commands have $INBOX_PASSWORD in its place.
 
 Exit codes:
   0    Done
@@ -70,11 +107,11 @@ pub(crate) struct Global {
     /// postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH, redis://HOST,
     /// redis+sentinel://HOST,HOST/NAME or redis+cluster://HOST,HOST [default: INBOX_STORE]
     #[arg(long, global = true, value_name = "URL")]
-    store: Option<String>,
+    pub(crate) store: Option<String>,
 
     /// The table or SCHEMA.TABLE; on Redis, the key prefix [default: INBOX_TABLE]
     #[arg(long, global = true, value_name = "NAME")]
-    table: Option<String>,
+    pub(crate) table: Option<String>,
 
     /// Only this consumer group [default: all groups]
     #[arg(long, global = true, value_name = "NAME")]
@@ -84,29 +121,46 @@ pub(crate) struct Global {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// How long to wait for each answer of the store
-    #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = seconds)]
-    pub(crate) timeout: Duration,
+    /// How long to wait for each answer of the store [default: 30s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = seconds)]
+    pub(crate) timeout: Option<Duration>,
 
     /// Append a line for each change to this file, or `-` for standard error [default: INBOX_LOG]
     #[arg(long, global = true, value_name = "PATH")]
-    log: Option<PathBuf>,
+    pub(crate) log: Option<PathBuf>,
 }
 
 // The parser could read these variables too, but would then show `--store` as a required option in its messages.
 impl Global {
-    pub(crate) fn store(&self) -> Option<String> {
-        self.store.clone().or_else(|| env::var("INBOX_STORE").ok())
+    pub(crate) fn store(&self) -> Result<Option<String>> {
+        self.store
+            .clone()
+            .map_or_else(|| variable("INBOX_STORE"), |store| Ok(Some(store)))
     }
 
-    pub(crate) fn table(&self) -> Option<String> {
-        self.table.clone().or_else(|| env::var("INBOX_TABLE").ok())
+    pub(crate) fn table(&self) -> Result<Option<String>> {
+        match self
+            .table
+            .clone()
+            .map_or_else(|| variable("INBOX_TABLE"), |table| Ok(Some(table)))?
+        {
+            Some(table) if table.len() > MAX_TABLE => Err(Failure::usage(format!(
+                "the name of the table is too long; the limit is {MAX_TABLE} bytes"
+            ))),
+            table => Ok(table),
+        }
     }
 
     pub(crate) fn log(&self) -> Option<PathBuf> {
         let variable = env::var_os("INBOX_LOG").filter(|path| !path.is_empty());
         self.log.clone().or(variable.map(PathBuf::from))
     }
+}
+
+/// Reads an environment variable. Skipping an unreadable one would choose other data, or no password.
+pub(crate) fn variable(name: &str) -> Result<Option<String>> {
+    let value = env::var_os(name).map(OsString::into_string).transpose();
+    value.map_err(|_| Failure::usage(format!("{name} is not UTF-8; set it again")))
 }
 
 #[derive(Subcommand)]
@@ -167,11 +221,12 @@ pub(crate) enum Command {
 }
 
 const STATS: &str = "\
-DONE counts processed messages, as long as their records are kept. LAST MINUTE also counts messages
-that failed. The age in brackets is that of the oldest message.
+DONE counts processed messages, as long as their records are kept. LAST MINUTE counts those that
+were processed, and new ones that have failed. The age in brackets is that of the oldest message.
 
-JSON: group, done, waiting, running, dead, discarded, leased, per_minute, oldest_done,
-oldest_waiting, oldest_running, oldest_dead, is_estimate";
+JSON: group, done, waiting, running, dead, discarded, leased, done_per_minute, failed_per_minute,
+per_minute (both, and messages that have not run yet), oldest_done, oldest_waiting, oldest_running,
+oldest_dead, is_estimate";
 
 const SHOW: &str = "\
 Says for each group whether it has processed the message, will try again, or has given up,
@@ -314,4 +369,8 @@ pub(crate) struct Ui {
     /// A file with the page's password. You can also set INBOX_UI_PASSWORD
     #[arg(long, value_name = "PATH")]
     pub(crate) password_file: Option<PathBuf>,
+
+    /// Only show the messages, and refuse all changes
+    #[arg(long)]
+    pub(crate) read_only: bool,
 }

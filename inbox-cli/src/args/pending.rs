@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use inbox::{PendingFilter, PendingState, Snapshot, input};
 
 use super::values::{Id, period, time};
@@ -30,15 +30,15 @@ pub(crate) enum Pending {
     /// Discard failed messages, so that they are no longer processed
     Discard(Discard),
 
-    /// Undo a discard: the messages become dead letters, and are not processed yet
-    Restore(Choice),
+    /// Undo a discard: the messages are dead letters again, or wait again
+    Restore(Restore),
 }
 
 const LIST: &str = "\
 `inbox --help` explains the states.
 
 JSON: id, message_id (the producer's own text), group, state, attempts, error, subject,
-available_at, created_at. With --by-error: group, error, count, oldest, shown.
+available_at, created_at. With --by-error: group, error, example, count, oldest, shown.
 With --blocked: the message that blocks, ordering_key, behind";
 
 const RETRY: &str = "\
@@ -55,7 +55,14 @@ Exit codes: 0 if the messages will be processed, 1 if some have failed again or 
 
 const DISCARD: &str = "\
 Without an ID or a state, this selects among the dead letters. If the messages are delivered again,
-they are skipped. `inbox pending restore` undoes this, until a purge deletes the messages.";
+they are skipped. It prints the command that undoes this, which works until a purge deletes them.";
+
+const RESTORE: &str = "\
+The store does not keep the earlier state of a discarded message. Without --to, a message that has an
+error becomes a dead letter, and one that has never failed waits again. A message that waits again is
+due at once, even if it was delayed.
+
+JSON: group, result, count";
 
 const EXPORT: &str = "\
 JSON: as for `list`, and origin, ordering_key, published_at, headers, payload, original_payload.
@@ -67,7 +74,8 @@ Example:
   edit order.json
   inbox pending repair order-17 --payload order.json
 
-The payload can have 4 MiB. If it was JSON, it must stay JSON, with at most 100 levels. Until the
+The payload can have 4 MiB. If it was JSON, it must stay JSON, with at most 100 levels. If it was
+UTF-8, a file with a byte order mark is converted, and other encodings are refused. Until the
 message is processed, `inbox show ID --original-payload` prints the original. The output and the
 exit codes are those of `inbox pending retry`.";
 
@@ -170,7 +178,7 @@ impl Filter {
 #[derive(Args)]
 #[command(after_help = LIST)]
 pub(crate) struct List {
-    /// Count the dead letters by error. A `*` replaces ids, numbers and addresses
+    /// Count the dead letters by error. A `*` replaces ids, numbers, addresses and quoted values
     #[arg(long)]
     pub(crate) by_error: bool,
 
@@ -251,6 +259,33 @@ pub(crate) struct Discard {
 
     #[command(flatten)]
     pub(crate) choice: Choice,
+}
+
+#[derive(Args)]
+#[command(after_help = RESTORE)]
+pub(crate) struct Restore {
+    /// The state that the messages get
+    #[arg(long, value_name = "STATE")]
+    pub(crate) to: Option<Earlier>,
+
+    #[command(flatten)]
+    pub(crate) choice: Choice,
+}
+
+/// The states from which a message can be discarded.
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum Earlier {
+    Dead,
+    Waiting,
+}
+
+impl From<Earlier> for PendingState {
+    fn from(earlier: Earlier) -> Self {
+        match earlier {
+            Earlier::Dead => Self::Dead,
+            Earlier::Waiting => Self::Waiting,
+        }
+    }
 }
 
 #[derive(Args)]

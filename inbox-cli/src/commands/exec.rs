@@ -17,7 +17,8 @@ use crate::failure::code::EXEC_FAILED;
 use crate::failure::{Failure, Result};
 use crate::interrupts::Interrupts;
 use crate::session::{Session, Store, note};
-use crate::text::{clean, quoted, time};
+use crate::shell::word;
+use crate::text::{echo, time};
 
 /// The exit code if another process is running the command: `EX_TEMPFAIL` of sysexits.h.
 const IN_PROGRESS: u8 = 75;
@@ -247,11 +248,12 @@ pub(crate) fn become_command() -> Option<u8> {
         return Some(EXEC_FAILED); // `inbox` was killed before the line above
     }
     let error = std::process::Command::new(&command).args(arguments).exec();
-    let command = clean(&command.to_string_lossy());
-    let hint = if command.contains(' ') {
-        format!("; to run a line of shell code, use: sh -c {}", quoted(&command))
-    } else {
-        String::new()
+    let typed = command.to_string_lossy();
+    let command = echo(&typed);
+    let hint = match typed.contains(' ') {
+        true if command == typed => format!("; to run a line of shell code, use: sh -c {}", word(&typed)),
+        true => "; to run a line of shell code, write `sh -c` before it".into(),
+        false => String::new(),
     };
     note(&format!("could not run the command {command}: {error}{hint}"));
     Some(if error.kind() == io::ErrorKind::NotFound {

@@ -14,8 +14,14 @@ pub(crate) async fn setup<S: Store>(session: &Session<S>) -> Result<()> {
     let current = SchemaVersion::CURRENT;
     let older = store.schema_version().await?.filter(|version| *version < current);
     if older.is_some() {
-        note("migrating the inbox; if this is interrupted, run `inbox setup` again to continue");
+        let again = session.suggest.in_store("setup");
+        note(&format!(
+            "migrating the inbox; if this is interrupted, run `{again}` again to continue"
+        ));
     }
+    // Logged first, because a migration that is interrupted has also changed data.
+    let migrates_from = older.map(SchemaVersion::get);
+    tracing::info!(change = "setup", migrates_from, "an operator sets up the inbox");
     let log = MigrationLog::default();
     let report = |progress: SetupProgress| {
         // The steps of a new store have nothing to migrate.

@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 use crate::args::{Id, Show};
 use crate::commands::pending;
 use crate::failure::{Failure, Result};
-use crate::session::{Session, Store, name, option, print, print_json};
-use crate::text::{age, clean, clean_lines, count, time};
+use crate::session::{Session, Store, name, print, print_json};
+use crate::suggest::Suggester;
+use crate::text::{age, clean, clean_lines, count, echo, time};
 
 /// What a group knows about a message.
 struct Found {
@@ -41,14 +42,14 @@ pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Resu
     if session.json {
         return found.iter().try_for_each(|found| print_json(&found.json(id)));
     }
-    print(text(&found))
+    print(text(&found, &session.suggest))
 }
 
 /// Shows what each group did with the message, and then the message itself.
-fn text(found: &[Found]) -> String {
+fn text(found: &[Found], suggest: &Suggester) -> String {
     let pending = || found.iter().filter_map(|found| found.pending.as_ref());
     let is_ambiguous = pending().count() > 1;
-    let mut text: String = found.iter().map(|found| found.text(is_ambiguous)).collect();
+    let mut text: String = found.iter().map(|found| found.text(is_ambiguous, suggest)).collect();
     // Usually the same for all groups.
     let mut messages: Vec<String> = pending().filter_map(message).collect();
     messages.dedup();
@@ -83,10 +84,10 @@ fn print_payload(id: &Id, mut payloads: Vec<&[u8]>) -> Result<()> {
     match payloads[..] {
         [] => Err(Failure::not_found(format!(
             "the payload of {} is not stored, because the message needs no more work",
-            clean(&id.text)
+            echo(&id.text)
         ))),
         [payload] if stdout().is_terminal() && !is_harmless(payload) => Err(Failure::usage(
-            "the payload contains control characters, which could confuse the terminal; write it to a file with `> FILE`",
+            "the payload contains invisible characters, which could confuse the terminal; write it to a file with `> FILE`",
         )),
         [payload] => print(payload),
         _ => Err(Failure::usage(
@@ -144,7 +145,7 @@ impl Found {
     }
 
     /// What the group did with the message. `is_ambiguous` if other groups also have it.
-    fn text(&self, is_ambiguous: bool) -> String {
+    fn text(&self, is_ambiguous: bool, suggest: &Suggester) -> String {
         let group = clean(self.key.group().as_str());
         let Some(pending) = &self.pending else {
             let at = self
@@ -156,7 +157,7 @@ impl Found {
             || state(pending),
             |first| format!("waiting for the earlier message {}", name(first)),
         );
-        let mut text = format!("{group}: {state}\n") + &field("error", &pending.error);
+        let mut text = format!("{group}: {state}\n") + &lines("error", &pending.error);
         if let Some(BlockedKey { first, behind, .. }) = &self.blocked {
             text += &field(
                 "order",
@@ -166,31 +167,26 @@ impl Found {
         if pending.may_have_effects() {
             return text + &field("warning", "a retry could repeat an effect; ask the developers");
         }
-        let hint = match pending.state {
-            PendingState::Dead if pending.is_poison() => Some(("try again", "only after a change of the consumer: ")),
-            PendingState::Dead => Some(("try again", "")),
-            PendingState::Waiting if !is_over(pending) && self.blocker().is_none() => Some(("try now", "")),
-            PendingState::Discarded => Some(("undo this", "")),
-            PendingState::Waiting | PendingState::Running | PendingState::Leased => None,
-        };
-        if let Some((hint, condition)) = hint {
-            let group = if is_ambiguous {
-                format!(" --group {}", option(self.key.group().as_str()))
+        let command = |verb: &str, more: &str| {
+            let arguments = format!("pending {verb} {}{more}", name(pending));
+            if is_ambiguous {
+                suggest.in_group(self.key.group(), &arguments)
             } else {
-                String::new()
-            };
-            text += &field(
-                hint,
-                &format!("{condition}inbox pending retry {}{group}", name(pending)),
-            );
-            if pending.state == PendingState::Dead && pending.is_poison() {
-                text += &field(
-                    "correct it",
-                    &format!("inbox pending repair {}{group} --payload FILE", name(pending)),
-                );
+                suggest.command(&arguments)
             }
+        };
+        text + &match pending.state {
+            PendingState::Dead if pending.is_poison() => {
+                let retry = format!("only after a change of the consumer: {}", command("retry", ""));
+                field("try again", &retry) + &field("correct it", &command("repair", " --payload FILE"))
+            }
+            PendingState::Dead => field("try again", &command("retry", "")),
+            PendingState::Waiting if !is_over(pending) && self.blocker().is_none() => {
+                field("try now", &command("retry", ""))
+            }
+            PendingState::Discarded => field("undo this", &command("restore", "")),
+            PendingState::Waiting | PendingState::Running | PendingState::Leased => String::new(),
         }
-        text
     }
 }
 
@@ -235,10 +231,15 @@ fn message(pending: &PendingMessage) -> Option<String> {
 
 /// Aligns a value beside its heading. Returns nothing if there is no value.
 fn field(heading: &str, value: &str) -> String {
+    lines(heading, &clean(value))
+}
+
+/// Like [`field`], for a value that can have several lines.
+fn lines(heading: &str, value: &str) -> String {
     if value.is_empty() {
         return String::new();
     }
-    let value = clean_lines(value.trim_end()).replace('\n', "\n             ");
+    let value = clean_lines(value).trim_end().replace('\n', "\n             ");
     format!("  {heading:10} {value}\n")
 }
 

@@ -21,6 +21,8 @@ struct Json<'a> {
     discarded: u64,
     leased: u64,
     per_minute: u64,
+    done_per_minute: u64,
+    failed_per_minute: u64,
     oldest_done: Option<String>,
     oldest_waiting: Option<String>,
     oldest_running: Option<String>,
@@ -40,6 +42,8 @@ impl<'a> From<&'a GroupStats> for Json<'a> {
             discarded: pending.discarded,
             leased: pending.leased,
             per_minute: records.per_minute[0],
+            done_per_minute: stats.done_per_minute[0],
+            failed_per_minute: stats.failed_per_minute[0],
             oldest_done: records.oldest.map(time),
             oldest_waiting: pending.oldest_waiting.map(time),
             oldest_running: pending.oldest_running.map(time),
@@ -53,12 +57,9 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
     let terminal = Term::stdout();
     let mut lines = 0;
     loop {
-        let mut stats = session.inbox.stats().await;
-        if let (Some(group), Ok(stats)) = (&session.group, &mut stats) {
-            stats.retain(|stats| stats.group == *group);
-            if stats.is_empty() {
-                session.inboxes().await?; // explains which groups there are
-            }
+        let stats = count_groups(session).await;
+        if session.group.is_some() && stats.as_ref().is_ok_and(Vec::is_empty) {
+            session.inboxes().await?; // explains which groups there are
         }
         let text = match stats {
             Ok(stats) if session.json => {
@@ -66,8 +67,12 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
                 String::new()
             }
             // If the terminal wrapped a line, the next refresh could not replace it.
-            Ok(stats) if options.watch => fit(&text(&stats)),
-            Ok(stats) => text(&stats),
+            Ok(stats) if options.watch => {
+                // A command that is cut would reach other data.
+                let hint = hint(session, &stats).filter(|hint| fit(hint) == *hint);
+                fit(&text(&stats)) + &hint.unwrap_or_default()
+            }
+            Ok(stats) => text(&stats) + &hint(session, &stats).unwrap_or_default(),
             // Continue to watch while the database restarts.
             Err(error) if options.watch && error.is_retryable() => {
                 let problem = format!("{error}; trying again");
@@ -92,6 +97,22 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
+}
+
+async fn count_groups<S: Store>(session: &Session<S>) -> inbox::Result<Vec<GroupStats>> {
+    let mut stats = Vec::new();
+    for group in session.inbox.store().groups().await? {
+        if session.group.as_ref().is_none_or(|chosen| *chosen == group) {
+            stats.push(session.inbox.for_group(group)?.group_stats(1).await?);
+        }
+    }
+    Ok(stats)
+}
+
+fn hint<S>(session: &Session<S>, stats: &[GroupStats]) -> Option<String> {
+    let command = session.suggest.command("pending list --by-error");
+    let has_dead = stats.iter().any(|stats| stats.pending.dead > 0);
+    has_dead.then(|| format!("`{command}` shows why messages are dead.\n"))
 }
 
 fn text(stats: &[GroupStats]) -> String {
@@ -125,7 +146,10 @@ fn text(stats: &[GroupStats]) -> String {
             pending.discarded.to_string(),
             pending.leased.to_string(),
             format!("{estimate}{}", count(group.done(), records.oldest)),
-            format!("{estimate}{}", records.per_minute[0]),
+            format!(
+                "{estimate}{} done, {} failed",
+                group.done_per_minute[0], group.failed_per_minute[0]
+            ),
         ]);
     }
     // Most groups never have leased or discarded messages.
@@ -136,9 +160,6 @@ fn text(stats: &[GroupStats]) -> String {
     text += "In brackets: the age of the oldest.\n";
     if stats.iter().any(|stats| stats.records.is_estimate) {
         text += "~ marks an estimate.\n";
-    }
-    if stats.iter().any(|stats| stats.pending.dead > 0) {
-        text += "`inbox pending list --by-error` shows why messages are dead.\n";
     }
     text
 }

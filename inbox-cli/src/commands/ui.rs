@@ -1,14 +1,15 @@
 //! `inbox ui`
 
-use std::fs;
-
+use inbox::input::{self, MAX_TEXT};
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::args::Ui;
+use crate::args::{Ui, variable};
 use crate::failure::{Failure, Result, code};
+use crate::file;
 use crate::interrupts::Interrupts;
 use crate::session::{Session, Store};
+use crate::text::echo_path;
 
 pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<()> {
     let (address, password) = (options.listen, password(options)?);
@@ -16,6 +17,17 @@ pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<(
         return Err(Failure::usage(format!(
             "other computers can reach {address}, so the page needs a password; set INBOX_UI_PASSWORD or --password-file"
         )));
+    }
+    let mut page = inbox::ui::Ui::new(session.inbox.clone());
+    if let Some(group) = &session.group {
+        session.inboxes().await?; // refuses a misspelled group
+        page = page.only_group(group.clone());
+    }
+    if let Some(timeout) = session.timeout {
+        page = page.timeout(timeout);
+    }
+    if options.read_only {
+        page = page.read_only();
     }
     let failed = |error| {
         let problem = format!("could not serve the page at {address}: {error}; --listen selects another address");
@@ -31,24 +43,19 @@ pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<(
     let interrupted = async move {
         let _ = interrupts.next().await;
     };
-    inbox::ui::serve(session.inbox.clone(), listener, password, interrupted)
-        .await
-        .map_err(failed)
+    page.serve(listener, password, interrupted).await.map_err(failed)
 }
 
 fn password(options: &Ui) -> Result<Option<String>> {
     let Some(path) = &options.password_file else {
-        return Ok(std::env::var("INBOX_UI_PASSWORD")
-            .ok()
-            .filter(|password| !password.is_empty()));
+        return Ok(variable("INBOX_UI_PASSWORD")?.filter(|password| !password.is_empty()));
     };
-    let password = fs::read_to_string(path)
-        .map_err(|error| Failure::usage(format!("could not read the password in {}: {error}", path.display())))?;
-    match password.trim_end_matches(['\r', '\n']) {
-        "" => Err(Failure::usage(format!(
-            "the file {} contains no password",
-            path.display()
-        ))),
-        password => Ok(Some(password.into())),
-    }
+    let password = input::decode("the password", &file::read("the password", path, MAX_TEXT)?)?;
+    let problem = match password.trim_end_matches(['\r', '\n']) {
+        "" => "contains no password",
+        // Nobody could type it into a browser.
+        password if password.contains(char::is_control) => "must contain only the password, in one line",
+        password => return Ok(Some(password.into())),
+    };
+    Err(Failure::usage(format!("the file {} {problem}", echo_path(path))))
 }

@@ -12,16 +12,22 @@ use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result, code};
 use crate::progress::Progress;
 use crate::session::{Session, Store, print, print_json};
-use crate::text::{clean, clean_lines, count, in_words, time};
+use crate::text::{clean, clean_lines, count, echo, in_words, time};
 
 /// Brokers often keep messages for this long, so a shorter age may be a slip, such as `6m` for months.
 const SHORT: Duration = Duration::from_hours(7 * 24);
 
 pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
-    let health = session.inbox.check().await?;
+    let health = match session.timeout {
+        // `Inbox::check` has a short limit of its own.
+        Some(_) => session.inbox.store().check().await?,
+        None => session.inbox.check().await?,
+    };
+    let complete = |text: &str| session.suggest.complete(text);
     if session.json {
         let findings = health.findings().iter().map(|finding| {
-            json!({"severity": severity(finding.severity), "problem": finding.problem, "remedy": finding.remedy})
+            let (problem, remedy) = (complete(&finding.problem), complete(&finding.remedy));
+            json!({"severity": severity(finding.severity), "problem": problem, "remedy": remedy})
         });
         let mut result = json!({"healthy": health.is_healthy(), "findings": findings.collect::<Vec<_>>()});
         if !health.notes().is_empty() {
@@ -37,7 +43,10 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
                 Severity::Fault => severity.red(),
                 Severity::Warning => severity.yellow(),
             };
-            let (problem, remedy) = (clean_lines(&finding.problem), clean_lines(&finding.remedy));
+            let (problem, remedy) = (
+                clean_lines(&complete(&finding.problem)),
+                clean_lines(&complete(&finding.remedy)),
+            );
             print(format!("{severity}: {problem}\n  {remedy}\n"))?;
         }
     }
@@ -60,8 +69,9 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     match dead {
         0 => Ok(()),
         _ => print(format!(
-            "{}: see `inbox pending list --by-error`\n",
-            count(dead, "dead letter")
+            "{}: see `{}`\n",
+            count(dead, "dead letter"),
+            session.suggest.command("pending list --by-error")
         )),
     }
 }
@@ -74,10 +84,10 @@ const fn severity(severity: Severity) -> &'static str {
 }
 
 pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Result<()> {
+    let inboxes = session.inboxes().await?;
     if session.inbox.store().retention().is_some() && !session.json {
         return print("Nothing to do: this store deletes old records by itself.\n");
     }
-    let inboxes = session.inboxes().await?;
     let cutoff = SystemTime::now().checked_sub(options.older_than).unwrap_or(UNIX_EPOCH);
     let (age, cutoff) = (in_words(options.older_than), time(cutoff.max(UNIX_EPOCH)));
     if !session.json {
@@ -97,7 +107,7 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
                 inbox.count_old(options.older_than).await?
             } else {
                 // Logged first, because a purge that is interrupted has also deleted records.
-                tracing::info!(group = %inbox.group(), change = "purge", cutoff, "an operator deletes old records");
+                tracing::info!(group = %clean(inbox.group().as_str()), change = "purge", cutoff, "an operator deletes old records");
                 inbox.purge_with(purge.clone(), |so_far| part(so_far.removed)).await?
             };
             counts.push((inbox.group().as_str(), count));
@@ -115,11 +125,13 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
 }
 
 pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &OneMessage) -> Result<()> {
-    let (name, similar) = (clean(&id.text), session.resolve(id).await?.id);
+    let (name, similar) = (echo(&id.text), session.resolve(id).await?.id);
     // Forgetting the wrong message would repeat its effect, so this command does not guess.
     if similar != id.id {
         return Err(Failure::not_found(format!(
-            "no message has exactly the id {name}; if you mean the one that `inbox show` finds, forget {similar}"
+            "no message has exactly the id {name}; if you mean the one that `{}` shows, run `{}`",
+            session.suggest.command(&format!("show {similar}")),
+            session.suggest.command(&format!("forget {similar}"))
         )));
     }
     let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(id.id).await?.is_some());
@@ -129,11 +141,14 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &O
     if !inbox.forget(id.id).await? {
         return Err(Failure::new(
             code::FAILED,
-            format!("the message {name} still needs work; retry or discard it first with `inbox pending`"),
+            format!(
+                "the message {name} still needs work; retry or discard it first; `{}` shows why",
+                session.suggest.in_group(inbox.group(), &format!("show {}", id.id))
+            ),
         ));
     }
     let group = inbox.group().as_str();
-    tracing::info!(%group, change = "forget", message_ids = ?[id.id.as_uuid()], "an operator deleted a record");
+    tracing::info!(group = %clean(group), change = "forget", message_ids = ?[id.id.as_uuid()], "an operator deleted a record");
     session.print(
         &json!({"id": id.id.to_string(), "group": group, "result": "forgotten"}),
         &format!(

@@ -11,6 +11,7 @@ use sqlx::postgres::PgConnectOptions;
 use url::Url;
 
 use crate::failure::{Failure, Result};
+use crate::text::echo;
 
 const EXAMPLES: &str = "use postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH or redis://HOST";
 
@@ -121,6 +122,7 @@ fn has_several_hosts(url: &str) -> bool {
 }
 
 fn invalid(why: impl Display) -> Failure {
+    let why = echo(&why.to_string());
     Failure::usage(format!("the URL of the store is invalid: {why}; {EXAMPLES}"))
 }
 

@@ -19,9 +19,38 @@ use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions};
 pub(crate) use self::location::Location;
 pub(crate) use self::time_limit::TimeLimited;
 use crate::failure::{Failure, Result, code};
+use crate::text::{echo, echo_path};
 
-/// How long to wait for a connection.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The time limits of the drivers.
+#[derive(Clone, Copy)]
+pub(crate) struct Patience {
+    /// For the first connection.
+    connect: Duration,
+    /// For a further connection, a request to Redis, or a lock of SQLite.
+    request: Duration,
+}
+
+impl Patience {
+    const USUAL: Duration = Duration::from_secs(5);
+
+    /// `timeout` is the duration in `--timeout`.
+    pub(crate) fn new(timeout: Option<Duration>) -> Self {
+        /// Drivers cannot count much longer.
+        const LONGEST: Duration = Duration::from_hours(24);
+        let timeout = timeout.map(|timeout| timeout.min(LONGEST));
+        Self {
+            connect: timeout.unwrap_or(Self::USUAL),
+            // `TimeLimited` ends the call first, with an error that names the option.
+            request: timeout.unwrap_or_default() + Self::USUAL,
+        }
+    }
+
+    async fn connect<T>(self, what: &str, address: &str, connect: impl Future<Output = T>) -> Result<T> {
+        let limit = self.connect;
+        let connected = tokio::time::timeout(limit, connect).await;
+        connected.map_err(|_| unreachable(what, address, &format!("no answer within {limit:?}")))
+    }
+}
 
 impl Location {
     /// Returns the SQL that creates the tables. Does not connect.
@@ -37,28 +66,32 @@ impl Location {
     }
 }
 
-pub(crate) async fn open_postgres(options: PgConnectOptions, table: Option<&str>) -> Result<PostgresInbox> {
+pub(crate) async fn open_postgres(
+    options: PgConnectOptions,
+    table: Option<&str>,
+    patience: Patience,
+) -> Result<PostgresInbox> {
     let address = match options.get_socket() {
         Some(socket) => socket.display().to_string(),
         None => format!("{}:{}", options.get_host(), options.get_port()),
     };
-    answers::<PgConnection>("PostgreSQL", &address, &options).await?;
-    let pool = PgPoolOptions::new().max_connections(4).acquire_timeout(PATIENCE);
+    answers::<PgConnection>("PostgreSQL", &address, &options, patience).await?;
+    let pool = PgPoolOptions::new()
+        .max_connections(4)
+        .acquire_timeout(patience.request);
     Ok(postgres_table(pool.connect_lazy_with(options), table)?)
 }
 
 /// Waits until the server answers. The pool would only report that no connection was available in time, and a pooler
 /// may accept a connection although the server does not answer.
-async fn answers<C: Connection>(what: &str, address: &str, options: &C::Options) -> Result<()> {
+async fn answers<C: Connection>(what: &str, address: &str, options: &C::Options, patience: Patience) -> Result<()> {
     let connect = async {
         let mut connection = C::connect_with(options).await?;
         connection.ping().await?;
         connection.close().await
     };
-    match tokio::time::timeout(PATIENCE, connect).await {
-        Ok(answered) => answered.map_err(|error| unreachable(what, address, &error)),
-        Err(_) => Err(unreachable(what, address, &format!("no answer within {PATIENCE:?}"))),
-    }
+    let answered = patience.connect(what, address, connect).await?;
+    answered.map_err(|error| unreachable(what, address, &error))
 }
 
 fn postgres_table(pool: PgPool, table: Option<&str>) -> inbox::Result<PostgresInbox> {
@@ -73,13 +106,19 @@ fn postgres_table(pool: PgPool, table: Option<&str>) -> inbox::Result<PostgresIn
     store.build()
 }
 
-pub(crate) async fn open_mysql(options: MySqlConnectOptions, table: Option<&str>) -> Result<MySqlInbox> {
+pub(crate) async fn open_mysql(
+    options: MySqlConnectOptions,
+    table: Option<&str>,
+    patience: Patience,
+) -> Result<MySqlInbox> {
     let address = match options.get_socket() {
         Some(socket) => socket.display().to_string(),
         None => format!("{}:{}", options.get_host(), options.get_port()),
     };
-    answers::<MySqlConnection>("MySQL", &address, &options).await?;
-    let pool = MySqlPoolOptions::new().max_connections(4).acquire_timeout(PATIENCE);
+    answers::<MySqlConnection>("MySQL", &address, &options, patience).await?;
+    let pool = MySqlPoolOptions::new()
+        .max_connections(4)
+        .acquire_timeout(patience.request);
     Ok(mysql_table(pool.connect_lazy_with(options), table)?)
 }
 
@@ -89,17 +128,28 @@ fn mysql_table(pool: MySqlPool, table: Option<&str>) -> inbox::Result<MySqlInbox
 
 /// Opens a SQLite database. If the file is missing, creates it only if `create` is `true`, because the path may be
 /// misspelled.
-pub(crate) async fn open_sqlite(path: &Path, table: Option<&str>, create: bool) -> Result<SqliteInbox> {
-    if !create && !path.exists() {
+pub(crate) async fn open_sqlite(
+    path: &Path,
+    table: Option<&str>,
+    patience: Patience,
+    create: bool,
+) -> Result<SqliteInbox> {
+    let unusable = |error| {
+        Failure::new(
+            code::FAILED,
+            format!("could not open the file {}: {error}", echo_path(path)),
+        )
+    };
+    if !path.try_exists().map_err(unusable)? && !create {
         return Err(Failure::new(
             code::FAILED,
             format!(
                 "the file {} does not exist; check the path, or create it with `inbox setup`",
-                path.display()
+                echo_path(path)
             ),
         ));
     }
-    let mut store = SqliteInbox::builder();
+    let mut store = SqliteInbox::builder().busy_timeout(patience.request);
     if let Some(table) = table {
         store = store.table(table);
     }
@@ -107,25 +157,28 @@ pub(crate) async fn open_sqlite(path: &Path, table: Option<&str>, create: bool) 
 }
 
 /// Opens all shards of an inbox on Redis. Most have one.
-pub(crate) async fn open_redis(servers: Box<Servers>, prefix: Option<&str>) -> Result<Shards> {
+pub(crate) async fn open_redis(servers: Box<Servers>, prefix: Option<&str>, patience: Patience) -> Result<Shards> {
     /// Redis keeps the records of discarded messages and of `inbox exec` for this long. The application's own retention
     /// is unknown, and a record that is deleted too early would let a message run twice.
     const RETENTION: Duration = Duration::from_hours(365 * 24);
     let address = servers.to_string();
-    let mut store = RedisInbox::builder().retention(RETENTION).timeout(PATIENCE);
+    let mut store = RedisInbox::builder().retention(RETENTION).timeout(patience.request);
     if let Some(prefix) = prefix {
         store = store.prefix(prefix);
     }
-    store
-        .find_shards(&servers)
-        .await
-        .map_err(|error: Error| match error.downcast_ref::<redis::RedisError>() {
-            Some(cause) if error.kind() != ErrorKind::InvalidInput => unreachable("Redis", &address, cause),
-            _ => error.into(),
-        })
+    // Without `--timeout`, finding the shards can take several requests, each with its own limit.
+    let shards = match store.find_shards(&servers) {
+        find if patience.request == Patience::USUAL => find.await,
+        find => patience.connect("Redis", &address, find).await?,
+    };
+    shards.map_err(|error: Error| match error.downcast_ref::<redis::RedisError>() {
+        Some(cause) if error.kind() != ErrorKind::InvalidInput => unreachable("Redis", &address, cause),
+        _ => error.into(),
+    })
 }
 
 fn unreachable(what: &str, address: &str, cause: &dyn Display) -> Failure {
+    let (address, cause) = (echo(address), echo(&cause.to_string()));
     Failure::new(
         code::FAILED,
         format!("could not connect to {what} at {address}: {cause}; check the URL, and that the server is running"),

@@ -16,13 +16,13 @@ fn suggestion<'a>(output: &'a str, start: &str) -> &'a str {
 #[test]
 fn suggested_command_retries_exactly_its_row() {
     let store = Store::sqlite();
-    let product = |id, number| dead(id, &format!("-ERR no such product {number}"));
-    store.park("billing", vec![product("a", 1), product("b", 10), product("c", 11)]);
-    store.park("mail", vec![product("d", 1)]);
+    let product = |id, status| dead(id, &format!("-ERR no such product: HTTP {status}"));
+    store.park("billing", vec![product("a", 40), product("b", 404), product("c", 410)]);
+    store.park("mail", vec![product("d", 40)]);
     let list = store
         .shell("pending list --by-error --since 1h --text product")
         .success();
-    store.park("billing", vec![product("later", 1)]);
+    store.park("billing", vec![product("later", 40)]);
     store
         .shell(&format!("{} --no-wait", suggestion(&list, "inbox ")))
         .success();
@@ -70,13 +70,13 @@ fn discard_is_undone_exactly(store: &Store) {
     assert_eq!(store.shell("pending count --dead").success(), "billing: 220 messages\n");
 
     let log = std::fs::read_to_string(store.path("changes.log")).unwrap();
-    assert!(
-        log.lines()
-            .all(|line| line.contains(r#"group=billing change="discard""#)),
-        "{log}"
-    );
-    for id in ids {
-        assert_eq!(log.matches(&MessageId::new(id).unwrap().to_string()).count(), 1);
+    // The suggested command writes to the same log.
+    for change in ["discard", "restore"] {
+        let change = format!(r#"group=billing change="{change}""#);
+        let lines: String = log.lines().filter(|line| line.contains(&change)).collect();
+        for id in &ids {
+            assert_eq!(lines.matches(&MessageId::new(id).unwrap().to_string()).count(), 1);
+        }
     }
 }
 
@@ -114,7 +114,7 @@ fn commit_that_redis_has_partly_run_is_held_back() {
         tx.pipe().incr(&store.table, 1).lpush(&store.table, "not a list");
         redis.commit(tx).await.unwrap_err()
     });
-    store.park("billing", vec![dead("a", &error.details())]);
+    store.park("billing", vec![dead("a", &error.stored_text())]);
     store.shell("retry --all").fails(1, "holding back 1 message");
 }
 
@@ -143,6 +143,7 @@ fn discard_of_waiting_messages_is_previewed_and_undone() {
     let preview = store.shell("discard --waiting --since 2h --dry-run").success();
     let options = suggestion(&preview, "write ").replace("and replace --dry-run by", "");
     let text = store.shell(&format!("discard --waiting {options}")).success();
+    assert!(text.contains("due at once"), "{text}");
     store.shell(suggestion(&text, "inbox ")).success();
-    assert_eq!(store.listed("--dead"), "a");
+    assert_eq!(store.listed("--waiting"), "a");
 }

@@ -1,7 +1,6 @@
 //! Commands that read and change messages.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::Read;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::on_each_store;
+use crate::page::Page;
 use crate::store::{Ran, Store, block_on, dead, failed};
 
 on_each_store! {
@@ -43,12 +43,14 @@ fn stats_counts_the_messages_of_each_group(store: &Store) {
         |index: usize| ["group", "done", "waiting", "running", "dead"].map(|field| stats[index][field].clone());
     assert_eq!(fields(0), [json!("billing"), json!(3), json!(1), json!(0), json!(1)]);
     assert_eq!(fields(1), [json!("mail"), json!(1), json!(0), json!(0), json!(0)]);
-    assert_eq!(stats[0]["per_minute"], 5);
+    let minute = ["per_minute", "done_per_minute", "failed_per_minute"].map(|field| stats[0][field].clone());
+    assert_eq!(minute, [5, 3, 2]);
     assert!(stats[0]["oldest_dead"].as_str().unwrap().ends_with('Z'), "{stats:?}");
     assert_eq!(stats[0]["oldest_running"], json!(null));
 
     let text = store.run(["stats"]).success();
     assert!(text.starts_with("GROUP    DEAD    WAITING "), "{text}");
+    assert!(text.contains("  3 done, 2 failed\n"), "{text}");
     assert!(
         text.contains("\nbilling  1 (") && text.contains("pending list --by-error"),
         "{text}"
@@ -175,7 +177,7 @@ fn retry_by_error_accepts_a_printed_line(store: &Store) {
     );
     let text = store.run(["pending", "list", "--by-error"]).success();
     let line = text.lines().nth(1).unwrap();
-    let error = r#"customer *'s \u001b[31m "name""#;
+    let error = r#"customer *'s \u001b[* "*""#;
     assert!(
         line.starts_with("2 ") && line.ends_with(&format!("  billing  {error}")),
         "{text}"
@@ -321,8 +323,7 @@ fn discarding_all_needs_confirmation(store: &Store) {
     let text = store.run(["pending", "discard", "--all", "--yes"]).success();
     assert_eq!(
         text.split_once("To undo it").unwrap().0,
-        "billing: 2 messages discarded\n\
-         `inbox pending retry ID` undoes this. `inbox pending list --discarded` lists the ids.\n"
+        "billing: 2 messages discarded\n"
     );
     assert_eq!(store.run(["pending", "list"]).success(), "No messages.\n");
 }
@@ -397,7 +398,7 @@ fn check_and_setup(store: &Store) {
     let mut checked = store.run(["check", "--json"]).json();
     let notes = checked[0].as_object_mut().unwrap().remove("notes");
     assert_eq!(checked, [json!({"healthy": true, "findings": []})]);
-    assert_eq!(notes.is_some(), store.url.starts_with("postgres"));
+    assert!(notes.is_some() || !store.url.starts_with("postgres"));
     if store.is_redis() {
         return;
     }
@@ -530,30 +531,13 @@ fn hostile_messages_are_harmless(store: &Store) {
 
 fn the_page_is_served(store: &Store) {
     store.process("billing", &["a"]);
-    let mut server = store
-        .inbox(["ui", "--listen", "127.0.0.1:0"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut line = String::new();
-    BufReader::new(server.stdout.as_mut().unwrap())
-        .read_line(&mut line)
-        .unwrap();
-    let address = line.strip_prefix("Open http://").unwrap().split('/').next().unwrap();
-    let mut connection = TcpStream::connect(address).unwrap();
-    write!(
-        connection,
-        "GET /groups HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
-    )
-    .unwrap();
-    let mut response = String::new();
-    connection.read_to_string(&mut response).unwrap();
+    let page = Page::serve(store, &[]);
+    let response = page.ask("GET /groups", "");
     assert!(
         response.starts_with("HTTP/1.1 200 ") && response.contains("billing"),
         "{response}"
     );
-    kill_process(Pid::from_child(&server), Signal::INT).unwrap();
-    assert_eq!(server.wait().unwrap().code(), Some(0));
+    assert_eq!(page.interrupt(), Some(0));
     store
         .run(["ui", "--listen", "0.0.0.0:0"])
         .fails(2, "the page needs a password");

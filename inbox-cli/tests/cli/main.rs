@@ -7,9 +7,13 @@ mod commands;
 mod errors;
 mod exec;
 mod frozen;
+mod input;
+mod options;
+mod page;
 mod repair;
 mod search;
 mod store;
+mod suggestions;
 mod terminal;
 mod upgrade;
 

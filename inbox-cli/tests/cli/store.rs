@@ -115,7 +115,7 @@ impl Store {
     /// Turns the waiting messages into dead letters.
     pub(crate) fn let_waiting_die(&self) {
         self.shell("pending discard --waiting --all --yes").success();
-        self.shell("pending restore --all").success();
+        self.shell("pending restore --all --to dead").success();
     }
 
     /// Writes records of processed messages.

@@ -77,7 +77,11 @@ pub(super) async fn apply<S: Store>(chosen: &Chosen<S>, change: PendingChange) -
                 done += batch.len() as u64;
                 finished(done);
             };
-            changed.push((inbox.clone(), inbox.apply(change, selection, count).await?));
+            let selection = match change {
+                PendingChange::Restore => inbox.restore(selection, count).await?,
+                change => inbox.apply(change, selection, count).await?,
+            };
+            changed.push((inbox.clone(), selection));
         }
         Ok(changed)
     };

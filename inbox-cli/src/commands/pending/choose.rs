@@ -5,7 +5,7 @@ use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, S
 use crate::args::{Choice, Id};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, print};
-use crate::text::{clean, time};
+use crate::text::{clean, echo, time};
 
 /// The messages to change in each group.
 pub(super) type Chosen<S> = Vec<(Inbox<S>, Selection)>;
@@ -112,8 +112,8 @@ async fn explain_nothing<S: Store>(session: &Session<S>, mut filter: PendingFilt
     let hint = "the consumer tries again by itself, or use --waiting";
     Err(Failure::not_found(match waiting {
         0 => format!(
-            "{problem}; `inbox pending list --{}` shows the messages",
-            state.as_str()
+            "{problem}; `{}` shows the messages",
+            session.suggest.command(&format!("pending list --{}", state.as_str()))
         ),
         1 => format!("{problem}, but 1 message waits with it; {hint}"),
         count => format!("{problem}, but {count} messages wait with it; {hint}"),
@@ -143,13 +143,13 @@ pub(super) async fn find_for<S: Store>(
         }
         state => format!("it is not discarded, but a {}", noun(state)),
     };
-    let problem = format!("the message {} was not changed, because {reason}", clean(&id.text));
+    let problem = format!("the message {} was not changed, because {reason}", echo(&id.text));
     Err(Failure::new(code::FAILED, problem))
 }
 
 /// Finds the only group in which a message is pending. `done` completes the sentence "nothing was ..".
 pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, done: &str) -> Result<(Inbox<S>, PendingMessage)> {
-    let (id, name) = (&session.resolve(id).await?, clean(&id.text));
+    let (id, name) = (&session.resolve(id).await?, echo(&id.text));
     let is_pending = async |inbox: &Inbox<S>| Ok(inbox.find_pending(id.id).await?.is_some());
     if let Some(inbox) = session.inbox_with(id, is_pending).await?
         && let Some(pending) = inbox.find_pending(id.id).await?

@@ -1,17 +1,15 @@
 //! `inbox pending discard` and `restore`
 
-use std::collections::HashSet;
-use std::time::{Duration, SystemTime};
-
-use inbox::{MessageId, PendingChange, PendingFilter, PendingState, Selection, Snapshot};
+use inbox::PendingChange;
 
 use super::change::{apply, dry_run, examples, report};
-use super::choose::{Chosen, choose, total};
-use crate::args::{Choice, Discard};
+use super::choose::{Chosen, choose};
+use super::undo;
+use crate::args::{Discard, Restore};
 use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result};
-use crate::session::{Session, Store, flag, note, print};
-use crate::text::{clean, count, time};
+use crate::session::{Session, Store, note, print};
+use crate::text::{clean, count};
 
 pub(crate) async fn discard<S: Store>(session: &Session<S>, Discard { yes, choice }: &Discard) -> Result<()> {
     let change = PendingChange::Discard;
@@ -25,20 +23,49 @@ pub(crate) async fn discard<S: Store>(session: &Session<S>, Discard { yes, choic
     }
     let discarded = apply(&chosen, change).await?;
     report(session, &discarded, change.past_tense())?;
-    if session.json || total(&discarded) == 0 {
+    if session.json {
         return Ok(());
     }
-    print("`inbox pending retry ID` undoes this. `inbox pending list --discarded` lists the ids.\n")?;
-    print(undo_hint(&discarded).await?)
+    let Some(command) = undo::command(session, &discarded).await? else {
+        return Ok(());
+    };
+    if waiting(&discarded) > 0 {
+        print("After an undo, messages that were waiting are due at once, even if they were delayed.\n")?;
+    }
+    print(format!("To undo it: {command}\n"))
 }
 
-pub(super) async fn restore<S: Store>(session: &Session<S>, choice: &Choice) -> Result<()> {
+pub(super) async fn restore<S: Store>(session: &Session<S>, Restore { to, choice }: &Restore) -> Result<()> {
     let change = PendingChange::Restore;
-    let chosen = choose(session, choice, change).await?;
+    let mut chosen = choose(session, choice, change).await?;
+    if let Some(state) = *to {
+        let chosen_before = chosen.into_iter();
+        chosen = chosen_before
+            .map(|(inbox, selection)| (inbox, selection.discarded_from(state.into())))
+            .collect();
+    }
+    let explain = |messages: &Chosen<S>, verb: &str| match waiting(messages) {
+        waiting @ 1.. if !session.json => print(format!(
+            "{} {verb} waiting, and due at once.\n",
+            count(waiting, "message")
+        )),
+        _ => Ok(()),
+    };
     if choice.dry_run {
+        explain(&chosen, "would be")?;
         return dry_run(session, choice, &chosen, change).await;
     }
-    report(session, &apply(&chosen, change).await?, change.past_tense())
+    let restored = apply(&chosen, change).await?;
+    report(session, &restored, change.past_tense())?;
+    explain(&restored, "now")
+}
+
+/// Counts the messages that wait after a restore.
+fn waiting<S>(chosen: &Chosen<S>) -> u64 {
+    chosen
+        .iter()
+        .map(|(_, selection)| selection.count_waiting() as u64)
+        .sum()
 }
 
 async fn confirm<S: Store>(chosen: &Chosen<S>) -> Result<()> {
@@ -56,30 +83,4 @@ async fn confirm<S: Store>(chosen: &Chosen<S>) -> Result<()> {
         ));
     }
     ask("Discard them? Nobody will process them.", "nothing was discarded")
-}
-
-/// Suggests the command that restores exactly these messages. It reads when they were discarded, because this machine's
-/// clock may differ from the store's.
-async fn undo_hint<S: Store>(discarded: &Chosen<S>) -> Result<String> {
-    let mut times: Vec<SystemTime> = Vec::new();
-    let mut shown = Snapshot::default();
-    for (inbox, selection) in discarded {
-        let ids: HashSet<MessageId> = selection.ids().into_iter().collect();
-        let mut scan = inbox.scan(&PendingFilter::new().state(PendingState::Discarded));
-        while let Some(pending) = scan.next().await? {
-            if ids.contains(&pending.message.id) {
-                times.extend(pending.available_at);
-                shown = shown.merge(Selection::from_iter([&pending]).snapshot());
-            }
-        }
-    }
-    let Some((&first, &last)) = times.iter().min().zip(times.iter().max()) else {
-        return Ok(String::new());
-    };
-    // Printed times are rounded down to milliseconds, and the end of a period does not belong to it.
-    let period = format!("{}..{}", time(first), time(last + Duration::from_millis(1)));
-    let period = flag("discarded-at", &period);
-    Ok(format!(
-        "To undo it without a retry: inbox pending restore {period} --shown {shown}\n"
-    ))
 }

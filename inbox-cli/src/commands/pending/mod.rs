@@ -7,6 +7,7 @@ mod list;
 mod retry;
 mod rows;
 mod summaries;
+mod undo;
 
 pub(crate) use self::discard::discard;
 pub(crate) use self::list::list;
@@ -24,6 +25,6 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: &Pending) -> Re
         Pending::Retry(options) => retry(session, options).await,
         Pending::Repair(options) => retry::repair(session, options).await,
         Pending::Discard(options) => discard(session, options).await,
-        Pending::Restore(choice) => discard::restore(session, choice).await,
+        Pending::Restore(options) => discard::restore(session, options).await,
     }
 }

@@ -1,8 +1,5 @@
 //! `inbox pending retry` and `repair`
 
-use std::fs::File;
-use std::io::{self, Read, stdin};
-use std::path::Path;
 use std::time::Duration;
 
 use inbox::{PendingChange, RetryOutcome, Selection, input};
@@ -13,8 +10,9 @@ use super::change::{apply, dry_run, report};
 use super::choose::{Chosen, choose, find_for};
 use crate::args::{Repair, Retry};
 use crate::failure::{Failure, Result, code};
+use crate::file;
 use crate::interrupts::Interrupts;
-use crate::session::{Session, Store, note};
+use crate::session::{Session, Store, name, note};
 use crate::text::{clean, count};
 
 /// How long to wait for the results of a retry. Consumers look for due messages twice a second.
@@ -56,36 +54,26 @@ fn held_back_text(messages: u64) -> String {
 }
 
 pub(super) async fn repair<S: Store>(session: &Session<S>, options: &Repair) -> Result<()> {
-    let path = &options.payload;
-    let payload = read_payload(path)
-        .map_err(|error| Failure::usage(format!("could not read the payload in {}: {error}", path.display())))?;
+    let payload = file::read("the payload", &options.payload, input::MAX_PAYLOAD)?;
     let (inbox, pending) = find_for(session, &options.id, PendingChange::Retry).await?;
     if pending.may_have_effects() {
         return Err(Failure::new(code::FAILED, held_back_text(1)));
     }
     // Compared with the original, so that a wrong repair can always be taken back.
-    input::check_payload(&payload, pending.original_payload().unwrap_or(&pending.message.payload))?;
+    let payload = input::payload(payload, pending.original_payload().unwrap_or(&pending.message.payload))?;
     let chosen = vec![(inbox.clone(), Selection::from_iter([&pending]))];
     if options.dry_run {
         return report(session, &chosen, "would be repaired");
     }
     if !inbox.repair(&pending, payload).await? {
-        let problem = "nothing was changed, because the message has just run or changed; look at it with `inbox show`";
+        let show = session
+            .suggest
+            .in_group(inbox.group(), &format!("show {}", name(&pending)));
+        let problem =
+            format!("nothing was changed, because the message has just run or changed; look at it with `{show}`");
         return Err(Failure::new(code::FAILED, problem));
     }
     report_outcome(session, &chosen, "repaired", options.no_wait).await
-}
-
-/// Reads at most one byte more than a payload can have.
-fn read_payload(path: &Path) -> io::Result<Vec<u8>> {
-    let source: Box<dyn Read> = if path == Path::new("-") {
-        Box::new(stdin())
-    } else {
-        Box::new(File::open(path)?)
-    };
-    let mut payload = Vec::new();
-    source.take(input::MAX_PAYLOAD as u64 + 1).read_to_end(&mut payload)?;
-    Ok(payload)
 }
 
 async fn report_outcome<S: Store>(

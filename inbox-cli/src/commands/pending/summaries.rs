@@ -6,7 +6,9 @@ use serde_json::json;
 use super::rows::{HEADINGS, Json, row};
 use crate::args::List;
 use crate::failure::Result;
-use crate::session::{Session, Store, flag, note, print, print_json};
+use crate::session::{Session, Store, note, print, print_json};
+use crate::shell::flag;
+use crate::suggest::Suggester;
 use crate::text::{age, clean, count, exact_time, fit, table, time};
 
 pub(super) async fn by_error<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
@@ -23,12 +25,17 @@ pub(super) async fn by_error<S: Store>(session: &Session<S>, options: &List) -> 
             let (pattern, count, oldest) = (&error.pattern, error.count, error.oldest);
             if session.json {
                 let shown = error.snapshot.to_string();
-                print_json(
-                    &json!({"group": group, "error": pattern, "count": count, "oldest": time(oldest), "shown": shown}),
-                )?;
+                print_json(&json!({
+                    "group": group, "error": pattern, "example": error.example, "count": count, "oldest": time(oldest),
+                    "shown": shown,
+                }))?;
             }
             rows.push(vec![count.to_string(), age(oldest), clean(group), clean(pattern)]);
-            hint = hint.or_else(|| retry_hint(inbox.group(), &filter, error));
+            if error.example != *pattern {
+                let example = format!("  such as: {}", clean(&error.example));
+                rows.push(vec![String::new(), String::new(), String::new(), example]);
+            }
+            hint = hint.or_else(|| retry_hint(&session.suggest, inbox.group(), &filter, error));
         }
     }
     match (rows.len(), &filter.states[..]) {
@@ -47,28 +54,31 @@ pub(super) async fn by_error<S: Store>(session: &Session<S>, options: &List) -> 
 }
 
 /// Suggests the command that retries exactly the dead letters of one row, if that can help.
-fn retry_hint(group: &ConsumerGroup, filter: &PendingFilter, error: &ErrorCount) -> Option<String> {
+fn retry_hint(
+    suggest: &Suggester,
+    group: &ConsumerGroup,
+    filter: &PendingFilter,
+    error: &ErrorCount,
+) -> Option<String> {
     if error.is_poison() || error.pattern.trim().is_empty() || filter.states != [PendingState::Dead] {
         return None;
     }
     let options = [
-        ("group", Some(group.as_str().into())),
-        ("error-group", Some(error.pattern.clone())),
+        ("error-group", Some(clean(&error.pattern))),
         ("error", filter.error.clone()),
         ("text", filter.text.clone()),
         ("subject", filter.subject.clone()),
         ("ordering-key", filter.ordering_key.clone()),
         ("since", filter.since.map(exact_time)),
+        ("until", filter.until.map(exact_time)),
         ("shown", Some(error.snapshot.to_string())),
     ];
     let options: Vec<String> = options
         .into_iter()
         .filter_map(|(name, value)| Some(flag(name, &value?)))
         .collect();
-    Some(format!(
-        "To process one kind again: inbox pending retry {}\n",
-        options.join(" ")
-    ))
+    let command = suggest.in_group(group, &format!("pending retry {}", options.join(" ")));
+    Some(format!("To process one kind again: {command}\n"))
 }
 
 pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> Result<()> {

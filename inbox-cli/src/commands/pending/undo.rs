@@ -1,0 +1,52 @@
+//! The command that undoes a discard.
+
+use std::collections::HashSet;
+use std::time::{Duration, SystemTime};
+
+use inbox::{Inbox, MessageId, PendingFilter, PendingState, Selection, Snapshot};
+
+use super::choose::Chosen;
+use crate::failure::Result;
+use crate::session::{Session, Store};
+use crate::shell::flag;
+use crate::text::time;
+
+/// Returns the commands that restore exactly these messages. The store has not kept their earlier states, so the
+/// commands name them.
+pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S>) -> Result<Option<String>> {
+    let mut commands = Vec::new();
+    for (inbox, selection) in discarded {
+        let (waiting, dead) = selection.split_by_earlier_state();
+        let is_mixed = !waiting.is_empty() && !dead.is_empty();
+        for (state, part) in [("dead", dead), ("waiting", waiting)] {
+            let which = match part.ids() {
+                ids if ids.is_empty() => None,
+                // One period would contain both kinds. Only ids that the user has typed can have different states.
+                ids if is_mixed => Some(ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
+                ids => period(inbox, ids.into_iter().collect()).await?,
+            };
+            let arguments = which.map(|which| format!("pending restore {which} --to {state}"));
+            commands.extend(arguments.map(|arguments| session.suggest.in_group(inbox.group(), &arguments)));
+        }
+    }
+    Ok((!commands.is_empty()).then(|| commands.join(" && ")))
+}
+
+/// Returns the options that select exactly these messages. It reads when they were discarded, because this machine's
+/// clock may differ from the store's.
+async fn period<S: Store>(inbox: &Inbox<S>, ids: HashSet<MessageId>) -> Result<Option<String>> {
+    let mut times: Vec<SystemTime> = Vec::new();
+    let mut shown = Snapshot::default();
+    let mut scan = inbox.scan(&PendingFilter::new().state(PendingState::Discarded));
+    while let Some(pending) = scan.next().await? {
+        if ids.contains(&pending.message.id) {
+            times.extend(pending.available_at);
+            shown = shown.merge(Selection::from_iter([&pending]).snapshot());
+        }
+    }
+    Ok(times.iter().min().zip(times.iter().max()).map(|(&first, &last)| {
+        // Printed times are rounded down to milliseconds, and the end of a period does not belong to it.
+        let period = format!("{}..{}", time(first), time(last + Duration::from_millis(1)));
+        format!("{} --shown {shown}", flag("discarded-at", &period))
+    }))
+}

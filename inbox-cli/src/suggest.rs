@@ -1,0 +1,140 @@
+//! [`Suggester`]. Every command that this program suggests is made here.
+
+use std::path::{self, Path};
+
+use inbox::ConsumerGroup;
+use url::form_urlencoded;
+
+use crate::args::Global;
+use crate::change_log::STDERR;
+use crate::shell::{flag, word};
+use crate::store::Location;
+
+/// Stands for the password of a URL.
+const PASSWORD: &str = r#""$INBOX_PASSWORD""#;
+
+/// Stands for other secrets, such as the password of Redis Sentinel.
+const OTHER_PASSWORD: &str = r#""$INBOX_OTHER_PASSWORD""#;
+
+/// Writes commands that reach the same data as the running one, if they are pasted into the same shell.
+#[derive(Clone)]
+pub(crate) struct Suggester {
+    /// The given options that replace environment variables, each after a space.
+    options: String,
+    /// The group in `--group`.
+    group: Option<ConsumerGroup>,
+}
+
+impl Suggester {
+    pub(crate) fn new(global: &Global, location: &Location) -> Self {
+        let store = global.store.as_deref().map(|url| match location {
+            Location::Sqlite(path) => flag("store", &format!("sqlite:{}", absolute(path))),
+            _ => format!("--store {}", without_passwords(url.trim())),
+        });
+        let table = global.table.as_deref().map(|table| flag("table", table));
+        let log = global.log.as_deref().map(|path| match path.to_str() {
+            Some(STDERR) => flag("log", STDERR),
+            _ => flag("log", &absolute(path)),
+        });
+        let options = [store, table, log].into_iter().flatten();
+        Self {
+            options: options.fold(String::new(), |options, option| options + " " + &option),
+            group: global.group.clone(),
+        }
+    }
+
+    /// Returns the command with these arguments, for the groups that the user has chosen.
+    pub(crate) fn command(&self, arguments: &str) -> String {
+        match &self.group {
+            Some(group) => self.in_group(group, arguments),
+            None => self.in_store(arguments),
+        }
+    }
+
+    pub(crate) fn in_group(&self, group: &ConsumerGroup, arguments: &str) -> String {
+        self.in_store(&format!("{arguments} {}", flag("group", group.as_str())))
+    }
+
+    pub(crate) fn in_store(&self, arguments: &str) -> String {
+        format!("inbox {arguments}{}", self.options)
+    }
+
+    /// Completes the commands that the library names in its errors and remedies.
+    pub(crate) fn complete(&self, text: &str) -> String {
+        ["setup", "check"].into_iter().fold(text.into(), |text, command| {
+            text.replace(&format!("`inbox {command}`"), &format!("`{}`", self.in_store(command)))
+        })
+    }
+}
+
+/// The user may paste a command in another folder.
+fn absolute(path: &Path) -> String {
+    let absolute = path::absolute(path).ok();
+    let absolute = absolute.filter(|path| path.to_str().is_some_and(|path| !path.contains('?')));
+    absolute.as_deref().unwrap_or(path).display().to_string()
+}
+
+/// Returns a URL as a word for the shell, with variables instead of its passwords.
+fn without_passwords(url: &str) -> String {
+    let (address, query) = url.split_once('?').unwrap_or((url, ""));
+    let start = address.find("//").map_or(0, |slashes| slashes + 2);
+    // The positions of the passwords, with their variables.
+    let mut secrets = Vec::new();
+    if let Some((login, _)) = address[start..].rsplit_once('@')
+        && let Some((user, _)) = login.split_once(':')
+    {
+        secrets.push((start + user.len() + 1..start + login.len(), PASSWORD));
+    }
+    let mut position = address.len() + 1;
+    for parameter in query.split('&') {
+        if let Some((name, value)) = parameter.split_once('=') {
+            let value = position + name.len() + 1..position + name.len() + 1 + value.len();
+            let name = form_urlencoded::parse(name.as_bytes())
+                .next()
+                .unwrap_or_default()
+                .0
+                .to_ascii_lowercase();
+            if name == "password" {
+                secrets.push((value, PASSWORD));
+            } else if ["pass", "pwd", "secret", "token"]
+                .iter()
+                .any(|part| name.contains(part))
+            {
+                secrets.push((value, OTHER_PASSWORD));
+            }
+        }
+        position += parameter.len() + 1;
+    }
+    let (mut text, mut written) = (String::new(), 0);
+    for (secret, variable) in secrets {
+        text = text + &word(&url[written..secret.start]) + variable;
+        written = secret.end;
+    }
+    match &url[written..] {
+        "" => text,
+        rest => text + &word(rest),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_become_variables() {
+        for (url, expected) in [
+            ("postgres://u@db:7/shop", "postgres://u@db:7/shop"),
+            ("mysql://u:a@b:c@db:7/shop", r#"mysql://u:"$INBOX_PASSWORD"@db:7/shop"#),
+            (
+                "jdbc:postgresql://db/shop?user=u@x&password=a?b",
+                r#"'jdbc:postgresql://db/shop?user=u@x&password='"$INBOX_PASSWORD""#,
+            ),
+            (
+                "redis+sentinel://:a@h/m?sentinel_password=b&c=d",
+                r#"redis+sentinel://:"$INBOX_PASSWORD"'@h/m?sentinel_password='"$INBOX_OTHER_PASSWORD"'&c=d'"#,
+            ),
+        ] {
+            assert_eq!(without_passwords(url), expected);
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Each option has an effect, or the program says that it has none.
+
+use std::ffi::OsStr;
+use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt;
+
+use crate::page::Page;
+use crate::store::{Ran, Store, dead};
+
+#[test]
+fn page_is_limited_by_its_options() {
+    let store = Store::sqlite();
+    store.park("billing", vec![dead("a", "x")]);
+    store.park("shipping", vec![dead("b", "x")]);
+    let page = Page::serve(&store, &["--group", "billing"]);
+    let groups = page.ask("GET /groups", "");
+    assert!(groups.contains("billing") && !groups.contains("shipping"), "{groups}");
+    assert!(
+        page.ask("POST /discard", "group=shipping&all=1")
+            .starts_with("HTTP/1.1 404")
+    );
+    let page = Page::serve(&store, &["--read-only"]);
+    assert!(
+        page.ask("POST /discard", "group=billing&all=1")
+            .starts_with("HTTP/1.1 403")
+    );
+    assert_eq!(store.listed("--dead"), "a b");
+    store
+        .shell("ui --listen 127.0.0.1:0 --group biling")
+        .fails(3, "there is no group biling");
+}
+
+#[test]
+fn options_without_an_effect_are_named() {
+    let store = Store::sqlite();
+    store.park("billing", vec![dead("a", "x")]);
+    for (arguments, option) in [
+        ("setup --group billing", "--group"),
+        ("setup --print-sql --timeout 1m", "--timeout"),
+        ("check --json --group billing", "--group"),
+        ("--json exec job true", "--json"),
+        ("--json show a --payload", "--json"),
+        ("completions bash --table other", "--table"),
+    ] {
+        store.shell(arguments).fails(0, &format!("{option} has no effect"));
+    }
+    store.shell("setup --log changes.log").success();
+    assert!(
+        std::fs::read_to_string(store.path("changes.log"))
+            .unwrap()
+            .contains(r#"change="setup""#)
+    );
+}
+
+#[test]
+fn timeout_also_limits_connecting() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    for scheme in ["postgres", "mysql", "redis"] {
+        let store = Store::new(format!("{scheme}://{}/0", silent.local_addr().unwrap()));
+        store.shell("stats --timeout 1s").fails(1, "no answer within 1s");
+    }
+}
+
+#[test]
+fn unreadable_variables_are_refused() {
+    let store = Store::sqlite();
+    for name in ["INBOX_STORE", "INBOX_TABLE", "INBOX_UI_PASSWORD"] {
+        let mut command = store.inbox(["ui", "--listen", "127.0.0.1:0"]);
+        let output = command.env(name, OsStr::from_bytes(b"M\xfcller")).output();
+        Ran::new(output.unwrap()).fails(2, &format!("{name} is not UTF-8"));
+    }
+}
