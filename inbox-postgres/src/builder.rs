@@ -1,6 +1,6 @@
 //! [`Builder`]: the options of a store.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Result, WaitPolicy};
@@ -179,6 +179,7 @@ impl<P> Builder<P> {
                 interruptions: Spare::default(),
                 standbys: Standbys::new(),
                 backlog: Backlog::default(),
+                row_security_warning: Once::new(),
             }),
             pool: self.pool,
             in_flight_after: match self.wait {

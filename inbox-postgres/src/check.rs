@@ -17,7 +17,7 @@ struct Rule {
     remedy: &'static str,
 }
 
-fn rules() -> [Rule; 6] {
+fn rules() -> [Rule; 7] {
     [
         Rule {
             condition: "current_setting('fsync') = 'off'".into(),
@@ -62,6 +62,14 @@ fn rules() -> [Rule; 6] {
                       twice, and a failover can lose a message if someone cancels these waits",
             remedy: "grant pg_read_all_stats to this role",
         },
+        Rule {
+            condition: "EXISTS (SELECT FROM pg_proc WHERE proname IN ('pg_cancel_backend', 'pg_terminate_backend')
+                                AND NOT has_function_privilege(session_user, oid, 'EXECUTE'))"
+                .into(),
+            severity: Severity::Warning,
+            problem: "the store cannot stop the statement of a cancelled handler: its messages stay locked meanwhile",
+            remedy: "grant EXECUTE on pg_cancel_backend and pg_terminate_backend to the role that logs in",
+        },
     ]
 }
 
@@ -77,7 +85,10 @@ impl<P: Pool> PostgresInbox<P> {
         let mut tx = self.begin_read_committed().await?;
         match self.examine(&mut tx, &mut health).await {
             // The server answered, so this is not an outage.
-            Err(error) if error.kind() == ErrorKind::Schema || error::is_from_server::<P::Connection>(&error) => {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Denied)
+                    || error::is_from_server::<P::Connection>(&error) =>
+            {
                 health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
             }
             examined => {
@@ -98,6 +109,7 @@ impl<P: Pool> PostgresInbox<P> {
             );
         }
         self.require_current_version(tx).await?;
+        self.check_access(tx, health).await?;
         if self.lacks_standbys(tx).await? {
             health.fault(
                 "too few synchronous standbys are connected: commits wait until they are back",
@@ -106,7 +118,9 @@ impl<P: Pool> PostgresInbox<P> {
             // The trial would wait for them too.
             return Ok(());
         }
-        try_tables(self, tx).await
+        self.try_privileges(tx).await?;
+        try_tables(self, tx).await?;
+        self.check_positions(tx, health).await
     }
 
     async fn check_settings(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {

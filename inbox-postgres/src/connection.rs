@@ -47,10 +47,14 @@ impl<P: Pool> Borrowed<P> {
     }
 
     /// Runs a whole transaction, and returns the connection to the pool.
-    pub(crate) async fn run(mut self, errand: Errand<'_>) -> Result<Vec<Row>, BoxError> {
-        P::begin(self.get_mut(), errand.setup).await?;
-        let rows = self.get_mut().query(errand.query).await?;
-        P::end(self.get_mut(), errand.end).await?;
+    pub(crate) async fn run(mut self, errand: Errand<'_>) -> Result<Vec<Row>> {
+        P::begin(self.get_mut(), errand.setup)
+            .await
+            .map_err(error::of_begin::<P::Connection>)?;
+        let rows = rows(self.get_mut(), errand.query).await?;
+        P::end(self.get_mut(), errand.end)
+            .await
+            .map_err(error::of_statement::<P::Connection>)?;
         self.give_back();
         Ok(rows)
     }
@@ -95,15 +99,24 @@ impl Spare {
             // The connection is out of its slot during the transaction, so an error or a dropped future closes it.
             let Some(mut conn) = slot.take() else {
                 drop(slot);
-                return Borrowed::acquire(pool).await?.run(errand).await;
+                let conn = Borrowed::acquire(pool)
+                    .await
+                    .map_err(error::of_begin::<P::Connection>)?;
+                return conn.run(errand).await;
             };
-            let rows = conn.transact(errand.setup, errand.query, errand.end).await?;
+            conn.begin(errand.setup)
+                .await
+                .map_err(error::of_begin::<P::Connection>)?;
+            let rows = conn
+                .finish(errand.query, errand.end)
+                .await
+                .map_err(error::of_statement::<P::Connection>)?;
             *slot = Some(conn);
             Ok(rows)
         };
         // Boxed, because callers on the hot path would otherwise carry the large future that opens a connection.
         match tokio::time::timeout(Self::PATIENCE, Box::pin(run)).await {
-            Ok(rows) => rows.map_err(error::of_begin::<P::Connection>),
+            Ok(rows) => rows,
             Err(_) => Err(Error::new(
                 ErrorKind::Unavailable,
                 "the database did not answer in time",

@@ -71,6 +71,11 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// Waits for a free connection.
     fn acquire(&self) -> impl Future<Output = Result<Self::Connection, BoxError>> + Send;
 
+    /// Returns how many connections the pool opens at most. The default implementation returns `None`, for unknown.
+    fn connection_limit(&self) -> Option<usize> {
+        None
+    }
+
     /// Begins a transaction, and runs the statements in `setup` inside it.
     ///
     /// Override this method if the driver must know about the transaction.
@@ -140,6 +145,9 @@ pub trait Connection: Send {
     fn run(&mut self, statements: &str) -> impl Future<Output = Result<(), BoxError>> + Send;
 
     /// Returns the cause of an error from this driver, or `None` if the error is not from this driver.
+    ///
+    /// Also recognize the [source](StdError::source) of the driver's error type. It is all that the store sees if a
+    /// handler wraps the error transparently.
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause>;
 }
 
@@ -163,9 +171,13 @@ impl SpareConnection {
         Self(Box::new(conn))
     }
 
-    /// Begins a transaction, and runs `setup`, `query` and `end`.
-    pub(crate) async fn transact(&mut self, setup: &str, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError> {
-        self.0.transact(setup, query, end).await
+    pub(crate) async fn begin(&mut self, setup: &str) -> Result<(), BoxError> {
+        self.0.begin(setup).await
+    }
+
+    /// Runs `query`, and ends the transaction with `end`.
+    pub(crate) async fn finish(&mut self, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError> {
+        self.0.finish(query, end).await
     }
 }
 
@@ -178,13 +190,18 @@ impl fmt::Debug for SpareConnection {
 /// Hides the type of a connection. [`Connection`] cannot be a trait object.
 #[async_trait]
 trait Transact: Send {
-    async fn transact(&mut self, setup: &str, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError>;
+    async fn begin(&mut self, setup: &str) -> Result<(), BoxError>;
+
+    async fn finish(&mut self, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError>;
 }
 
 #[async_trait]
 impl<C: Connection> Transact for C {
-    async fn transact(&mut self, setup: &str, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError> {
-        self.run(&format!("BEGIN; {setup}")).await?;
+    async fn begin(&mut self, setup: &str) -> Result<(), BoxError> {
+        self.run(&format!("BEGIN; {setup}")).await
+    }
+
+    async fn finish(&mut self, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError> {
         let rows = self.query(query).await?;
         self.run(end).await?;
         Ok(rows)

@@ -78,7 +78,7 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
         // undefined_table, invalid_schema_name
         (_, "42P01" | "3F000") => (
             ErrorKind::Schema,
-            format!("a table of the inbox does not exist: {text}; call `setup`"),
+            format!("a table of the inbox does not exist: {text}; call `setup`, or grant USAGE on the schema"),
         ),
         // undefined_column, invalid_column_reference (no such unique key), datatype_mismatch, feature_not_supported (a
         // rule), string_data_right_truncation
@@ -105,7 +105,8 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
         (ErrorKind::Denied, _) => (
             ErrorKind::Denied,
             format!(
-                "access to the inbox's tables was denied: {text}; grant SELECT, INSERT, UPDATE and DELETE on them"
+                "access to the inbox's tables was denied: {text}; grant SELECT, INSERT, UPDATE and DELETE on them, \
+                 and USAGE or EXECUTE on anything else that this error names"
             ),
         ),
         (ErrorKind::TransactionEnded, _) => (
@@ -116,7 +117,8 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
         ),
         (ErrorKind::Busy, "") => (
             ErrorKind::Busy,
-            format!("no connection was available in time: {text}; enlarge the pool, or begin fewer transactions"),
+            format!("no connection was available in time: {text}; if the database accepts connections, enlarge the \
+                 pool, or begin fewer transactions"),
         ),
         (ErrorKind::Busy, _) => (ErrorKind::Busy, format!("a lock was not available in time: {text}")),
         (ErrorKind::Conflict, _) => (
@@ -154,23 +156,48 @@ pub(crate) fn of_answer<C: Connection>(error: BoxError, table: &str) -> Error {
     of_statement::<C>(error)
 }
 
-/// Converts the error of a `BEGIN`.
+/// Converts the error of connecting, or of a `BEGIN`, which is when a pooler connects.
+///
+/// Proxies have codes of their own, and no table is involved yet. So an error is an outage unless it says otherwise.
 pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
-    let message = match code_of::<C>(&*error).as_deref() {
+    let error = match error.downcast::<Error>() {
+        Ok(error) => return *error,
+        Err(error) => error,
+    };
+    let (kind, code, text) = parts::<C>(&error);
+    let (kind, message) = match (kind, code.as_str()) {
         // feature_not_supported: the default isolation level is SERIALIZABLE, and this is a standby
-        Some("0A000") => format!(
-            "the server is a standby: {}; connect to the primary",
-            message_of(&*error)
+        (_, "0A000") => (
+            ErrorKind::Unavailable,
+            format!("the server is a standby: {text}; connect to the primary"),
         ),
         // object_not_in_prerequisite_state: ALLOW_CONNECTIONS is off
-        Some("55000") => format!("the database is closed for maintenance: {}", message_of(&*error)),
+        (_, "55000") => (
+            ErrorKind::Unavailable,
+            format!("the database is closed for maintenance: {text}"),
+        ),
         // in_failed_sql_transaction
-        Some("25P02") => "the connection pool returned a connection that is still in a failed transaction; find out \
-                          which part of the application does not end its transaction"
-            .into(),
-        _ => return of_statement::<C>(error),
+        (_, "25P02") => (
+            ErrorKind::Unavailable,
+            "the connection pool returned a connection that is still in a failed transaction; find out which part of \
+             the application does not end its transaction"
+                .into(),
+        ),
+        // invalid_catalog_name
+        (_, "3D000") => (
+            ErrorKind::Store,
+            format!("could not connect: {text}; check the name of the database"),
+        ),
+        (ErrorKind::Denied, _) => (
+            kind,
+            format!("access to the database was denied: {text}; check the role's password and privileges"),
+        ),
+        (ErrorKind::Busy | ErrorKind::Conflict | ErrorKind::Unavailable | ErrorKind::InvalidInput, _) => {
+            return of_statement::<C>(error);
+        }
+        _ => (ErrorKind::Unavailable, format!("the database is unavailable: {text}")),
     };
-    Error::new(ErrorKind::Unavailable, message).with_source(error)
+    Error::new(kind, message).with_source(error)
 }
 
 /// Converts the error of a commit.
@@ -213,6 +240,22 @@ pub(crate) fn of_confirmed_commit<C: Connection>(error: BoxError) -> Error {
     }
 }
 
+/// Converts an error that looks like a rejected commit, but without proof that the transaction was rolled back.
+pub(crate) fn of_unproven_rejection(error: &Error) -> Error {
+    outcome_unknown(&message_of(error.source().unwrap_or(error)))
+}
+
+/// Completes the error of a commit or rollback, if it is unknown whether the transaction was committed before.
+pub(crate) fn of_unknown_early_end<C: Connection>(error: &Error, cause: BoxError) -> Error {
+    let message = format!("{error}; it is unknown whether the transaction was committed");
+    match error.source().and_then(code_of::<C>).as_deref() {
+        // in_failed_sql_transaction: nothing suggests that the handler has ended it
+        Some("25P02") => Error::new(ErrorKind::OutcomeUnknown, message),
+        _ => Error::new(ErrorKind::TransactionEnded, message).with_possible_effects(),
+    }
+    .with_source(cause)
+}
+
 /// Completes the error of a commit or rollback, once it is proven whether the transaction was committed before.
 pub(crate) fn of_early_end<C: Connection>(error: Error, was_committed: bool) -> Error {
     // no_active_sql_transaction: the handler began no other transaction, so each later statement committed itself
@@ -242,11 +285,11 @@ pub(crate) fn is_left_over<C: Connection>(error: &(dyn StdError + 'static)) -> b
     code_of::<C>(error).is_some_and(|code| !is_own(&code))
 }
 
-/// Converts the error of a rollback.
+/// Converts the error of a rollback. A server that cannot roll back is lost, whichever code a proxy has for that.
 pub(crate) fn of_rollback<C: Connection>(error: BoxError) -> Error {
     match parts::<C>(&error) {
         (ErrorKind::TransactionEnded, ..) => handler_ended_it(error),
-        (kind, _, text) => Error::new(kind, format!("the rollback failed: {text}")).with_source(error),
+        (_, _, text) => Error::new(ErrorKind::Unavailable, format!("the rollback failed: {text}")).with_source(error),
     }
 }
 

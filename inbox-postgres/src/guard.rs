@@ -4,12 +4,13 @@
 //! closes before its own commit. Its query ends the session. A mere error would also undo the transaction, but if the
 //! handler ignored it, each later statement would be committed by itself, without a record.
 
-/// The store does not close it by its name, because a rollback to a savepoint may have done that.
+/// The query makes every error fatal, and then fails. Unlike a signal, this works for every role. The server checks the
+/// privilege for `set_config` only when the cursor is declared, so a guard that exists also works.
 ///
-/// The inner query is text, so that declaring the cursor needs no privilege to end sessions.
+/// The store does not close it by its name, because a rollback to a savepoint may have done that.
 pub(crate) const DECLARE: &str = "\
 DECLARE inbox_guard NO SCROLL CURSOR WITH HOLD FOR \
-SELECT query_to_xml('SELECT pg_terminate_backend(pg_backend_pid()) AS handlers_must_not_commit', false, false, '')";
+SELECT ('handlers must not send COMMIT' || left(pg_catalog.set_config('exit_on_error', 'on', true), 0))::int";
 
 /// Makes the session read-only outside this transaction, so that a handler cannot write after its own `ROLLBACK`. The
 /// setting must be committed first, or that rollback would undo it. The chained transaction can still write.

@@ -50,14 +50,17 @@ impl<P: Pool> Interrupter<P> {
     }
 
     async fn signal(&self, sql: String, identity: Identity) {
+        const PROBLEM: &str = "cannot interrupt a transaction; it keeps its locks until its statement ends";
         let errand = Errand {
             // The role that logged in may signal its own processes. A role that a hook of the pool has set may not.
-            setup: "SET LOCAL ROLE NONE",
+            setup: "SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE",
             query: Query::unprepared(sql).bind(identity.process).bind(identity.transaction),
             end: "ROLLBACK",
         };
-        if let Err(error) = self.spare.run(&self.pool, errand).await {
-            tracing::debug!(%error, "cannot interrupt a transaction; it keeps its locks until its statement ends");
+        match self.spare.run(&self.pool, errand).await {
+            Ok(_) => {}
+            Err(error) if error.is_retryable() => tracing::debug!(%error, "{PROBLEM}"),
+            Err(error) => tracing::warn!(%error, "{PROBLEM}"),
         }
     }
 }

@@ -130,6 +130,7 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod access;
 mod backlog;
 mod builder;
 mod check;
@@ -141,6 +142,7 @@ mod guard;
 mod identity;
 mod interrupt;
 mod pending;
+mod positions;
 mod record;
 mod setup;
 mod sql;

@@ -41,6 +41,9 @@ impl<P: Pool> PostgresInbox<P> {
         // Programs read the version at their start, before `enqueue` may need a spare connection.
         self.remember_session(tx).await?;
         let number: Option<i64> = one(tx.rows(self.query(&self.sql.schema.version)).await?)?.take(0)?;
+        if number.is_none() {
+            self.require_usable_schema(tx).await?;
+        }
         Ok(number.map(|number| SchemaVersion::new(number.try_into().unwrap_or(u32::MAX))))
     }
 
@@ -68,7 +71,7 @@ impl<P: Pool> PostgresInbox<P> {
         Ok(())
     }
 
-    async fn complete(&self, step: &Step, progress: Progress<'_>) -> Result<()> {
+    pub(crate) async fn complete(&self, step: &Step, progress: Progress<'_>) -> Result<()> {
         let mut done = 0;
         let mut lock_wait = SHORTEST_LOCK_WAIT;
         let mut last_advance = Instant::now();

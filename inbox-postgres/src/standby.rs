@@ -7,8 +7,7 @@
 //! A role that may read the standbys' positions compares them with the primary's, which is proof. Any other role
 //! commits an empty transaction, which waits for everything before it, unless that wait is cancelled too.
 
-use std::hash::{BuildHasher, RandomState};
-
+use inbox_core::uuid::Uuid;
 use inbox_core::{Error, ErrorKind, Result};
 
 use crate::connection::{Errand, Spare, one, rows};
@@ -41,7 +40,7 @@ const NOT_CONFIRMED: &str =
 /// Returns a block that waits until the standbys have all that is committed, or else makes the next commit wait for it.
 ///
 /// The view `pg_stat_replication` would not show a standby that connects during the transaction.
-fn confirmation() -> String {
+pub(crate) fn confirmation() -> String {
     format!(
         "DO $$ DECLARE target pg_lsn; BEGIN
              IF NOT {COMMITS_WAIT} THEN RETURN; END IF;
@@ -77,7 +76,7 @@ impl Standbys {
     pub(crate) fn new() -> Self {
         Self {
             spare: Spare::default(),
-            lock: RandomState::new().hash_one(()).cast_signed(),
+            lock: Uuid::new_v4().as_u64_pair().0.cast_signed(),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use inbox_core::{
@@ -90,6 +90,7 @@ pub(crate) struct Shared {
     pub(crate) interruptions: Spare,
     pub(crate) standbys: Standbys,
     pub(crate) backlog: Backlog,
+    pub(crate) row_security_warning: Once,
 }
 
 impl<P: Pool> PostgresInbox<P> {
@@ -171,7 +172,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         tx.rollback().await
     }
 
-    /// Also fails while synchronous standbys are missing, because every commit would wait for them.
+    /// Also fails if the role lacks a privilege that a consumer needs, and while synchronous standbys are missing,
+    /// because every commit would wait for them.
     async fn ready(&self) -> Result<()> {
         let mut tx = self.begin_read_committed().await?;
         let state = format!("SELECT current_setting('transaction_read_only'), {HAS_STANDBYS}");
@@ -181,6 +183,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         self.require_current_version(&mut tx).await?;
+        self.try_privileges(&mut tx).await?;
+        self.warn_of_row_security(&mut tx).await?;
         if state.take::<i64>(1)? != 0 {
             self.shared.standbys.confirm(&self.pool, tx.conn()).await?;
         }
@@ -198,6 +202,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     fn can_begin_early(&self) -> bool {
         // Declaring the guard takes a snapshot.
         !self.guard.is_declared()
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.pool.connection_limit()
     }
 
     fn longest_wait(&self) -> Duration {

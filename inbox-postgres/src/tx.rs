@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
 
-use inbox_core::{BoxError, Error, ErrorKind, Result};
+use inbox_core::{BoxError, ErrorKind, Result};
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
@@ -138,10 +138,12 @@ impl<P: Pool> PostgresTx<P> {
             }
             Err(error) if error.kind() == ErrorKind::TransactionEnded => match self.was_committed(identity).await {
                 Ok(was_committed) => Err(error::of_early_end::<P::Connection>(error, was_committed)),
-                Err(cause) => {
-                    let message = format!("{error}; it is unknown whether the transaction was committed");
-                    Err(Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause))
-                }
+                Err(cause) => Err(error::of_unknown_early_end::<P::Connection>(&error, cause)),
+            },
+            // The error can also be a proxy's, or that of a statement after the commit.
+            Err(error) if error.kind() == ErrorKind::Handler => match self.status(identity).await {
+                Ok(status) if status.as_deref().is_none_or(|status| status == "aborted") => Err(error),
+                _ => Err(error::of_unproven_rejection(&error)),
             },
             Err(error) if self.guard.is_declared() => Err(error::of_guarded_end(error)),
             ended => ended,
@@ -152,13 +154,19 @@ impl<P: Pool> PostgresTx<P> {
     /// at once, so another consumer may have written it.
     async fn was_committed(&mut self, identity: Option<Identity>) -> Result<bool, BoxError> {
         let Some(identity) = identity else { return Ok(false) };
-        self.conn().run("ROLLBACK; BEGIN").await?;
-        let status = Query::unprepared("SELECT pg_catalog.txid_status($1)").bind(identity.transaction);
-        let is_committed = one(self.rows(status).await?)?.take::<String>(0)? == "committed";
+        let is_committed = self.status(Some(identity)).await?.as_deref() == Some("committed");
         if is_committed && identity.has_standbys {
             self.conn().run(&standby::confirmed("COMMIT")).await?;
         }
         Ok(is_committed)
+    }
+
+    /// Returns what became of the transaction, or `None` if it has claimed nothing. Fails if the connection is lost.
+    async fn status(&mut self, identity: Option<Identity>) -> Result<Option<String>, BoxError> {
+        self.conn().run("ROLLBACK; BEGIN").await?;
+        let transaction = identity.map(|identity| identity.transaction);
+        let status = Query::unprepared("SELECT pg_catalog.txid_status($1)").bind(transaction);
+        Ok(one(self.rows(status).await?)?.take(0)?)
     }
 
     pub(crate) fn conn(&mut self) -> &mut P::Connection {
@@ -182,9 +190,10 @@ impl<P: Pool> PostgresTx<P> {
     }
 
     /// Closes the connection after the transaction if `result` says that the server does not answer or is no longer the
-    /// primary. The next attempt then uses another connection.
+    /// primary, or that a handler may have left another role behind. The next attempt then uses another connection.
     pub(crate) fn close_if_broken<T>(&mut self, result: Result<T>) -> Result<T> {
-        self.broken |= matches!(&result, Err(error) if error.kind() == ErrorKind::Unavailable);
+        self.broken |=
+            matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Denied));
         result
     }
 }

@@ -50,7 +50,7 @@ impl<P: Pool> PostgresInbox<P> {
 impl<P: Pool> Upkeep for PostgresInbox<P> {
     /// Creates the tables if they do not exist, and also the schema if one was set, or migrates those of an older
     /// version. Then tries a claim, to report existing tables that are not suitable. The table of nats-outbox is
-    /// suitable.
+    /// suitable. If the tables were moved without their sequence, restores the order of pending messages.
     async fn setup(&self) -> Result<()> {
         self.setup_with_progress(&|_| {}).await
     }
@@ -63,7 +63,12 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         }
         let mut tx = self.begin_read_committed().await?;
         try_tables(self, &mut tx).await?;
-        self.rollback(tx).await
+        let is_sequence_behind = self.is_sequence_behind(&mut tx, None).await?;
+        self.rollback(tx).await?;
+        if is_sequence_behind {
+            self.complete(&self.sql.positions.repair, progress).await?;
+        }
+        Ok(())
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
@@ -74,7 +79,7 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
     }
 
     /// Tries a claim and rolls it back. Also reports settings with which PostgreSQL or a failover can lose committed
-    /// data.
+    /// data, missing privileges, row security that can hide rows, and a sequence that is behind its table.
     async fn check(&self) -> Result<Health> {
         self.health().await
     }

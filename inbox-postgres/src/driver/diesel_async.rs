@@ -25,6 +25,10 @@ impl Pool for DieselPool<AsyncPgConnection> {
         Ok(self.get().await?)
     }
 
+    fn connection_limit(&self) -> Option<usize> {
+        Some(self.status().max_size)
+    }
+
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
         if self.is_closed() {
             return Ok(None);

@@ -34,11 +34,15 @@ impl Pool for DatabaseConnection {
         Ok(PoolTransaction(TransactionTrait::begin(self).await?))
     }
 
+    fn connection_limit(&self) -> Option<usize> {
+        sqlx_pool(self)?.connection_limit()
+    }
+
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
-        if !matches!(self.inner, DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
-            return Ok(None);
+        match sqlx_pool(self) {
+            Some(pool) => pool.open_spare().await,
+            None => Ok(None),
         }
-        self.get_postgres_connection_pool().open_spare().await
     }
 
     /// `acquire` has already begun the transaction.
@@ -52,11 +56,12 @@ impl Pool for DatabaseConnection {
         conn.run(&format!("{statements} AND CHAIN")).await
     }
 
-    /// SeaORM cannot close a connection, so the server does. If it does not answer, the connection returns to the pool,
-    /// which tests it.
+    /// SeaORM cannot close a connection, so the server does, in a way that needs no privilege. If it does not answer,
+    /// the connection returns to the pool, which tests it.
     fn close(mut conn: PoolTransaction) {
         tokio::spawn(async move {
-            let close = conn.run("ROLLBACK; SELECT pg_terminate_backend(pg_backend_pid())");
+            let close =
+                conn.run("ROLLBACK; SET LOCAL exit_on_error = on; SELECT 'the inbox closes this connection'::int");
             let _ = tokio::time::timeout(Duration::from_secs(1), close).await;
         });
     }
@@ -87,6 +92,11 @@ forward!(PoolTransaction: |conn| &mut conn.0);
 
 impl Transaction for DatabaseTransaction {}
 
+fn sqlx_pool(db: &DatabaseConnection) -> Option<&sqlx::PgPool> {
+    let is_postgres = matches!(db.inner, DatabaseConnectionType::SqlxPostgresPoolConnection(_));
+    is_postgres.then(|| db.get_postgres_connection_pool())
+}
+
 fn statement(query: Query<'_>) -> Statement {
     let arguments = query.arguments.into_iter().map(argument);
     Statement::from_sql_and_values(DbBackend::Postgres, query.sql, arguments)
@@ -104,6 +114,9 @@ fn argument(value: Value<'_>) -> sea_orm::Value {
 }
 
 fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
+    if let Some(RuntimeErr::SqlxError(error)) = error.downcast_ref() {
+        return super::sqlx::cause(&**error);
+    }
     let Some(error) = error.downcast_ref() else {
         // Spare connections are those of sqlx.
         return super::sqlx::cause(error);

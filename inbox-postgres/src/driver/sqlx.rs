@@ -3,6 +3,7 @@
 use std::error::Error as StdError;
 
 use inbox_core::{BoxError, ErrorKind};
+use sqlx::error::DatabaseError;
 use sqlx::pool::PoolConnection;
 use sqlx::postgres::{PgArguments, PgColumn, PgRow};
 use sqlx::{AssertSqlSafe, Column, Connection as _, Error, PgConnection, PgPool, Postgres, Row as _, TypeInfo};
@@ -14,6 +15,10 @@ impl Pool for PgPool {
 
     async fn acquire(&self) -> Result<Self::Connection, BoxError> {
         Ok(Self::acquire(self).await?)
+    }
+
+    fn connection_limit(&self) -> Option<usize> {
+        self.options().get_max_connections().try_into().ok()
     }
 
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
@@ -106,8 +111,11 @@ pub(super) fn read(row: &PgRow) -> sqlx::Result<Row> {
 }
 
 pub(super) fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
+    if let Some(error) = error.downcast_ref::<Box<dyn DatabaseError>>() {
+        return Some(Cause::Server(error.code().unwrap_or_default().into_owned()));
+    }
     Some(Cause::Driver(match error.downcast_ref()? {
-        Error::Database(error) => return Some(Cause::Server(error.code().unwrap_or_default().into_owned())),
+        Error::Database(error) => return cause(error),
         Error::Io(_)
         | Error::Tls(_)
         | Error::Protocol(_)

@@ -4,6 +4,7 @@ use std::error::Error as StdError;
 use std::ops::Deref;
 
 use deadpool::managed::Manager as _;
+use deadpool_postgres::tokio_postgres::error::DbError;
 use deadpool_postgres::tokio_postgres::types::{ToSql, Type};
 use deadpool_postgres::tokio_postgres::{self, Client, Error, SimpleQueryMessage, Statement};
 use deadpool_postgres::{ClientWrapper, Object, PoolError, StatementCache};
@@ -31,6 +32,10 @@ impl Pool for deadpool_postgres::Pool {
 
     async fn acquire(&self) -> Result<PoolClient, BoxError> {
         Ok(PoolClient(self.get().await?))
+    }
+
+    fn connection_limit(&self) -> Option<usize> {
+        Some(self.status().max_size)
     }
 
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
@@ -160,6 +165,9 @@ fn read(row: &tokio_postgres::Row) -> Result<Row, Error> {
 }
 
 fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
+    if let Some(error) = error.downcast_ref::<DbError>() {
+        return Some(Cause::Server(error.code().code().to_owned()));
+    }
     let (error, is_connecting) = match error.downcast_ref::<PoolError>() {
         Some(PoolError::Backend(error)) => (error, true),
         Some(PoolError::Timeout(_)) => return Some(Cause::Driver(ErrorKind::Busy)),

@@ -39,6 +39,11 @@ impl<P: Pool> PostgresInbox<P> {
         Ok(parked)
     }
 
+    /// Runs the statement without a message, which still needs its privileges.
+    pub(crate) async fn park_nothing(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<()> {
+        self.park_portion(tx, group, Portion::default()).await.map(drop)
+    }
+
     async fn park_portion(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, portion: Portion) -> Result<Vec<Uuid>> {
         let query = self
             .on_pending(&self.sql.pending.park, group)

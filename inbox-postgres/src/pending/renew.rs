@@ -6,7 +6,6 @@ use inbox_core::Result;
 
 use crate::connection::{Borrowed, Errand, one};
 use crate::driver::{Pool, Query, Row};
-use crate::error;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -37,7 +36,7 @@ impl<P: Pool> PostgresInbox<P> {
             end: "COMMIT",
         };
         if let Ok(Ok(conn)) = tokio::time::timeout(POOL_PATIENCE, Borrowed::acquire(self.pool())).await {
-            return conn.run(errand).await.map_err(error::of_begin::<P::Connection>);
+            return conn.run(errand).await;
         }
         let session = self.shared.session.get().map_or("", String::as_str);
         let setup = format!("{}; {session}", errand.setup);

@@ -1,11 +1,13 @@
 //! The statements on the inbox's tables. Each store builds them once, with the names of its tables.
 
+mod access;
 mod claim;
 mod enqueue;
 mod fragments;
 mod names;
 mod operators;
 mod pending;
+mod positions;
 mod schema;
 mod take;
 mod upkeep;
@@ -23,10 +25,12 @@ SET LOCAL plan_cache_mode = force_generic_plan";
 /// All statements of one store.
 pub(crate) struct Statements {
     pub(crate) names: Names,
+    pub(crate) access: access::AccessSql,
     pub(crate) claim: claim::ClaimSql,
     pub(crate) enqueue: enqueue::EnqueueSql,
     pub(crate) pending: pending::PendingSql,
     pub(crate) operators: operators::OperatorsSql,
+    pub(crate) positions: positions::PositionsSql,
     pub(crate) take: take::TakeSql,
     pub(crate) schema: schema::SchemaSql,
     pub(crate) upkeep: upkeep::UpkeepSql,
@@ -35,10 +39,12 @@ pub(crate) struct Statements {
 impl Statements {
     pub(crate) fn new(names: Names, partitions: u16) -> Self {
         Self {
+            access: access::AccessSql::new(&names),
             claim: claim::ClaimSql::new(&names),
             enqueue: enqueue::EnqueueSql::new(&names),
             pending: pending::PendingSql::new(&names),
             operators: operators::OperatorsSql::new(&names),
+            positions: positions::PositionsSql::new(&names),
             take: take::TakeSql::new(&names),
             schema: schema::SchemaSql::new(&names, partitions),
             upkeep: upkeep::UpkeepSql::new(&names),

@@ -11,7 +11,7 @@ pub(crate) struct Names {
     /// The table of pending messages.
     pub(crate) pending: String,
     /// The name of the table of records, as it was set.
-    base: String,
+    pub(super) base: String,
 }
 
 impl Names {

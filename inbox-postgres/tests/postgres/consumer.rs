@@ -11,7 +11,7 @@ use tokio::sync::Barrier;
 use crate::database::{Database, Server, Store, eventually, id, process, write_effect};
 
 /// Returns a broker with messages whose ids are the numbers below `count`.
-fn broker(count: usize) -> MemoryBroker {
+pub(crate) fn broker(count: usize) -> MemoryBroker {
     let broker = MemoryBroker::with_ack_deadline(Duration::from_hours(1));
     for number in 0..count {
         broker.publish("orders", &number.to_string(), "");
@@ -19,7 +19,7 @@ fn broker(count: usize) -> MemoryBroker {
     broker
 }
 
-async fn run_during(consumer: impl Future, work: impl Future) {
+pub(crate) async fn run_during(consumer: impl Future, work: impl Future) {
     tokio::select! {
         _ = Box::pin(consumer) => panic!("the consumer has ended"),
         _ = work => {}
@@ -27,7 +27,7 @@ async fn run_during(consumer: impl Future, work: impl Future) {
 }
 
 /// Waits until all messages are acknowledged, and the store has only dead letters.
-async fn finished(broker: &MemoryBroker, database: &Database) {
+pub(crate) async fn finished(broker: &MemoryBroker, database: &Database) {
     let left = "SELECT count(*) FROM inbox_pending WHERE state IN ('waiting', 'running')";
     eventually("the work is done", async || {
         broker.unacknowledged() == 0 && database.number(left).await == 0
@@ -35,7 +35,7 @@ async fn finished(broker: &MemoryBroker, database: &Database) {
     .await;
 }
 
-async fn dead_letters(inbox: &Inbox<Store>) -> Vec<String> {
+pub(crate) async fn dead_letters(inbox: &Inbox<Store>) -> Vec<String> {
     let dead = inbox.list_pending(PendingState::Dead, None, 100).await.unwrap();
     dead.into_iter().map(|dead| dead.message.original_id).collect()
 }

@@ -7,6 +7,7 @@ pub(crate) use inbox_test_servers::Postgres as Server;
 use inbox_test_servers::{postgres_url, unique_name};
 
 pub(crate) use crate::sql::{eventually, id, ids, pool, process, proxy};
+use crate::support::fixture::url_of;
 
 pub(crate) type Store = inbox_postgres::PostgresInbox;
 
@@ -33,6 +34,24 @@ impl Database {
         let create = format!("CREATE SCHEMA {}; CREATE TABLE effects (id text)", database.schema);
         database.run(&create).await;
         database
+    }
+
+    /// Creates the inbox's tables, and a role with the privileges that the guide lists. The role has the schema's name.
+    /// Returns its URL on the shared server.
+    pub(crate) async fn application(&self) -> String {
+        self.inbox().await;
+        let name = &self.schema;
+        let create = format!(
+            "CREATE ROLE {name} LOGIN PASSWORD '{name}'; GRANT USAGE ON SCHEMA {name} TO {name}; \
+             GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {name} TO {name}"
+        );
+        self.run(&create).await;
+        url_of(name, &postgres_url())
+    }
+
+    /// Returns the setting with which a connection uses the tables of this database.
+    pub(crate) fn search_path(&self) -> String {
+        format!("search_path={}", self.schema)
     }
 
     /// Returns the statement after which a transaction uses the tables of this database.

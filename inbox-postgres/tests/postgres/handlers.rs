@@ -7,7 +7,7 @@ use inbox_core::{
     RetryPolicy, Transactions, for_consumers,
 };
 use inbox_postgres::{PostgresInbox, PostgresTx};
-use inbox_test_servers::{PgBouncer, postgres_url};
+use inbox_test_servers::PgBouncer;
 
 use crate::database::{Database, eventually, id, ids, process};
 use crate::sql::lease;
@@ -21,7 +21,7 @@ enum Route {
     PgBouncer,
 }
 
-/// An inbox whose pool has a single connection, and the database as others see it.
+/// An inbox whose pool has a single connection of an ordinary role, and the database as others see it.
 struct Scene<D: Driver> {
     inbox: Inbox<PostgresInbox<D>>,
     database: Database,
@@ -31,13 +31,14 @@ struct Scene<D: Driver> {
 impl<D: Driver> Scene<D> {
     async fn new(route: Route) -> Self {
         let database = Database::new(2).await;
-        let (server, search_path) = (database.options(), format!("search_path={}", database.schema));
+        let url = database.application().await;
+        let (server, search_path) = (database.options(), database.search_path());
         let first = format!("SET {search_path}");
         let pooler = (route == Route::PgBouncer)
-            .then(|| PgBouncer::before(server.get_host(), server.get_port(), 3, Some(&first)));
+            .then(|| PgBouncer::as_role(&database.schema, server.get_host(), server.get_port(), 3, Some(&first)));
         let pool = match &pooler {
             Some(pooler) => D::connect(&pooler.url(), &[], 1).await,
-            None => D::connect(&postgres_url(), &[search_path], 1).await,
+            None => D::connect(&url, &[search_path], 1).await,
         };
         let store = PostgresInbox::builder(pool.unwrap()).prepared_statements(route == Route::Direct);
         let inbox = Inbox::new(store.build().unwrap(), "billing").unwrap();
@@ -197,6 +198,7 @@ async fn renewal_does_not_wait_for_the_pool<D: Driver>(scene: Scene<D>) {
 #[tokio::test]
 async fn spare_connection_finds_tables_that_a_hook_of_the_pool_selects() {
     use inbox_postgres::deadpool_postgres::{Hook, HookError, Manager, Pool};
+    use inbox_test_servers::postgres_url;
 
     let database = Database::new(1).await;
     database.inbox().await;

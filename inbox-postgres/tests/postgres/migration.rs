@@ -112,9 +112,9 @@ async fn assert_due(inbox: &Inbox<Store>, names: &[&str]) {
 
 async fn assert_retried_once(inbox: &Inbox<Store>, name: &str) {
     assert_whole(inbox, name, PendingState::Dead).await;
-    assert!(inbox.retry(id(name)).await.unwrap());
+    assert!(inbox.retry_checked(id(name)).await.unwrap());
     assert_due(inbox, &[name]).await;
-    assert!(!inbox.retry(id(name)).await.unwrap());
+    assert!(!inbox.retry_checked(id(name)).await.unwrap());
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ async fn version_1_keeps_records_and_dead_letters() {
             assert_retried_once(&inbox, name).await;
         }
         for name in ["on trial, processed", "putting back, processed"] {
-            assert!(!inbox.retry(id(name)).await.unwrap(), "{name}");
+            assert!(!inbox.retry_checked(id(name)).await.unwrap(), "{name}");
         }
         assert_whole(&inbox, "dead, purged, processed", PendingState::Discarded).await;
         assert_eq!(database.counts().await.1, 4);

@@ -12,7 +12,7 @@ const EFFECT: &str = "INSERT INTO effects VALUES ('a')";
 
 /// Returns an inbox whose pool has a single connection.
 async fn strict<D: Driver>(database: &Database) -> Inbox<PostgresInbox<D>> {
-    let pool = D::connect(&postgres_url(), &[format!("search_path={}", database.schema)], 1).await;
+    let pool = D::connect(&postgres_url(), &[database.search_path()], 1).await;
     let store = PostgresInbox::builder(pool.unwrap()).strict_transactions(true);
     let inbox = Inbox::new(store.build().unwrap(), "billing").unwrap();
     inbox.setup().await.unwrap();

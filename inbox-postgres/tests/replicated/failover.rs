@@ -214,3 +214,25 @@ async fn check_reports_settings_with_which_a_failover_loses_commits() {
         assert!(health.lines().last().unwrap().contains(expected), "{names}: {health}");
     }
 }
+
+#[tokio::test]
+async fn commit_that_the_role_may_not_confirm_is_no_rejection() {
+    let servers = start().await;
+    let operator = PgPool::connect(&servers.url()).await.unwrap();
+    let inbox = connect::<Sqlx>(&servers.url(), "plain").await;
+    // The function's parameters depend on the server's version.
+    let emit = "SELECT 'EXECUTE ON FUNCTION ' || string_agg(oid::regprocedure::text, ', ') FROM pg_proc \
+                WHERE proname = 'pg_logical_emit_message'";
+    let emit: String = sqlx::query_scalar(emit).fetch_one(&operator).await.unwrap();
+    for privilege in ["USAGE ON LANGUAGE plpgsql", &emit] {
+        let run = async |sql: String| raw_sql(sqlx::AssertSqlSafe(sql)).execute(&operator).await.unwrap();
+        run(format!("REVOKE {privilege} FROM PUBLIC")).await;
+        let error = process(&inbox).await.unwrap_err();
+        assert_eq!(effects(&servers).await, 1);
+        assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+        assert!(error.to_string().contains("permission denied"), "{error}");
+        assert!(!inbox.store().check().await.unwrap().is_healthy(), "{privilege}");
+        assert_eq!(inbox.probe().await.unwrap_err().kind(), ErrorKind::Denied);
+        run(format!("GRANT {privilege} TO PUBLIC; TRUNCATE effects, inbox_events")).await;
+    }
+}

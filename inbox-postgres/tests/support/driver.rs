@@ -109,7 +109,10 @@ mod with_diesel_async {
             let options = options
                 .iter()
                 .map(|option| format!("-c%20{}", option.replace('=', "%3D")));
-            let url = format!("{url}?options={}", options.collect::<Vec<_>>().join("%20"));
+            let url = match options.collect::<Vec<_>>().join("%20").as_str() {
+                "" => url.to_owned(),
+                options => format!("{url}?options={options}"),
+            };
             let pool = Self::builder(AsyncDieselConnectionManager::new(url));
             Ok(pool.max_size(connections.try_into()?).build()?)
         }

@@ -22,7 +22,13 @@ pub(crate) struct Setting {
     pub(crate) partitions: Option<u16>,
 }
 
-/// A schema that a store uses through the driver `D`.
+/// Returns the URL with which `role` logs in. Its password is its name.
+pub(crate) fn url_of(role: &str, url: &str) -> String {
+    let (_, server) = url.split_once('@').or_else(|| url.split_once("//")).unwrap();
+    format!("postgres://{role}:{role}@{server}")
+}
+
+/// A schema that a store uses through the driver `D`, as an ordinary role that owns the schema.
 pub(crate) struct Schema<D> {
     driver: PhantomData<D>,
     url: String,
@@ -44,9 +50,7 @@ impl<D: Driver> Schema<D> {
             .unwrap()
             .options([("search_path", &name)]);
         let search = format!("SET search_path = {name}, pg_catalog");
-        let pooler = setting
-            .pooler
-            .then(|| PgBouncer::before(options.get_host(), options.get_port(), 20, Some(&search)));
+        let (host, port) = (options.get_host().to_owned(), options.get_port());
         let plain = PgPoolOptions::new()
             .max_connections(2)
             .connect_with(options)
@@ -54,7 +58,9 @@ impl<D: Driver> Schema<D> {
             .unwrap();
         // This gives the suite a clock that it can advance, because the store's SQL finds these functions first.
         let sql = format!(
-            "CREATE SCHEMA {name}; CREATE TABLE {name}.effects (name text); \
+            "CREATE ROLE {name} LOGIN PASSWORD '{name}' IN ROLE pg_read_all_stats; \
+             CREATE SCHEMA {name} AUTHORIZATION {name}; SET LOCAL ROLE {name}; \
+             CREATE TABLE {name}.effects (name text); \
              CREATE TABLE {name}.clock (ahead interval); \
              INSERT INTO {name}.clock VALUES ('0'); \
              CREATE FUNCTION {name}.clock_timestamp() RETURNS timestamptz LANGUAGE sql VOLATILE \
@@ -63,9 +69,12 @@ impl<D: Driver> Schema<D> {
                  AS 'SELECT pg_catalog.now() + ahead FROM {name}.clock'"
         );
         raw_sql(AssertSqlSafe(sql)).execute(&plain).await.unwrap();
+        let pooler = setting
+            .pooler
+            .then(|| PgBouncer::as_role(&name, &host, port, 20, Some(&search)));
         Self {
             driver: PhantomData,
-            url,
+            url: url_of(&name, &url),
             name,
             setting,
             plain,

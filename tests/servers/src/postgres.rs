@@ -70,7 +70,7 @@ impl Postgres {
         let port_text = port.to_string();
         let program = find("postgres", "postgresql");
         let socket_folder = folder.path().to_owned();
-        let arguments: [&OsStr; 13] = [
+        let arguments: [&OsStr; 11] = [
             program.as_os_str(),
             "-D".as_ref(),
             data.as_os_str(),
@@ -80,10 +80,9 @@ impl Postgres {
             socket_folder.as_os_str(),
             "-c".as_ref(),
             "listen_addresses=127.0.0.1".as_ref(),
+            // For tests that share the server and run at the same time.
             "-c".as_ref(),
             "max_connections=200".as_ref(),
-            "-c".as_ref(),
-            "log_min_messages=warning".as_ref(),
         ];
         let mut server = Self {
             shell: folder.into_shell(&arguments, "QUIT"),
@@ -160,7 +159,7 @@ impl Postgres {
 }
 
 /// Runs a program that must succeed, and returns its output.
-fn run(command: &mut Command) -> String {
+pub(crate) fn run(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error| panic!("{command:?}: {error}"));
     assert!(

@@ -1,0 +1,50 @@
+//! Statements that compare the positions of pending messages with the sequence that assigns them.
+//!
+//! They insert a row to learn the next position, because that needs no privilege on the sequence.
+
+use super::names::Names;
+use super::schema::Step;
+
+pub(crate) struct PositionsSql {
+    /// Takes an unused id, and how many messages to look at (NULL for all). Returns whether one with an ordering key
+    /// has a position that the sequence has not reached. Must be rolled back.
+    pub(crate) are_ahead: String,
+    pub(crate) repair: Step,
+}
+
+impl PositionsSql {
+    pub(super) fn new(Names { pending, .. }: &Names) -> Self {
+        const NIL: &str = "'00000000-0000-0000-0000-000000000000'";
+        // A statement only sees rows that got their position before it began.
+        const IS_AHEAD: &str = "ordering_key IS NOT NULL AND position >= (SELECT position FROM next)";
+        let next = |id| {
+            format!(
+                "next AS (INSERT INTO {pending} (event_id, consumer_group, state, attempts, token)
+                          VALUES ({id}, 'inbox check', 'leased', 0, 0) RETURNING position)"
+            )
+        };
+        Self {
+            are_ahead: format!(
+                "WITH {} SELECT EXISTS (
+                     SELECT FROM (SELECT ordering_key, position FROM {pending} LIMIT $2) AS p WHERE {IS_AHEAD})::text",
+                next("$1"),
+            ),
+            // Moves the messages from before the move below 1. Advancing the sequence would leave those that have
+            // arrived since in front of them.
+            repair: Step {
+                name: "restoring the order of pending messages",
+                is_needed: "true".into(),
+                portion: None,
+                statements: format!(
+                    "LOCK TABLE {pending} IN EXCLUSIVE MODE;
+                     WITH {}, moved AS (
+                         SELECT max(position) AS last, max(created_at) AS newest FROM {pending} WHERE {IS_AHEAD})
+                     UPDATE {pending} SET position = position - moved.last FROM moved
+                     WHERE ordering_key IS NOT NULL AND created_at <= moved.newest;
+                     DELETE FROM {pending} WHERE event_id = {NIL} AND consumer_group = 'inbox check'",
+                    next(NIL),
+                ),
+            },
+        }
+    }
+}
