@@ -1,12 +1,13 @@
 //! Reports settings and tables with which effects can be lost or repeated.
 
-use inbox_core::{ErrorKind, Health, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Health, Result, Transactions};
 
-use crate::error;
+use crate::claim::MAX_BATCH;
 use crate::script::parse;
 use crate::server::Variables;
 use crate::setup::tables_of_other_engines;
-use crate::store::MySqlInbox;
+use crate::store::{MySqlInbox, repeat_after_conflict};
+use crate::{error, trial, unfinished};
 
 /// A day, in milliseconds. A shorter wait for a replica may end before somebody has repaired it.
 const SHORTEST_REPLICA_TIMEOUT: u64 = 86_400_000;
@@ -47,9 +48,12 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
         );
     }
     if !features.uses_xa {
-        health.warning(
-            "this server cannot refuse a handler's own COMMIT: a crash right after one loses the rest of its batch",
-            "keep COMMIT, BEGIN and statements such as CREATE TABLE out of handlers",
+        check_early_commits(&mut health, store);
+    }
+    if let Ok(limit @ ..=MAX_BATCH) = settings.get("sql_select_limit").parse() {
+        health.fault(
+            format!("sql_select_limit is {limit}, which hides rows from the store"),
+            "set it to DEFAULT for the store's connections",
         );
     }
     if !others.is_empty() {
@@ -61,14 +65,44 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
             "run ALTER TABLE .. ENGINE = InnoDB on those that handlers write to",
         );
     }
-    match store.try_tables().await {
-        // The server answered, so this is not an outage.
-        Err(error) if error.kind() == ErrorKind::Schema || error::is_from_server(&error) => {
-            health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
-        }
-        tried => tried?,
+    if let Some(error) = refusal(store.try_tables().await)? {
+        health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
+        return Ok(health);
     }
+    if let Some(error) = refusal(repeat_after_conflict(|| trial::try_queue(store)).await)? {
+        health.fault(error.to_string(), "consumers do not work correctly until this is fixed");
+    } else if let Some(error) = refusal(repeat_after_conflict(|| trial::try_upkeep(store)).await)? {
+        health.warning(
+            error.to_string(),
+            "purges or the tools for operators fail until this is fixed",
+        );
+    }
+    unfinished::report(store, &mut health).await?;
     Ok(health)
+}
+
+/// Returns the error of a trial that the server has answered. Fails if it is an outage.
+fn refusal(tried: Result<()>) -> Result<Option<Error>> {
+    match tried {
+        Err(error) if error.kind() == ErrorKind::Schema || error::is_from_server(&error) => Ok(Some(error)),
+        tried => tried.map(|()| None),
+    }
+}
+
+fn check_early_commits(health: &mut Health, store: &MySqlInbox) {
+    if store.sessions.qualified().is_ok_and(|sql| !sql.has_answers) {
+        let table = &store.sql.schema.table;
+        health.warning(
+            format!(
+                "{table} has no column for answers: a crash after a handler's own COMMIT loses the rest of its batch"
+            ),
+            format!("run ALTER TABLE {table} ADD COLUMN answer MEDIUMBLOB, and restart the consumers"),
+        );
+    } else {
+        health.note(
+            "this server cannot refuse a handler's own COMMIT, so the messages that one interrupts become dead letters",
+        );
+    }
 }
 
 fn check_disk(health: &mut Health, settings: &Variables) {

@@ -10,15 +10,16 @@ use inbox_core::{
 };
 use sqlx::{MySql, MySqlConnection, Transaction};
 
-use crate::error;
 use crate::replicas::Primary;
-use crate::script::{self, get};
-use crate::sql::{ReadLock, Records, bind_key, keyed, query};
+use crate::script::{self, Replies, get, parse};
+use crate::sql::{Clock, ReadLock, Records, bind_key, keyed, query};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
+use crate::unfinished::Times;
+use crate::{error, unfinished};
 
 /// The maximum number of messages in a batch. Its statements are then far below the default `max_allowed_packet`.
-const MAX_BATCH: usize = 10_000;
+pub(crate) const MAX_BATCH: usize = 10_000;
 
 /// More than the bytes that are sent along with an answer.
 const ANSWER_OVERHEAD: usize = 512;
@@ -36,11 +37,13 @@ pub(crate) struct Target<'t> {
     sql: &'t Records,
     /// The records of the group that the transaction is known to have written.
     written: &'t [Uuid],
+    clock: Clock,
 }
 
 impl<'t> Target<'t> {
     fn of_store(tx: &'t mut MySqlTx, sql: &'t Records, group: &ConsumerGroup) -> Self {
         Self {
+            clock: tx.clock(),
             conn: &mut tx.conn,
             sql,
             written: tx.written.get(group).map_or(&[], Vec::as_slice),
@@ -52,6 +55,7 @@ impl<'t> Target<'t> {
             conn,
             sql,
             written: &[],
+            clock: Clock::Statement,
         }
     }
 }
@@ -63,11 +67,40 @@ impl MySqlInbox {
         // hides other errors, and with ON DUPLICATE KEY UPDATE, the driver cannot distinguish a new record from an
         // existing one.
         let insert = tx.sql.claim(group, delivery);
-        let error = match insert.execute(&mut *tx.conn).await {
-            Ok(_) => return Ok(Claim::New),
-            Err(error) if error::is_duplicate(&error) => error,
-            Err(error) => return Err(error::of_statement(error)),
-        };
+        match insert.execute(&mut *tx.conn).await {
+            Ok(_) => Ok(Claim::New),
+            Err(error) => self.rejected(tx, group, delivery, error).await,
+        }
+    }
+
+    /// Claims a message in a transaction of the store. Its witness shares the round trip.
+    async fn claim_in_own(&self, tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        let sql = &self.sql.records;
+        if tx.traces.is_none() {
+            return self.claim(Target::of_store(tx, sql, group), group, delivery).await;
+        }
+        let (mut replies, script) = (Replies::default(), tx.claim_script(sql, group, delivery)?);
+        match replies.collect(&mut tx.conn, script).await {
+            Ok(()) => Ok(Claim::New),
+            Err(error) if replies.changed.is_empty() => {
+                self.rejected(Target::of_store(tx, sql, group), group, delivery, error)
+                    .await
+            }
+            Err(error) => Err(error::of_statement(error)),
+        }
+    }
+
+    /// Returns the answer to a claim whose record the server has rejected.
+    async fn rejected(
+        &self,
+        tx: Target<'_>,
+        group: &ConsumerGroup,
+        delivery: Delivery,
+        error: sqlx::Error,
+    ) -> Result<Claim> {
+        if !error::is_duplicate(&error) {
+            return Err(error::of_statement(error));
+        }
         let id = delivery.id().as_uuid();
         match self.find_duplicates(tx, group, &[id]).await?.remove(&id) {
             Some(processed) => Ok(Claim::Duplicate(processed)),
@@ -86,14 +119,14 @@ impl MySqlInbox {
         }
         // Keep the prepared statement only for round sizes, because a server allows a limited number of them.
         let is_round = deliveries.len().is_multiple_of(10) || deliveries.len().is_power_of_two();
-        let mut insert = tx.sql.claim_all(group, deliveries);
+        let mut insert = tx.sql.claim_all(group, deliveries, tx.clock);
         let error = match insert.build().persistent(is_round).execute(&mut *tx.conn).await {
             Ok(_) => return Ok(vec![Claim::New; deliveries.len()]),
             Err(error) if error::is_duplicate(&error) => error,
             Err(error) => return Err(error::of_statement(error)),
         };
         // At least one message is a duplicate, so the statement has inserted nothing. Insert them one by one.
-        let insert = |delivery: &Delivery| tx.sql.claim_or_ignore(group, *delivery);
+        let insert = |delivery: &Delivery| tx.sql.claim_or_ignore(group, *delivery, tx.clock);
         let replies = script::run(tx.conn, deliveries.iter().map(insert).collect()).await;
         let mut ignored = Vec::new();
         for (delivery, inserted) in deliveries.iter().zip(replies.map_err(error::of_statement)?.changed) {
@@ -137,7 +170,7 @@ pub(crate) async fn find_records(
     lock: ReadLock,
 ) -> Result<Found> {
     let find = ids.iter().map(|id| sql.find(group, *id, lock)).collect();
-    let mut found = Found::default();
+    let (mut found, mut with_witness) = (Found::default(), Times::new());
     for row in &script::run(conn, find).await.map_err(error::of_statement)?.rows {
         let time: Option<i64> = get(row, 1)?;
         let fingerprint: Option<Uuid> = get(row, 2)?;
@@ -147,8 +180,25 @@ pub(crate) async fn find_records(
         );
         found.records.insert(get(row, 0)?, processed);
         found.primary = get::<Option<i64>>(row, 3)?.map(Primary);
+        if parse(row, 4)? {
+            with_witness.extend(time);
+        }
+    }
+    if !with_witness.is_empty() {
+        for id in unfinished::find(conn, sql, group, &with_witness).await? {
+            found.records.entry(id).and_modify(|record| record.is_unfinished = true);
+        }
     }
     Ok(found)
+}
+
+/// Remembers which witnesses may no longer be needed when `tx` has parked these messages.
+fn remember_unfinished(tx: &mut MySqlTx, claims: &[Claim]) {
+    let records = claims.iter().filter_map(|claim| match claim {
+        Claim::Duplicate(processed) => Some(processed),
+        _ => None,
+    });
+    tx.unfinished.extend(unfinished::times(records));
 }
 
 #[async_trait]
@@ -158,13 +208,13 @@ impl InboxStore for MySqlInbox {
     /// Takes one round trip for a new message, and two for a duplicate. With semi-synchronous replication, a duplicate
     /// also waits for a replica.
     async fn try_claim(&self, tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let claim = self
-            .claim(Target::of_store(tx, &self.sql.records, group), group, delivery)
-            .await;
-        if let Ok(Claim::New) = claim {
-            tx.remember(group, vec![delivery.id().as_uuid()]).await?;
+        let claim = self.claim_in_own(tx, group, delivery).await;
+        let claim = tx.close_if_broken(claim)?;
+        if claim.is_new() {
+            tx.remember_claim(group, delivery);
         }
-        tx.close_if_broken(claim)
+        remember_unfinished(tx, std::slice::from_ref(&claim));
+        Ok(claim)
     }
 
     /// Takes one round trip if all messages are new, and three otherwise. Takes one more to prepare the statement,
@@ -180,8 +230,10 @@ impl InboxStore for MySqlInbox {
             .await;
         let claims = tx.close_if_broken(claims)?;
         let new = deliveries.iter().zip(&claims).filter(|(_, claim)| claim.is_new());
-        let new = new.map(|(delivery, _)| delivery.id().as_uuid()).collect();
-        tx.remember(group, new).await?;
+        let new: Vec<Uuid> = new.map(|(delivery, _)| delivery.id().as_uuid()).collect();
+        tx.add_witness(group, &new, new.len()).await?;
+        tx.remember(group, new);
+        remember_unfinished(tx, &claims);
         Ok(claims)
     }
 

@@ -11,12 +11,13 @@ use inbox_core::{EarlyEnd, Error, ErrorKind, Result};
 use sqlx::{Connection, MySqlConnection};
 use tokio::time::timeout;
 
-use crate::error::{self, DOES_NOT_EXIST, REFUSED_IN_XA, may_have_rolled_back, number};
-use crate::script::{Replies, parse};
+use crate::error::{self, DOES_NOT_EXIST, REFUSED_IN_XA, is_conflict, may_have_rolled_back, number};
+use crate::script::{self, Replies, parse};
 use crate::server::Replication;
 use crate::session::{Kill, Sessions};
 use crate::tx::{MySqlTx, State};
-use crate::witness::{ROLLBACKS, Witness};
+use crate::unfinished;
+use crate::witness::ROLLBACKS;
 
 /// How long a rollback waits for a running statement before it stops it.
 const GRACE: Duration = Duration::from_millis(200);
@@ -27,7 +28,7 @@ const RESTORE_TIME: Duration = Duration::from_secs(10);
 /// How long a look-up through another connection may take. The inbox waits five seconds for a rollback.
 const LOOKUP_TIME: Duration = Duration::from_secs(3);
 
-/// How long to wait for the deletion of a witness that a handler has committed.
+/// How long to wait for the deletion of witnesses that list no unfinished message. They do no harm if they stay.
 const CLEANUP_TIME: Duration = Duration::from_secs(1);
 
 /// If somebody kills a commit that waits for a replica, MariaDB reports success. Only a counter shows it.
@@ -40,8 +41,8 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
     tx.state = State::Open;
     let mut replies = Replies::default();
     let mut statements = vec!["RELEASE SAVEPOINT inbox".to_owned()];
-    if let Some(witness) = tx.witness {
-        statements.push(witness.delete(&tx.session.shared.qualified()?.records));
+    if let Some(traces) = tx.traces.as_ref().filter(|traces| !traces.witnesses().is_empty()) {
+        statements.extend(traces.erase(tx.session.shared.qualified()?));
     }
     let replication = tx.session.features.replication;
     statements.extend(match replication {
@@ -53,9 +54,16 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
         Replication::None | Replication::Async => statements.len(),
         Replication::SemiSync | Replication::Galera => usize::MAX,
     };
-    statements.push(tx.session.restore());
-    let commit = statements.join("; ");
-    let error = match replies.collect_until(&mut tx.conn, commit, awaited).await {
+    // In the same request as the commit.
+    let last = statements.len() - 1;
+    statements[last] = format!("{}; {}", statements[last], tx.session.restore());
+    let committed = async {
+        for request in script::requests(statements) {
+            replies.collect_until(&mut tx.conn, request, awaited).await?;
+        }
+        Ok(())
+    };
+    let error = match committed.await {
         Ok(()) => {
             tokio::spawn(return_connection(tx));
             return require_replica(&replies);
@@ -63,12 +71,34 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
         Err(error) if replies.changed.is_empty() && may_have_rolled_back(number(&error)) => error,
         Err(error) => return Err(error::of_commit(error)),
     };
-    let is_conflict = number(&error) != DOES_NOT_EXIST;
-    match examine(&mut tx).await {
-        Ok(EarlyEnd::RolledBack) if is_conflict => Err(error::of_commit(error)),
-        Ok(end) => Err(error::ended_early(end).with_source(error)),
-        Err(error) => Err(error::outcome_unknown(error)),
+    let has_conflicted = number(&error) != DOES_NOT_EXIST;
+    let end = match examine(&mut tx).await {
+        Ok(EarlyEnd::RolledBack) if has_conflicted => return Err(error::of_commit(error)),
+        Ok(end) => end,
+        Err(error) => return Err(error::outcome_unknown(error)),
+    };
+    if end == EarlyEnd::Committed {
+        // All handlers have succeeded. If this fails, operators are asked to check effects that are complete.
+        let _ = timeout(LOOKUP_TIME, erase_traces(&mut tx)).await;
+    } else if end == EarlyEnd::PartlyCommitted {
+        let _ = timeout(CLEANUP_TIME, dismiss_witnesses(&mut tx)).await;
     }
+    Err(error::ended_early(end).with_source(error))
+}
+
+async fn erase_traces(tx: &mut MySqlTx) -> Result<()> {
+    let Some(traces) = &tx.traces else { return Ok(()) };
+    let mut statements = traces.erase(tx.session.shared.qualified()?);
+    statements.push("COMMIT".into());
+    tx.script(statements).await.map(drop)
+}
+
+/// Keeps only the witnesses of unfinished messages. The process may die before it has parked these.
+async fn dismiss_witnesses(tx: &mut MySqlTx) -> Result<()> {
+    let Some(traces) = &tx.traces else { return Ok(()) };
+    let sql = &tx.session.shared.qualified()?.records;
+    unfinished::dismiss(&mut tx.conn, sql, traces.witnesses()).await?;
+    tx.script(vec!["COMMIT".into()]).await.map(drop)
 }
 
 /// Returns the connection of a committed transaction to the pool, if the server confirms that it has its settings back.
@@ -120,11 +150,19 @@ pub(crate) async fn rollback(mut tx: MySqlTx) -> Result<()> {
         // Only a handler can have committed.
         return Ok(());
     }
-    match examine(&mut tx).await? {
-        // The handler's error does not show the conflict, because a missing procedure has the same number.
-        EarlyEnd::RolledBack if last_errors.contains(&DOES_NOT_EXIST) => Err(Error::new(
+    let end = examine(&mut tx).await?;
+    if end != EarlyEnd::RolledBack {
+        let _ = timeout(CLEANUP_TIME, dismiss_witnesses(&mut tx)).await;
+    }
+    // The handler's error may not show the conflict: its type can hide the driver's error, and after a deadlock, the
+    // rollback to a savepoint fails like the call of a missing procedure.
+    let has_conflicted = last_errors
+        .iter()
+        .any(|last| *last == DOES_NOT_EXIST || is_conflict(*last));
+    match end {
+        EarlyEnd::RolledBack if has_conflicted => Err(Error::new(
             ErrorKind::Conflict,
-            "the server has rolled back the transaction with its savepoints, because of a conflict; run it again",
+            "the server has rolled back the transaction, because of a conflict; run it again",
         )),
         EarlyEnd::RolledBack if !was_refused => Ok(()),
         end => Err(error::ended_early(end).with_source(error)),
@@ -133,23 +171,23 @@ pub(crate) async fn rollback(mut tx: MySqlTx) -> Result<()> {
 
 /// Finds out what is stored of a transaction that has ended too early, and ends the one that has followed it.
 async fn examine(tx: &mut MySqlTx) -> Result<EarlyEnd> {
-    // Without a witness, the server refuses a handler's commit, or nothing was claimed.
-    let Some(witness) = tx.witness else {
+    // Without traces, the server refuses a handler's commit.
+    let Some(traces) = &tx.traces else {
         return Ok(EarlyEnd::RolledBack);
     };
     let sessions = Arc::clone(&tx.session.shared);
-    let sql = &sessions.qualified()?.records;
+    let (Some(proof), rollbacks) = (traces.proof(sessions.qualified()?), traces.rollbacks) else {
+        return Ok(EarlyEnd::RolledBack);
+    };
     drain(&mut tx.conn).await.map_err(error::of_statement)?;
     // What followed a handler's commit may belong to other handlers that have succeeded, and whose records are stored.
-    let is_complete = matches!(has_undone_nothing(tx, witness).await, Ok(true))
-        && matches!(is_found_by_others(&sessions, witness.find(sql)).await, Ok(true))
+    let is_complete = matches!(has_undone_nothing(tx, rollbacks).await, Ok(true))
+        && matches!(is_found_by_others(&sessions, proof.clone()).await, Ok(true))
         && tx.script(vec!["COMMIT".into()]).await.is_ok();
-    let find = vec!["ROLLBACK".into(), "UNLOCK TABLES".into(), witness.find(sql)];
-    if tx.script(find).await?.rows.is_empty() {
+    let find = vec!["ROLLBACK".into(), "UNLOCK TABLES".into(), proof];
+    if tx.script(find).await?.rows.is_empty() && !is_complete {
         return Ok(EarlyEnd::RolledBack);
     }
-    // A witness that stays does no harm.
-    let _ = timeout(CLEANUP_TIME, tx.script(vec![witness.delete(sql), "COMMIT".into()])).await;
     Ok(if is_complete {
         EarlyEnd::Committed
     } else {
@@ -158,10 +196,10 @@ async fn examine(tx: &mut MySqlTx) -> Result<EarlyEnd> {
 }
 
 /// Returns `true` if it is certain that neither a handler nor the server has rolled anything back.
-async fn has_undone_nothing(tx: &mut MySqlTx, witness: Witness) -> Result<bool> {
+async fn has_undone_nothing(tx: &mut MySqlTx, before: Option<u64>) -> Result<bool> {
     let counter = tx.script(vec![ROLLBACKS.into()]).await?.rows.pop();
     let rollbacks = counter.map(|row| parse(&row, 1)).transpose()?;
-    Ok(rollbacks.is_some() && rollbacks == witness.rollbacks)
+    Ok(rollbacks.is_some() && rollbacks == before)
 }
 
 /// Returns whether another connection finds a row in time. The transaction's own would also find an uncommitted one.

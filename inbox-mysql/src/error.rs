@@ -1,6 +1,9 @@
 //! Converts driver errors to inbox errors, by the server's error number.
 
+use std::error::Error as StdError;
+
 use inbox_core::{EarlyEnd, Error, ErrorKind};
+use sqlx::error::DatabaseError;
 use sqlx::mysql::MySqlDatabaseError;
 
 /// `ER_SP_DOES_NOT_EXIST`, the error for a missing procedure, function or savepoint.
@@ -25,6 +28,9 @@ const OFFLINE: &[u16] = &[
 /// The server, the transaction, InnoDB, the table or the database is read-only, as after a failover or in a recovery.
 const READ_ONLY: &[u16] = &[1290, 1836, 1792, 1874, 1881, 1036, 3989];
 
+/// The password is wrong, missing or expired; the host is not allowed; the account is locked (MySQL, MariaDB).
+const REFUSED_LOGIN: &[u16] = &[1045, 1698, 1820, 1862, 1130, 3118, 4151];
+
 /// Returns the number of a server error, and 0 for other errors.
 pub(crate) fn number(error: &sqlx::Error) -> u16 {
     let error = error.as_database_error();
@@ -47,7 +53,11 @@ pub(crate) fn has_other_features(error: &sqlx::Error) -> bool {
 /// Returns whether the whole transaction may be undone after the error with this number.
 pub(crate) fn may_have_rolled_back(number: u16) -> bool {
     // ER_LOCK_WAIT_TIMEOUT (with `innodb_rollback_on_timeout`), ER_LOCK_TABLE_FULL
-    matches!(number, DOES_NOT_EXIST | 1205 | 1206) || kind_of_number(number) == ErrorKind::Conflict
+    matches!(number, DOES_NOT_EXIST | 1205 | 1206) || is_conflict(number)
+}
+
+pub(crate) fn is_conflict(number: u16) -> bool {
+    kind_of_number(number) == ErrorKind::Conflict
 }
 
 /// Returns the kind of a driver error from any statement, including those of handlers.
@@ -66,6 +76,16 @@ pub(crate) fn kind_of(error: &sqlx::Error) -> ErrorKind {
     }
 }
 
+/// Returns the kind of a driver error, or of the server's error in it. Only that is among the causes of a type that wraps
+/// the driver's error with `#[error(transparent)]`.
+pub(crate) fn classify(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+    if let Some(error) = error.downcast_ref::<Box<dyn DatabaseError>>() {
+        let error: &MySqlDatabaseError = error.try_downcast_ref()?;
+        return Some(kind_of_number(error.number()));
+    }
+    error.downcast_ref().map(kind_of)
+}
+
 fn kind_of_number(number: u16) -> ErrorKind {
     match number {
         // ER_LOCK_DEADLOCK (also a conflict with another node of Galera), ER_CHECKREAD (MariaDB: the row changed after
@@ -74,9 +94,9 @@ fn kind_of_number(number: u16) -> ErrorKind {
         // ER_LOCK_WAIT_TIMEOUT, ER_LOCK_NOWAIT, ER_QUERY_INTERRUPTED, and the time limits for statements of MySQL and
         // MariaDB
         1205 | 3572 | 1317 | 3024 | 1969 => ErrorKind::Busy,
-        // ER_DBACCESS_DENIED, ER_ACCESS_DENIED, ER_TABLEACCESS_DENIED, ER_COLUMNACCESS_DENIED,
-        // ER_SPECIFIC_ACCESS_DENIED, ER_ACCESS_DENIED_NO_PASSWORD
-        1044 | 1045 | 1142 | 1143 | 1227 | 1698 => ErrorKind::Denied,
+        // ER_DBACCESS_DENIED, ER_TABLEACCESS_DENIED, ER_COLUMNACCESS_DENIED, ER_SPECIFIC_ACCESS_DENIED
+        1044 | 1142 | 1143 | 1227 => ErrorKind::Denied,
+        _ if REFUSED_LOGIN.contains(&number) => ErrorKind::Denied,
         // ER_NET_PACKET_TOO_LARGE
         1153 => ErrorKind::InvalidInput,
         _ if [OVERLOADED, OFFLINE, READ_ONLY]
@@ -91,11 +111,20 @@ fn kind_of_number(number: u16) -> ErrorKind {
 
 /// Converts the error of a statement on the inbox's tables.
 pub(crate) fn of_statement(error: sqlx::Error) -> Error {
-    let (kind, message) = match (kind_of(&error), number(&error)) {
+    convert(kind_of(&error), error)
+}
+
+fn convert(kind: ErrorKind, error: sqlx::Error) -> Error {
+    let (kind, message) = match (kind, number(&error)) {
         // ER_NO_SUCH_TABLE, ER_NO_DB
         (_, 1146 | 1046) => (
             ErrorKind::Schema,
             format!("a table of the inbox does not exist: {error}; call `setup`"),
+        ),
+        // ER_BAD_DB
+        (_, 1049) => (
+            ErrorKind::Schema,
+            format!("the database does not exist: {error}; create it, or correct the URL"),
         ),
         // ER_BAD_FIELD, ER_KEY_DOES_NOT_EXIST, ER_NO_DEFAULT_FOR_FIELD, ER_DATA_TOO_LONG,
         // ER_TRUNCATED_WRONG_VALUE_FOR_FIELD, ER_NON_INSERTABLE_TABLE
@@ -118,6 +147,10 @@ pub(crate) fn of_statement(error: sqlx::Error) -> Error {
         (_, 1062 | 1452 | 3819 | 4025) => (
             ErrorKind::Schema,
             format!("a constraint rejected a record: {error}; drop it, because an inbox needs only the primary key"),
+        ),
+        (_, number) if REFUSED_LOGIN.contains(&number) => (
+            ErrorKind::Denied,
+            format!("access was denied: {error}; check the user and the password"),
         ),
         (ErrorKind::Denied, _) => (
             ErrorKind::Denied,
@@ -161,7 +194,8 @@ pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
     of_statement(error)
 }
 
-/// Converts the error of a statement that begins a transaction.
+/// Converts the error of connecting, or of a statement that begins a transaction. No message is to blame for it, so an
+/// unknown error is an outage. Proxies have numbers of their own, and some send them only for the first statement.
 pub(crate) fn of_begin(error: sqlx::Error) -> Error {
     if has_other_features(&error) {
         let message = "the server's replication has changed; run the transaction again";
@@ -172,20 +206,27 @@ pub(crate) fn of_begin(error: sqlx::Error) -> Error {
                        the application does not end its transaction";
         return Error::new(ErrorKind::Unavailable, message).with_source(error);
     }
-    of_statement(error)
+    convert(unknown_as_outage(kind_of(&error)), error)
+}
+
+const fn unknown_as_outage(kind: ErrorKind) -> ErrorKind {
+    match kind {
+        ErrorKind::Store => ErrorKind::Unavailable,
+        kind => kind,
+    }
 }
 
 /// Converts the error of a commit.
 pub(crate) fn of_commit(error: sqlx::Error) -> Error {
-    match (kind_of(&error), number(&error)) {
-        // The server may have committed before the connection broke, or before somebody interrupted the statement. 1180
-        // is ER_ERROR_DURING_COMMIT, which a node returns if it loses its cluster. 1401 and 1402 are the same for XA.
-        (ErrorKind::Unavailable | ErrorKind::Busy, _) | (_, 1180 | 1401 | 1402) => outcome_unknown(error),
-        (kind, _) => Error::new(kind, format!("the commit failed: {error}")).with_source(error),
+    match kind_of(&error) {
+        // The server may have committed before the connection broke, or before somebody interrupted the statement. A
+        // proxy that loses its server, and a node that loses its cluster, report this with numbers of their own.
+        ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::Store => outcome_unknown(error),
+        kind => Error::new(kind, format!("the commit failed: {error}")).with_source(error),
     }
 }
 
-pub(crate) fn outcome_unknown(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+pub(crate) fn outcome_unknown(error: impl StdError + Send + Sync + 'static) -> Error {
     let message = format!(
         "the commit was interrupted, so the message may or may not be processed: {error}; \
          process it again, and do not undo anything: if the commit succeeded, it is a duplicate"
@@ -193,9 +234,13 @@ pub(crate) fn outcome_unknown(error: impl std::error::Error + Send + Sync + 'sta
     Error::new(ErrorKind::OutcomeUnknown, message).with_source(error)
 }
 
-/// Converts the error of a rollback.
+/// Converts the error of a rollback, which fails only if the connection is lost.
 pub(crate) fn of_rollback(error: sqlx::Error) -> Error {
-    Error::new(kind_of(&error), format!("the rollback failed: {error}")).with_source(error)
+    Error::new(
+        unknown_as_outage(kind_of(&error)),
+        format!("the rollback failed: {error}"),
+    )
+    .with_source(error)
 }
 
 pub(crate) fn ended_early(end: EarlyEnd) -> Error {
@@ -211,6 +256,14 @@ pub(crate) fn ended_early(end: EarlyEnd) -> Error {
         }
     };
     Error::new(ErrorKind::TransactionEnded, message).with_early_end(end)
+}
+
+/// Returns the error text of a message from the store whose transaction a handler has committed.
+pub(crate) fn committed_while_running() -> String {
+    let message = "a handler has committed the transaction before its end";
+    Error::new(ErrorKind::TransactionEnded, message)
+        .with_possible_effects()
+        .stored_text()
 }
 
 pub(crate) fn refused_end() -> Error {

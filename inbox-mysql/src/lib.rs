@@ -43,7 +43,8 @@
 //!
 //! Statements such as `CREATE TABLE` and `TRUNCATE` commit the open transaction, unless the server refuses them. If a
 //! handler runs one of them, the store returns
-//! [`ErrorKind::TransactionEnded`](inbox_core::ErrorKind::TransactionEnded).
+//! [`ErrorKind::TransactionEnded`](inbox_core::ErrorKind::TransactionEnded). If the process or its connection dies
+//! before that, later claims report the messages as [unfinished](inbox_core::Processed::is_unfinished).
 //!
 //! # Durability
 //!
@@ -77,7 +78,9 @@ mod setup;
 mod sql;
 mod store;
 mod sweep;
+mod trial;
 mod tx;
+mod unfinished;
 mod upkeep;
 mod witness;
 

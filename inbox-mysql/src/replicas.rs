@@ -14,7 +14,7 @@ use sqlx::MySqlConnection;
 use crate::script::parse;
 use crate::server::Variables;
 use crate::session::Sessions;
-use crate::sql::Statements;
+use crate::sql::{Clock, Statements};
 use crate::tx::MySqlTx;
 use crate::{end, error, random};
 
@@ -103,7 +103,9 @@ impl Replicas {
         let key = &self.key;
         let mut tx = MySqlTx::open_urgently(&self.sessions).await?;
         let change = vec![
-            self.sql.records.claim_at_begin(key.group(), key.id().into()),
+            self.sql
+                .records
+                .claim_in_script(key.group(), key.id().into(), Clock::Statement),
             self.sql.records.delete(key.group(), key.id().as_uuid()),
             "SELECT @@server_id".to_owned(),
         ];

@@ -56,17 +56,22 @@ impl Replies {
 /// Runs statements in their order. Takes no round trip if there are none.
 pub(crate) async fn run(conn: &mut MySqlConnection, statements: Vec<String>) -> sqlx::Result<Replies> {
     let mut replies = Replies::default();
-    let mut statements = statements.into_iter();
-    while let Some(mut request) = statements.next() {
-        while request.len() < REQUEST_SIZE
-            && let Some(next) = statements.next()
-        {
-            request.push_str("; ");
-            request.push_str(&next);
-        }
+    for request in requests(statements) {
         replies.collect(conn, request).await?;
     }
     Ok(replies)
+}
+
+/// Joins statements to as few requests as the server accepts.
+pub(crate) fn requests(statements: Vec<String>) -> Vec<String> {
+    let mut requests: Vec<String> = Vec::new();
+    for statement in statements {
+        match requests.last_mut().filter(|request| request.len() < REQUEST_SIZE) {
+            Some(request) => request.extend(["; ", &statement]),
+            None => requests.push(statement),
+        }
+    }
+    requests
 }
 
 /// Inserts rows. Returns `false` and inserts nothing if one of them exists.

@@ -9,9 +9,8 @@ use parking_lot::Mutex;
 use sqlx::{AssertSqlSafe, MySqlConnection, MySqlPool, Row, raw_sql};
 
 use crate::connections::Connections;
-use crate::random;
 use crate::server::{Features, Replication};
-use crate::sql::{Qualified, Statements};
+use crate::sql::{Qualified, Statements, witness_variables};
 
 /// How often a server with a binary log is asked for its features, because its replication can change at any time.
 const FEATURES_LIFETIME: Duration = Duration::from_secs(10);
@@ -48,10 +47,13 @@ impl Sessions {
     /// Asks a connection from the pool for its database, unless that is known.
     pub(crate) async fn find_database(&self, conn: &mut MySqlConnection) -> sqlx::Result<()> {
         if self.qualified.get().is_none() {
-            let rows = raw_sql("SELECT DATABASE()").fetch_all(conn).await?;
-            if let Some(database) = rows[0].try_get_unchecked(0)? {
-                self.qualified
-                    .get_or_init(|| Qualified::new(database, &self.sql.schema));
+            let schema = &self.sql.schema;
+            for row in raw_sql(AssertSqlSafe(schema.database())).fetch_all(conn).await? {
+                if let Some(database) = row.try_get_unchecked(0)? {
+                    let has_answers = row.try_get_unchecked(1)?;
+                    self.qualified
+                        .get_or_init(|| Qualified::new(database, schema, has_answers));
+                }
             }
         }
         Ok(())
@@ -87,8 +89,8 @@ pub(crate) struct Session {
     pub(crate) shared: Arc<Sessions>,
     pub(crate) features: Features,
     /// The name of a lock that the connection holds, by which others can find it. Its id would cost a round trip, and
-    /// means another connection after a restart or on another node. It also names an XA transaction.
-    lock: Uuid,
+    /// means another connection after a restart or on another node. It also names an XA transaction, or its witnesses.
+    pub(crate) lock: Uuid,
     /// Whether the connection returns to the pool's database afterwards, in case a handler has sent `USE`.
     pub(crate) restores_database: bool,
 }
@@ -98,7 +100,7 @@ impl Session {
         Self {
             shared: Arc::clone(shared),
             features: Features::default(),
-            lock: random::uuid(),
+            lock: Uuid::new_v4(),
             restores_database: false,
         }
     }
@@ -118,6 +120,9 @@ impl Session {
                  @inbox_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = {wait}, \
                  @inbox_table_wait = @@lock_wait_timeout, lock_wait_timeout = {wait}"
         );
+        if !features.uses_xa {
+            sql = format!("{sql}, {}", witness_variables(self.lock));
+        }
         if features.has_named_locks {
             sql = format!("{sql}, @inbox_lock = GET_LOCK('{}', 0)", self.lock);
         }

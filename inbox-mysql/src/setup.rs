@@ -12,7 +12,7 @@ use crate::script::{self, parse};
 use crate::sql::{ReadLock, VERSION_COMMENT};
 use crate::store::{MySqlInbox, repeat_after_conflict};
 use crate::tx::MySqlTx;
-use crate::{error, random};
+use crate::{error, random, trial};
 
 /// The tables of the connection's database that do not take part in transactions.
 const OTHER_ENGINES: &str = "\
@@ -88,7 +88,7 @@ impl MySqlInbox {
     }
 
     async fn try_migration(&self, wait: u32) -> Result<()> {
-        let mut conn = self.pool.acquire().await.map_err(error::of_statement)?;
+        let mut conn = self.pool.acquire().await.map_err(error::of_begin)?;
         conn.close_on_drop(); // so that the setting does not stay
         let migration = vec![format!("SET lock_wait_timeout = {wait}"), self.sql.schema.migrate()];
         let migrated = script::run(&mut conn, migration).await;
@@ -121,7 +121,8 @@ impl MySqlInbox {
         Ok(tx)
     }
 
-    /// Tries to claim a message, and rolls back. Also fails if commits would wait for a replica in vain.
+    /// Tries to claim a message, and rolls back. Also fails if a privilege is missing, or if commits would wait for a
+    /// replica in vain.
     pub(crate) async fn try_version_and_claim(&self) -> Result<()> {
         let mut tx = self.begin_on_current_version().await?;
         let key = random::key()?;
@@ -134,6 +135,7 @@ impl MySqlInbox {
             ReadLock::None,
         )
         .await?;
+        trial::try_privileges(&mut tx, &self.sql).await?;
         self.replicas.confirm(&mut tx.conn, found.primary).await?;
         self.rollback(tx).await
     }

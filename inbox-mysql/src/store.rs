@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{
-    ConsumerGroup, Delivery, Enqueued, ErrorKind, Pending, PendingMessage, Result, Transactions, async_trait,
+    ConsumerGroup, Delivery, Enqueued, ErrorKind, Lease, Pending, PendingMessage, Result, Transactions, async_trait,
     check_name,
 };
 use sqlx::MySqlPool;
@@ -17,7 +17,7 @@ use crate::session::Sessions;
 use crate::sql::{MySqlQuery, Statements};
 use crate::sweep::Sweeps;
 use crate::tx::MySqlTx;
-use crate::{end, error};
+use crate::{end, error, unfinished};
 
 /// How often the store runs a transaction of its own again after a conflict.
 const REPEATS: u64 = 10;
@@ -129,17 +129,11 @@ impl Transactions for MySqlInbox {
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(MySqlTx, bool)> {
-        let claim = self.sql.records.claim_at_begin(group, delivery);
         let conn = self.pool.acquire().await.map_err(error::of_begin)?;
-        match MySqlTx::open_with(&self.sessions, conn, Some(claim)).await {
-            Ok((mut tx, is_new)) => {
-                tx.remember(group, Vec::from_iter(is_new.then_some(delivery.id().as_uuid())))
-                    .await?;
-                Ok((tx, is_new))
-            }
+        match MySqlTx::open_with(&self.sessions, conn, Some((&self.sql.records, group, delivery))).await {
             // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
             Err(error) if error::is_from_server(&error) => Ok((self.begin().await?, false)),
-            Err(error) => Err(error),
+            opened => opened,
         }
     }
 
@@ -151,12 +145,27 @@ impl Transactions for MySqlInbox {
         end::rollback(tx).await
     }
 
+    async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        repeat_after_conflict(|| unfinished::mark_processed(self, group, deliveries)).await
+    }
+
+    async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        let mut tx = self.begin().await?;
+        tx.traces = None; // no handler runs
+        self.settle_batch(&mut tx, group, leases).await?;
+        self.commit(tx).await
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.pool.options().get_max_connections().try_into().ok()
+    }
+
     async fn ready(&self) -> Result<()> {
         self.try_version_and_claim().await
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
-        error.downcast_ref::<sqlx::Error>().map(error::kind_of)
+        error::classify(error)
     }
 
     fn longest_wait(&self) -> Duration {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, ErrorKind, Result};
+use inbox_core::{ConsumerGroup, Delivery, ErrorKind, Result};
 use sqlx::mysql::MySqlRow;
 use sqlx::pool::PoolConnection;
 use sqlx::{AssertSqlSafe, Connection, MySql, MySqlConnection};
@@ -16,8 +16,9 @@ use tokio::runtime::Handle;
 use crate::error;
 use crate::script::{self, Replies, parse};
 use crate::session::{Kill, Session, Sessions};
-use crate::sql::MySqlQuery;
-use crate::witness::{ROLLBACKS, Witness};
+use crate::sql::{Clock, MySqlQuery, Records};
+use crate::unfinished::Times;
+use crate::witness::{ROLLBACKS, Traces};
 
 /// How long a dropped transaction tries to stop its statement.
 const KILL_TIME: Duration = Duration::from_secs(10);
@@ -47,7 +48,10 @@ pub struct MySqlTx {
     pub(crate) session: Session,
     /// The records that this transaction has written, by claiming or settling their messages.
     pub(crate) written: HashMap<ConsumerGroup, Vec<Uuid>>,
-    pub(crate) witness: Option<Witness>,
+    /// `None` if no handler can commit the transaction.
+    pub(crate) traces: Option<Traces>,
+    /// The times of the unfinished records that its claims have found.
+    pub(crate) unfinished: Times,
     pub(crate) state: State,
 }
 
@@ -76,35 +80,31 @@ impl MySqlTx {
         Self::open(sessions, conn.map_err(error::of_begin)?).await
     }
 
-    /// Begins a transaction, and runs `claim` in it. Returns `false` if that has changed nothing, because there is a
-    /// record.
+    /// Begins a transaction, and claims a message in it. Returns `false` if that has changed nothing, because there is
+    /// a record.
     pub(crate) async fn open_with(
         sessions: &Arc<Sessions>,
         conn: PoolConnection<MySql>,
-        mut claim: Option<String>,
+        claim: Option<(&Records, &ConsumerGroup, Delivery)>,
     ) -> Result<(Self, bool)> {
         let mut tx = Self {
             session: Session::new(sessions),
             conn,
             written: HashMap::new(),
-            witness: None,
+            traces: None,
+            unfinished: Times::new(),
             state: State::Open,
         };
         // Only now, so that the connection is closed if this is cancelled.
         tx.session.features = sessions.features(&mut tx.conn).await.map_err(error::of_begin)?;
         sessions.find_database(&mut tx.conn).await.map_err(error::of_begin)?;
-        if let Some(claim) = claim.as_mut().filter(|_| tx.needs_witness()) {
-            let witness = tx.witness.insert(Witness::new()?);
-            *claim = format!("{claim}; {}", witness.insert(&sessions.qualified()?.records));
-        }
-        let mut guard = tx
-            .conn
-            .begin_with(AssertSqlSafe(tx.session.begin(claim.as_deref())))
-            .await;
+        tx.traces = (!tx.session.features.uses_xa).then(|| Traces::new(tx.session.lock));
+        let first = claim.map(|(sql, group, delivery)| tx.claim_script(sql, group, delivery));
+        let begin = tx.session.begin(first.transpose()?.as_deref());
+        let mut guard = tx.conn.begin_with(AssertSqlSafe(begin)).await;
         let is_new = !matches!(&guard, Err(error) if error::is_duplicate(error));
         if !is_new {
             drop(guard);
-            tx.witness = None;
             guard = tx.conn.begin_with("SAVEPOINT inbox").await;
         }
         if guard.as_ref().is_err_and(error::has_other_features) {
@@ -113,11 +113,33 @@ impl MySqlTx {
         // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard
         // would return the connection to the pool in any state, so `MySqlTx` takes over from it.
         std::mem::forget(guard.map_err(error::of_begin)?);
+        if let Some((_, group, delivery)) = claim.filter(|_| is_new) {
+            tx.remember_claim(group, delivery);
+        }
         Ok((tx, is_new))
     }
 
-    const fn needs_witness(&self) -> bool {
-        self.witness.is_none() && !self.session.features.uses_xa
+    pub(crate) const fn clock(&self) -> Clock {
+        match self.traces {
+            Some(_) => Clock::Transaction,
+            None => Clock::Statement,
+        }
+    }
+
+    /// Returns the statements that insert a record, and its witness if it needs one. If they succeed, call
+    /// [`remember_claim`](Self::remember_claim).
+    pub(crate) fn claim_script(&self, sql: &Records, group: &ConsumerGroup, delivery: Delivery) -> Result<String> {
+        let claim = sql.claim_in_script(group, delivery, self.clock());
+        let Some(traces) = &self.traces else { return Ok(claim) };
+        let witness = traces.next_witness(self.session.shared.qualified()?, group, &[delivery.id().as_uuid()]);
+        Ok(format!("{claim}; {witness}"))
+    }
+
+    pub(crate) fn remember_claim(&mut self, group: &ConsumerGroup, delivery: Delivery) {
+        if let Some(traces) = &mut self.traces {
+            traces.add_witness();
+        }
+        self.remember(group, [delivery.id().as_uuid()]);
     }
 
     /// Lets the connection return to the pool, after the server has ended the transaction.
@@ -130,17 +152,25 @@ impl MySqlTx {
         }
     }
 
-    /// Remembers that the transaction has written these records. With the first ones, inserts its witness.
-    pub(crate) async fn remember(&mut self, group: &ConsumerGroup, ids: Vec<Uuid>) -> Result<()> {
-        if !ids.is_empty() && self.needs_witness() {
-            let mut witness = Witness::new()?;
-            let mut statements = vec![witness.insert(&self.session.shared.qualified()?.records)];
-            statements.extend((ids.len() > 1).then(|| ROLLBACKS.to_owned()));
-            let counter = self.script(statements).await?.rows.pop();
-            witness.rollbacks = counter.map(|row| parse(&row, 1)).transpose()?;
-            self.witness = Some(witness);
-        }
+    /// Remembers that the transaction has written these records.
+    pub(crate) fn remember(&mut self, group: &ConsumerGroup, ids: impl IntoIterator<Item = Uuid>) {
         self.written.entry(group.clone()).or_default().extend(ids);
+    }
+
+    /// Inserts a witness that lists the `claimed` messages, if a handler could commit. It is for `count` messages, which
+    /// includes settled ones.
+    pub(crate) async fn add_witness(&mut self, group: &ConsumerGroup, claimed: &[Uuid], count: usize) -> Result<()> {
+        let Some(traces) = self.traces.as_ref().filter(|_| count > 0) else {
+            return Ok(());
+        };
+        let mut statements = vec![traces.next_witness(self.session.shared.qualified()?, group, claimed)];
+        statements.extend((count > 1 && traces.witnesses().is_empty()).then(|| ROLLBACKS.to_owned()));
+        let counter = self.script(statements).await?.rows.pop();
+        let rollbacks = counter.map(|row| parse(&row, 1)).transpose()?;
+        if let Some(traces) = &mut self.traces {
+            traces.add_witness();
+            traces.rollbacks = traces.rollbacks.or(rollbacks);
+        }
         Ok(())
     }
 
@@ -173,9 +203,9 @@ impl MySqlTx {
     }
 
     /// Closes the connection after the transaction if `result` says that the server does not answer or is no longer the
-    /// primary. The next attempt then uses another connection.
+    /// primary, or that a privilege is missing: only a new connection gets what is granted on a database.
     pub(crate) fn close_if_broken<T>(&mut self, result: Result<T>) -> Result<T> {
-        if matches!(&result, Err(error) if error.kind() == ErrorKind::Unavailable) {
+        if matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Denied)) {
             self.conn.close_on_drop();
         }
         result

@@ -14,7 +14,7 @@ use crate::script::get;
 use crate::sql::{ReadLock, grouped, keyed, query};
 use crate::store::{MySqlInbox, repeat_after_conflict};
 use crate::tx::MySqlTx;
-use crate::{check, error};
+use crate::{check, error, unfinished};
 
 /// The number of records that the server can count in much less than a second.
 const MAX_COUNT: u64 = 200_000;
@@ -35,6 +35,7 @@ impl MySqlInbox {
         let old = lock_old(&mut tx, &self.sql.records.lock_old, group, purge).await?;
         let delete = old.iter().map(|id| self.sql.records.delete(group, *id)).collect();
         let removed = tx.script(delete).await?.changed.iter().sum();
+        unfinished::purge(&mut tx, &self.sql.records, purge).await?;
         self.commit(tx).await?;
         Ok(removed)
     }
@@ -43,8 +44,9 @@ impl MySqlInbox {
         let (group, id) = (key.group(), key.id().as_uuid());
         let mut tx = self.begin().await?;
         tx.change(keyed(&self.sql.pending.forget_discarded, key)).await?;
-        find_records(&mut tx.conn, &self.sql.records, group, &[id], ReadLock::Exclusive).await?;
+        let found = find_records(&mut tx.conn, &self.sql.records, group, &[id], ReadLock::Exclusive).await?;
         let deleted = tx.script(vec![self.sql.records.delete(group, id)]).await?.changed;
+        unfinished::dismiss_at(&mut tx, &self.sql.records, &unfinished::times(found.records.values())).await?;
         self.commit(tx).await?;
         Ok(deleted == [1])
     }
@@ -103,7 +105,8 @@ impl Upkeep for MySqlInbox {
     }
 
     /// Tries a claim and rolls it back. Also reports settings with which a crash or a failover can lose committed data,
-    /// and tables of the database that do not take part in transactions.
+    /// tables of the database that do not take part in transactions, missing privileges, and
+    /// [unfinished](inbox_core::Processed::is_unfinished) messages.
     async fn check(&self) -> Result<Health> {
         check::check(self).await
     }

@@ -7,11 +7,11 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, PendingMessage, PendingState, Result, Transactions};
 
 use crate::claim::find_records;
-use crate::row;
 use crate::script::get;
 use crate::sql::{LIST_SIZE, ReadLock, Statements, keyed};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
+use crate::{error, row};
 
 /// Counts an attempt of messages that `tx` has locked, leases them, and returns them in the same order.
 pub(super) async fn grant(
@@ -72,22 +72,30 @@ pub(super) async fn settle(
     group: &ConsumerGroup,
     leases: &[Lease],
 ) -> Result<Vec<Option<PendingState>>> {
-    // A DELETE cannot return the state, so try one state after the other.
-    let as_running = |lease| sql.pending.settle(group, lease, PendingState::Running);
+    // A statement cannot return the state, so try one state after the other.
+    let error = tx.traces.is_some().then(error::committed_while_running);
+    let as_running = |lease| match &error {
+        Some(error) => sql.pending.settle_as_dead(group, lease, error),
+        None => sql.pending.settle(group, lease, PendingState::Running),
+    };
     let running = tx.script(leases.iter().map(as_running).collect()).await?.changed;
     let mut statements = Vec::with_capacity(leases.len());
     let mut settled = Vec::new();
-    for (lease, deleted) in leases.iter().zip(&running) {
-        if *deleted > 0 {
+    for (lease, changed) in leases.iter().zip(&running) {
+        if *changed > 0 {
             // The message has a record since it was parked.
             statements.push(sql.records.set_time(group, lease.id.as_uuid()));
-            settled.push(lease.id.as_uuid());
+            settled.push(*lease);
         } else {
             statements.push(sql.pending.settle(group, lease, PendingState::Leased));
         }
     }
     let others = tx.script(statements).await?.changed;
-    tx.remember(group, settled).await?;
+    if let Some(traces) = &mut tx.traces {
+        traces.add_dead_letters(group, &settled);
+    }
+    tx.add_witness(group, &[], settled.len()).await?;
+    tx.remember(group, settled.iter().map(|lease| lease.id.as_uuid()));
     let states = running.into_iter().zip(others).map(|changed| match changed {
         (0, 0) => None,
         (0, _) => Some(PendingState::Leased),

@@ -8,10 +8,10 @@ use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result, duration_t
 use sqlx::AssertSqlSafe;
 
 use super::ordering;
-use crate::error;
 use crate::row::ticks;
 use crate::sql::{MySqlQuery, Statements, bind_key};
 use crate::tx::MySqlTx;
+use crate::{error, unfinished};
 
 const ROWS_PER_INSERT: usize = 500;
 
@@ -52,10 +52,15 @@ pub(super) async fn park(
             let message = &row.pending.message;
             let make_room = sql.pending.make_room(group, message.id.as_uuid(), message.token);
             tx.script(vec![make_room]).await?;
+            if let Some(traces) = &mut tx.traces {
+                traces.keep(group, message.id.as_uuid());
+            }
             // If the old row is still there, someone holds a lease on the message.
             parked.push(tx.insert(insert(sql, std::slice::from_ref(row))).await?);
         }
     }
+    let times = tx.unfinished.clone();
+    unfinished::dismiss_at(tx, &sql.records, &times).await?;
     Ok(parked)
 }
 

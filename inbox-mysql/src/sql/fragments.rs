@@ -12,6 +12,10 @@ pub(crate) type MySqlQuery = Query<'static, MySql, MySqlArguments>;
 
 pub(super) const NOW: &str = "UTC_TIMESTAMP(6)";
 
+/// The time of a record. It is a whole millisecond, because some older programs recognise their own records by the
+/// digits after that.
+pub(super) const TIME: &str = "UTC_TIMESTAMP(3)";
+
 pub(super) const EPOCH: &str = "TIMESTAMP'1970-01-01 00:00:00'";
 
 /// A parameter for bytes that may be empty. In MariaDB's mode `EMPTY_STRING_IS_NULL`, these arrive as NULL.
@@ -28,6 +32,11 @@ pub(crate) fn literal(bytes: impl AsRef<[u8]>) -> String {
 /// Returns a list of [literals](literal).
 pub(super) fn literals(values: &[impl AsRef<[u8]>]) -> String {
     values.iter().map(literal).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the time that is this many microseconds after 1970.
+pub(super) fn time(micros: i64) -> String {
+    format!("{EPOCH} + INTERVAL {micros} MICROSECOND")
 }
 
 pub(super) fn is_group(group: &ConsumerGroup) -> String {

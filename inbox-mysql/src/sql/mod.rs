@@ -13,12 +13,14 @@ mod qualified;
 mod queue;
 mod records;
 mod schema;
+mod witnesses;
 
 pub(crate) use fragments::{MySqlQuery, bind_key, grouped, keyed, query};
 pub(crate) use qualified::Qualified;
 pub(crate) use queue::Cursor;
-pub(crate) use records::{ReadLock, Records};
+pub(crate) use records::{Clock, ReadLock, Records};
 pub(crate) use schema::VERSION_COMMENT;
+pub(crate) use witnesses::{List, witness_id, witness_variables};
 
 /// The maximum number of values after `IN`. Servers stop using the index for very long lists.
 pub(crate) const LIST_SIZE: usize = 100;

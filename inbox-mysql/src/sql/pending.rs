@@ -6,7 +6,7 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Lease, PendingState, duration_to_micros};
 use sqlx::SqlStr;
 
-use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, is_group, is_message, literals, shared};
+use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, is_group, is_message, literal, literals, shared};
 
 const IS_LEASED: &str = "state IN ('running', 'leased')";
 
@@ -149,6 +149,18 @@ impl Pending {
     pub(crate) fn settle(&self, group: &ConsumerGroup, lease: &Lease, state: PendingState) -> String {
         let delete = self.delete(group, lease.id.as_uuid());
         format!("{delete} AND token = {} AND state = '{}'", lease.token, state.as_str())
+    }
+
+    /// Turns a running message into a dead letter with the same token.
+    pub(crate) fn settle_as_dead(&self, group: &ConsumerGroup, lease: &Lease, error: &str) -> String {
+        format!(
+            "UPDATE {} SET state = 'dead', available_at = NULL, error = {} \
+             WHERE {} AND token = {} AND state = 'running'",
+            self.row,
+            literal(error),
+            is_message(group, lease.id.as_uuid()),
+            lease.token
+        )
     }
 
     /// Selects the message's id if the lease is valid.

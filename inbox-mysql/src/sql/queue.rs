@@ -3,7 +3,7 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingState};
 
-use super::fragments::{EPOCH, NOW, is_group, is_message, literal, literals};
+use super::fragments::{EPOCH, NOW, is_group, is_message, literal, literals, time};
 
 /// A position among the due messages.
 #[derive(Clone, Copy, Default)]
@@ -36,7 +36,7 @@ impl Queue {
 
     /// Selects due messages that are not known to be behind another one, the oldest first.
     pub(crate) fn due(&self, group: &ConsumerGroup, state: PendingState, after: Cursor, limit: usize) -> String {
-        let time = format!("{EPOCH} + INTERVAL {} MICROSECOND", after.available_at);
+        let time = time(after.available_at);
         format!(
             "{} FORCE INDEX (by_turn) WHERE {} AND state = '{}' AND is_behind = FALSE AND available_at <= {NOW} \
                  AND (available_at > {time} OR available_at = {time} AND position > {}) \

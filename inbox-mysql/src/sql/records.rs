@@ -4,14 +4,30 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Delivery};
 use sqlx::{MySql, QueryBuilder, SqlStr};
 
-use super::fragments::{BYTES, EPOCH, IS_KEY, MySqlQuery, NOW, is_group, is_message, literal, query, shared};
+use super::fragments::{
+    BYTES, EPOCH, IS_KEY, MySqlQuery, NOW, TIME, is_group, is_message, literal, query, shared, time,
+};
+use super::witnesses::Witnesses;
 
 /// The id of the server if it can have replicas, and otherwise NULL.
 const PRIMARY: &str = "CAST(IF(@@log_bin, @@server_id, NULL) AS SIGNED)";
 
-/// The time of a record. It is a whole millisecond, because some older programs recognise their own records by the
-/// digits after that.
-const TIME: &str = "UTC_TIMESTAMP(3)";
+/// Where a new record gets its time from.
+#[derive(Clone, Copy)]
+pub(crate) enum Clock {
+    Statement,
+    /// The beginning of the store's transaction, which its [witnesses](super::witnesses) have, too.
+    Transaction,
+}
+
+impl Clock {
+    pub(super) const fn time(self) -> &'static str {
+        match self {
+            Self::Statement => TIME,
+            Self::Transaction => "@inbox_time",
+        }
+    }
+}
 
 /// The lock with which a record is read. With a lock, the statement sees what is committed now, and not a snapshot that
 /// the transaction took earlier.
@@ -22,11 +38,22 @@ pub(crate) enum ReadLock {
     Exclusive,
 }
 
+impl ReadLock {
+    pub(super) const fn clause(self) -> &'static str {
+        match self {
+            Self::None => "",
+            Self::Shared => "LOCK IN SHARE MODE",
+            Self::Exclusive => "FOR UPDATE",
+        }
+    }
+}
+
 pub(crate) struct Records {
+    pub(crate) witnesses: Witnesses,
     table: String,
     into: String,
-    /// A record whose message is pending must stay. Otherwise, a redelivery would be new.
-    is_not_pending: String,
+    /// Selects the pending message of the record `r`.
+    its_row: String,
     claim: SqlStr,
     pub(crate) write_answer: SqlStr,
     pub(crate) find_answer: SqlStr,
@@ -46,6 +73,7 @@ impl Records {
             format!("SELECT 1 FROM {pending} p WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group");
         let is_old = format!("r.consumer_group = ? AND r.processed_at < {NOW} - INTERVAL ? MICROSECOND");
         Self {
+            witnesses: Witnesses::new(table),
             claim: shared(format!("INSERT {into} VALUES (?, ?, ?, {TIME})")),
             write_answer: shared(format!("UPDATE {table} SET answer = {BYTES} WHERE {IS_KEY}")),
             find_answer: shared(format!("SELECT answer, {PRIMARY} FROM {table} WHERE {IS_KEY}")),
@@ -70,7 +98,7 @@ impl Records {
             oldest: shared(format!(
                 "SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, MIN(processed_at)) FROM {table} WHERE consumer_group = ?"
             )),
-            is_not_pending: format!("NOT EXISTS ({its_row})"),
+            its_row,
             table: table.to_owned(),
             into,
         }
@@ -83,7 +111,7 @@ impl Records {
             .bind(fingerprint(delivery))
     }
 
-    pub(crate) fn claim_all(&self, group: &ConsumerGroup, batch: &[Delivery]) -> QueryBuilder<MySql> {
+    pub(crate) fn claim_all(&self, group: &ConsumerGroup, batch: &[Delivery], clock: Clock) -> QueryBuilder<MySql> {
         let group = literal(group.as_str());
         let has_fingerprints = batch.iter().any(|delivery| delivery.fingerprint().is_some());
         let mut insert = QueryBuilder::new(format!("INSERT {} ", self.into));
@@ -94,32 +122,41 @@ impl Records {
             } else {
                 row.push("NULL");
             }
-            row.push(TIME);
+            row.push(clock.time());
         });
         insert
     }
 
-    /// The claim that shares its round trip with the beginning of a transaction.
-    pub(crate) fn claim_at_begin(&self, group: &ConsumerGroup, delivery: Delivery) -> String {
-        format!("INSERT {} {}", self.into, values(group, delivery))
+    /// A claim that can share its round trip with other statements.
+    pub(crate) fn claim_in_script(&self, group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
+        format!("INSERT {} {}", self.into, values(group, delivery, clock))
     }
 
     /// A claim after which the server continues with the next statement, even if the message is a duplicate.
-    pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, delivery: Delivery) -> String {
-        format!("INSERT IGNORE {} {}", self.into, values(group, delivery))
+    pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
+        format!("INSERT IGNORE {} {}", self.into, values(group, delivery, clock))
     }
 
+    /// Selects a record, and whether a witness has its time. The lock is only for the record.
     pub(crate) fn find(&self, group: &ConsumerGroup, id: Uuid, lock: ReadLock) -> String {
-        let lock = match lock {
-            ReadLock::None => "",
-            ReadLock::Shared => "LOCK IN SHARE MODE",
-            ReadLock::Exclusive => "FOR UPDATE",
-        };
         format!(
-            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), fingerprint, {PRIMARY} \
-             FROM {} WHERE {} {lock}",
+            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), fingerprint, {PRIMARY}, {} \
+             FROM {} r WHERE {} {}",
+            self.witnesses.exist_for_record(),
             self.table,
-            is_message(group, id)
+            is_message(group, id),
+            lock.clause()
+        )
+    }
+
+    /// Selects `label` and the id of each record that has this time, unless the store has taken its message over.
+    pub(crate) fn not_pending_at(&self, label: usize, group: &ConsumerGroup, micros: i64) -> String {
+        format!(
+            "SELECT {label}, event_id FROM {} r WHERE {} AND processed_at = {} AND NOT EXISTS ({} AND p.state <> 'leased')",
+            self.table,
+            is_group(group),
+            time(micros),
+            self.its_row
         )
     }
 
@@ -132,22 +169,22 @@ impl Records {
         )
     }
 
-    /// Deletes a record that belongs to no message.
-    pub(crate) fn delete_internal(&self, id: Uuid) -> String {
+    /// Gives a record another time than its witness has.
+    pub(crate) fn advance_time(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!(
-            "DELETE FROM {} WHERE {}",
+            "UPDATE {} FORCE INDEX (PRIMARY) SET processed_at = processed_at + INTERVAL 1000 MICROSECOND WHERE {}",
             self.table,
-            is_message(&ConsumerGroup::internal(), id)
+            is_message(group, id)
         )
     }
 
-    /// Deletes a record, unless its message is pending.
+    /// Deletes a record, unless its message is pending: a redelivery would then be new.
     pub(crate) fn delete(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!(
-            "DELETE r FROM {} r FORCE INDEX (PRIMARY) WHERE {} AND {}",
+            "DELETE r FROM {} r FORCE INDEX (PRIMARY) WHERE {} AND NOT EXISTS ({})",
             self.table,
             is_message(group, id),
-            self.is_not_pending
+            self.its_row
         )
     }
 
@@ -161,10 +198,14 @@ impl Records {
     }
 }
 
-fn values(group: &ConsumerGroup, delivery: Delivery) -> String {
+fn values(group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
     let id = literal(delivery.id().as_uuid());
     let fingerprint = fingerprint(delivery).map_or("NULL".into(), literal);
-    format!("VALUES ({id}, {}, {fingerprint}, {TIME})", literal(group.as_str()))
+    format!(
+        "VALUES ({id}, {}, {fingerprint}, {})",
+        literal(group.as_str()),
+        clock.time()
+    )
 }
 
 fn fingerprint(delivery: Delivery) -> Option<[u8; 16]> {

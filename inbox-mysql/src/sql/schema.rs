@@ -1,8 +1,9 @@
 //! The tables, their version, and the migration.
 
-use inbox_core::SchemaVersion;
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, SchemaVersion};
 
-use super::fragments::literal;
+use super::fragments::{is_message, literal};
 
 /// The comment of the table of pending messages, without the version's number. A comment changes in the same statement
 /// as the table, and reading it needs no further privilege.
@@ -17,7 +18,9 @@ pub(crate) struct Schema {
     pub(crate) table: String,
     /// The table of pending messages, quoted.
     pub(crate) pending: String,
-    /// Selects the table of pending messages in `information_schema`.
+    /// Selects the table of records in `information_schema`.
+    is_table: String,
+    /// The same for the table of pending messages.
     is_pending: String,
 }
 
@@ -27,6 +30,7 @@ impl Schema {
         Self {
             table: quoted(table),
             pending: quoted(&pending),
+            is_table: format!("table_schema = DATABASE() AND table_name = {}", text(table)),
             is_pending: format!("table_schema = DATABASE() AND table_name = {}", text(&pending)),
         }
     }
@@ -115,6 +119,51 @@ CREATE TABLE IF NOT EXISTS {pending} (
         format!(
             "SELECT 1 FROM {} FORCE INDEX (by_turn, by_ordering_key) LIMIT 0 FOR UPDATE SKIP LOCKED",
             self.pending
+        )
+    }
+
+    /// Fails if an index for purging and listing is missing.
+    pub(crate) fn try_indexes(&self) -> [String; 2] {
+        [(&self.table, "by_age"), (&self.pending, "by_due_time, by_position")]
+            .map(|(table, indexes)| format!("SELECT 1 FROM {table} FORCE INDEX ({indexes}) LIMIT 0"))
+    }
+
+    /// Fails if the user lacks a privilege that a claim does not need.
+    pub(crate) fn try_privileges(&self, deletes_records: bool) -> Vec<String> {
+        let Self { table, pending, .. } = self;
+        let is_nobody = is_message(&ConsumerGroup::internal(), Uuid::nil());
+        let mut statements = vec![
+            format!("UPDATE {table} SET processed_at = processed_at WHERE {is_nobody}"),
+            format!(
+                "INSERT INTO {pending} (event_id, consumer_group, state, attempts, token) \
+                     SELECT x'00', x'00', 'dead', 0, 0 FROM DUAL WHERE FALSE"
+            ),
+            format!("UPDATE {pending} SET token = token WHERE {is_nobody}"),
+            format!("DELETE FROM {pending} WHERE {is_nobody}"),
+        ];
+        statements.extend(deletes_records.then(|| format!("DELETE FROM {table} WHERE {is_nobody}")));
+        statements
+    }
+
+    /// Selects the greatest position of a pending message.
+    pub(crate) fn last_position(&self) -> String {
+        format!("SELECT position FROM {} ORDER BY position DESC LIMIT 1", self.pending)
+    }
+
+    /// Selects the names of views that stand in for the tables.
+    pub(crate) fn views(&self) -> String {
+        [&self.is_table, &self.is_pending]
+            .map(|is_it| {
+                format!("SELECT table_name FROM information_schema.tables WHERE {is_it} AND table_type = 'VIEW'")
+            })
+            .join(" UNION ALL ")
+    }
+
+    /// Selects the connection's database, and whether records have answers. A table that is still missing will.
+    pub(crate) fn database(&self) -> String {
+        format!(
+            "SELECT DATABASE(), COALESCE(MAX(column_name = 'answer'), 1) FROM information_schema.columns WHERE {}",
+            self.is_table
         )
     }
 

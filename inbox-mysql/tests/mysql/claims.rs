@@ -10,7 +10,8 @@ use crate::database::{Database, id, ids, pool, process, proxy};
 
 #[tokio::test]
 async fn new_messages_take_one_round_trip() {
-    let database = Database::new(1).await;
+    // With a binary log, a duplicate also reads the server's settings, once per second.
+    let database = Database::without_binary_log(1).await;
     database.inbox().await;
     let (proxy, options) = proxy(&database);
     let pool = pool(options, 1).await;
@@ -60,6 +61,22 @@ async fn claims_at_the_beginning_of_a_transaction_take_no_round_trip() {
     assert!(is_new);
     assert_eq!(proxy.round_trips(), without_claim);
     store.rollback(tx).await.unwrap();
+}
+
+#[tokio::test]
+async fn witnesses_share_the_round_trips_of_claims_and_commits() {
+    let database = Database::new(1).await;
+    database.inbox().await;
+    let (proxy, options) = proxy(&database);
+    let inbox = Inbox::new(MySqlInbox::new(pool(options, 1).await), "billing").unwrap();
+    let mut tx = inbox.store().begin().await.unwrap();
+    proxy.round_trips();
+    for delivery in ids("a", 3) {
+        assert!(inbox.try_claim(&mut tx, delivery).await.unwrap().is_new());
+    }
+    inbox.store().commit(tx).await.unwrap();
+    assert_eq!(proxy.round_trips(), 4);
+    assert_eq!(database.counts().await.0, 3);
 }
 
 /// At REPEATABLE READ, the snapshot of this transaction does not contain the record.

@@ -6,6 +6,6 @@ use crate::place::Place;
 
 inbox_conformance::laws!(Place::on(&[mysql_url()]).await);
 
-mod without_xa {
-    inbox_conformance::laws!(super::Place::on(&[crate::database::WITHOUT_XA.url()]).await);
+mod without_binary_log {
+    inbox_conformance::laws!(super::Place::on(&[crate::database::WITHOUT_BINARY_LOG.url()]).await);
 }

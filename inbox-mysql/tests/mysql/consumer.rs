@@ -1,5 +1,6 @@
 //! A `Consumer` on this store, with handlers that fail in ways that are special to MySQL.
 
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use inbox_consumer::{Consumer, MemoryBroker};
@@ -12,29 +13,40 @@ use crate::early_ends::{lose_deadlock, with_accounts};
 use crate::messages::HOUR;
 use crate::sql::eventually;
 
-/// Returns a broker with messages whose ids are the numbers below `count`.
-fn broker(count: usize) -> MemoryBroker {
+/// Returns a broker with messages whose ids and payloads are the numbers below `count`.
+pub(crate) fn broker(count: usize) -> MemoryBroker {
     let broker = MemoryBroker::with_ack_deadline(HOUR);
     for number in 0..count {
-        broker.publish("orders", &number.to_string(), "");
+        broker.publish("orders", &number.to_string(), number.to_string());
     }
     broker
 }
 
-/// Runs `consumer` until the broker has only this many messages left, and the store has only dead letters.
-async fn run_until(consumer: impl Future, broker: &MemoryBroker, left: usize, inbox: &Inbox<MySqlInbox>) {
-    let is_done = async || {
-        let is_acknowledged = broker.unacknowledged() == left;
-        let pending = inbox.count_pending().await.unwrap();
-        is_acknowledged && pending.waiting + pending.running == 0
-    };
+/// Returns whether the broker has only this many messages left, and the store has only dead letters.
+pub(crate) async fn is_done(broker: &MemoryBroker, left: usize, inbox: &Inbox<MySqlInbox>) -> bool {
+    let is_acknowledged = broker.unacknowledged() == left;
+    let pending = inbox.count_pending().await.unwrap();
+    is_acknowledged && pending.waiting + pending.running == 0
+}
+
+async fn run_until(
+    consumer: impl Future<Output: Debug>,
+    broker: &MemoryBroker,
+    left: usize,
+    inbox: &Inbox<MySqlInbox>,
+) {
+    let is_done = async || is_done(broker, left, inbox).await;
+    run_during(consumer, eventually("the work is done", is_done)).await;
+}
+
+pub(crate) async fn run_during(consumer: impl Future<Output: Debug>, work: impl Future<Output = ()>) {
     tokio::select! {
-        _ = Box::pin(consumer) => panic!("the consumer has ended"),
-        () = eventually("the work is done", is_done) => {}
+        ended = Box::pin(consumer) => panic!("the consumer has ended: {ended:?}"),
+        () = Box::pin(work) => {}
     }
 }
 
-async fn dead_letters(inbox: &Inbox<MySqlInbox>) -> Vec<String> {
+pub(crate) async fn dead_letters(inbox: &Inbox<MySqlInbox>) -> Vec<String> {
     let dead = inbox.list_pending(PendingState::Dead, None, 100).await.unwrap();
     dead.into_iter().map(|dead| dead.message.original_id).collect()
 }
@@ -55,7 +67,7 @@ async fn lost_deadlock_leaves_no_dead_letter_for_a_processed_message() {
 
 #[tokio::test]
 async fn handler_that_commits_and_fails_is_the_only_dead_letter_of_its_batch() {
-    for database in [Database::new(3).await, Database::without_xa(3).await] {
+    for database in Database::both(3).await {
         let (inbox, broker) = (database.inbox().await, broker(6));
         let consumer = Consumer::new(broker.clone(), inbox.clone()).batch(6).attempts(1);
         let consumer = consumer.run(async |tx, message| {

@@ -13,9 +13,7 @@ use sqlx::{AssertSqlSafe, raw_sql};
 
 pub(crate) use crate::sql::{id, ids, pool, process, proxy};
 
-const BINARY_LOG: &str = "log_bin = binlog\nsync_binlog = 1";
-
-pub(crate) static WITHOUT_XA: LazyLock<Server> = LazyLock::new(|| Server::start_with(BINARY_LOG));
+pub(crate) static WITHOUT_BINARY_LOG: LazyLock<Server> = LazyLock::new(Server::start_without_binary_log);
 
 pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 2;
 
@@ -30,9 +28,18 @@ impl Database {
         Self::on(&mysql_url(), connections).await
     }
 
-    /// Like [`new`](Self::new), but on a server on which handlers can end their transaction.
-    pub(crate) async fn without_xa(connections: u32) -> Self {
-        Self::on(&WITHOUT_XA.url(), connections).await
+    /// Like [`new`](Self::new), but on a server without a binary log. If it is MariaDB, the store uses XA, so handlers
+    /// cannot end their transaction.
+    pub(crate) async fn without_binary_log(connections: u32) -> Self {
+        Self::on(&WITHOUT_BINARY_LOG.url(), connections).await
+    }
+
+    /// Creates a database on each kind of server.
+    pub(crate) async fn both(connections: u32) -> [Self; 2] {
+        [
+            Self::new(connections).await,
+            Self::without_binary_log(connections).await,
+        ]
     }
 
     pub(crate) async fn on(url: &str, connections: u32) -> Self {
@@ -61,6 +68,10 @@ impl Database {
         }
     }
 
+    pub(crate) async fn is_mariadb(&self) -> bool {
+        self.number("SELECT VERSION() LIKE '%MariaDB%'").await == 1
+    }
+
     pub(crate) async fn open_transactions(&self) -> i64 {
         let count = "SELECT COUNT(*) FROM information_schema.innodb_trx JOIN information_schema.processlist \
                      ON id = trx_mysql_thread_id WHERE db = DATABASE()";
@@ -73,13 +84,7 @@ pub(crate) async fn write_effect(tx: &mut MySqlTx, name: &str) -> sqlx::Result<(
     insert.execute(&mut **tx).await.map(drop)
 }
 
-/// Checks that there is no finding, except the one about commits that depends on the kind of server.
+#[track_caller]
 pub(crate) fn assert_nothing_to_fix(health: &Health) {
-    assert!(
-        health
-            .findings()
-            .iter()
-            .all(|finding| finding.problem.contains("cannot refuse")),
-        "{health}"
-    );
+    assert!(health.findings().is_empty(), "{health}");
 }

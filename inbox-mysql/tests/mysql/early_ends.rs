@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use inbox_core::{Delivery, EarlyEnd, ErrorKind, Inbox, Outcome, Pending, Transactions};
+use inbox_core::{Delivery, EarlyEnd, ErrorKind, Inbox, Outcome, Pending, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
 use sqlx::raw_sql;
 
@@ -37,7 +37,7 @@ pub(crate) async fn lose_deadlock(database: &Database, tx: &mut MySqlTx) -> sqlx
 
 #[tokio::test]
 async fn message_that_another_consumer_processes_after_a_deadlock_is_a_duplicate() {
-    let (database, inbox) = with_accounts(Database::without_xa(3).await).await;
+    let (database, inbox) = with_accounts(Database::new(3).await).await;
     let outcome = inbox.process(id("a"), async |tx| {
         write_effect(tx, "a").await?;
         let deadlock = lose_deadlock(&database, tx).await;
@@ -51,7 +51,7 @@ async fn message_that_another_consumer_processes_after_a_deadlock_is_a_duplicate
 
 #[tokio::test]
 async fn retry_that_another_consumer_processes_after_a_deadlock_is_a_duplicate() {
-    let (database, inbox) = with_accounts(Database::without_xa(3).await).await;
+    let (database, inbox) = with_accounts(Database::new(3).await).await;
     let token = lease(&inbox, id("a")).await;
     let outcome = inbox.process(Delivery::new(id("a")).with_lease(token), async |tx| {
         let deadlock = lose_deadlock(&database, tx).await;
@@ -66,7 +66,7 @@ async fn retry_that_another_consumer_processes_after_a_deadlock_is_a_duplicate()
 
 #[tokio::test]
 async fn record_that_another_consumer_wrote_in_the_same_microsecond_is_no_proof() {
-    let database = Database::without_xa(1).await;
+    let database = Database::new(1).await;
     let other = database.observer().await;
     let (ours, theirs) = (database.inbox().await, other.inbox().await);
     database.run("SET timestamp = 1800000000").await;
@@ -80,7 +80,7 @@ async fn record_that_another_consumer_wrote_in_the_same_microsecond_is_no_proof(
 
 #[tokio::test]
 async fn early_commits_say_whether_later_changes_are_undone() {
-    let database = Database::without_xa(1).await;
+    let database = Database::new(1).await;
     let inbox = database.inbox().await;
     let store = inbox.store();
     for sql in [
@@ -114,12 +114,13 @@ async fn early_commits_say_whether_later_changes_are_undone() {
     }
     assert_eq!(database.counts().await.1, 4);
     let witnesses = "SELECT COUNT(*) FROM inbox_events WHERE consumer_group = 'inbox.internal'";
-    assert_eq!(database.number(witnesses).await, 0);
+    // Those of batches stay, except for the five that are known to be complete.
+    assert_eq!(database.number(witnesses).await, 7);
 }
 
 #[tokio::test]
 async fn own_records_that_are_not_committed_are_no_proof() {
-    let database = Database::without_xa(1).await;
+    let database = Database::new(1).await;
     let inbox = database.inbox().await;
     let outcome = inbox.process(id("a"), async |tx| {
         raw_sql("RELEASE SAVEPOINT inbox").execute(&mut **tx).await
@@ -130,7 +131,7 @@ async fn own_records_that_are_not_committed_are_no_proof() {
 
 #[tokio::test]
 async fn deadlock_after_an_early_commit_has_undone_later_changes() {
-    let (database, inbox) = with_accounts(Database::without_xa(3).await).await;
+    let (database, inbox) = with_accounts(Database::new(3).await).await;
     let outcome = inbox.process(id("a"), async |tx| {
         raw_sql("COMMIT").execute(&mut **tx).await?;
         Err::<(), _>(lose_deadlock(&database, tx).await)
@@ -156,7 +157,7 @@ async fn missing_procedures_functions_and_savepoints_are_not_conflicts() {
 /// An older program can write any time to its record.
 #[tokio::test]
 async fn identical_record_of_an_older_program_is_no_proof() {
-    let database = Database::without_xa(2).await;
+    let database = Database::new(2).await;
     let inbox = database.inbox().await;
     let outcome = inbox.process(id("a"), async |tx| {
         let own = "SELECT event_id, CAST(processed_at AS CHAR) FROM inbox_events WHERE consumer_group = 'billing'";
@@ -170,7 +171,7 @@ async fn identical_record_of_an_older_program_is_no_proof() {
 
 #[tokio::test]
 async fn ignored_deadlock_after_an_early_commit_of_a_batch_is_noticed() {
-    let (database, inbox) = with_accounts(Database::without_xa(3).await).await;
+    let (database, inbox) = with_accounts(Database::new(3).await).await;
     let mut tx = inbox.store().begin().await.unwrap();
     inbox.try_claim_batch(&mut tx, &ids("a", 2)).await.unwrap();
     raw_sql("COMMIT").execute(&mut *tx).await.unwrap();
@@ -182,16 +183,14 @@ async fn ignored_deadlock_after_an_early_commit_of_a_batch_is_noticed() {
 
 #[tokio::test]
 async fn server_refuses_early_ends_or_check_says_that_it_cannot() {
-    for database in [Database::new(2).await, Database::without_xa(2).await] {
+    for database in Database::both(2).await {
         let inbox = database.inbox().await;
         let refuses = database
             .number("SELECT @@version LIKE '%MariaDB%' AND NOT @@log_bin")
             .await
             == 1;
-        assert_eq!(
-            inbox.check().await.unwrap().to_string().contains("cannot refuse"),
-            !refuses
-        );
+        let notes = inbox.store().check().await.unwrap().notes().join("\n");
+        assert_eq!(notes.contains("cannot refuse"), !refuses);
         for sql in [
             "COMMIT",
             "BEGIN",
@@ -205,14 +204,15 @@ async fn server_refuses_early_ends_or_check_says_that_it_cannot() {
             });
             assert_eq!(outcome.await.unwrap_err().kind(), ErrorKind::TransactionEnded, "{sql}");
         }
-        assert_eq!(database.counts().await, if refuses { (0, 0) } else { (4, 4) });
+        // Each record has its witness.
+        assert_eq!(database.counts().await, if refuses { (0, 0) } else { (8, 4) });
     }
 }
 
 /// With a binary log, a crash would leave XA transactions prepared.
 #[tokio::test]
 async fn store_stops_using_xa_when_its_server_gets_a_binary_log() {
-    let (before, after) = (Database::new(1).await, Database::without_xa(1).await);
+    let (before, after) = (Database::without_binary_log(1).await, Database::new(1).await);
     let inbox = before.inbox().await;
     after
         .run(&format!(

@@ -72,9 +72,9 @@ async fn data_of_version_2_is_complete_after_setup() {
         .await;
     assert_eq!(work(&inbox, 10, 10).await, ["running"]);
     assert_eq!(work(&inbox, 10, 10).await, ["waiting", "behind"]);
-    assert!(inbox.retry(id("dead")).await.unwrap());
+    assert!(inbox.retry_checked(id("dead")).await.unwrap());
     assert_eq!(work(&inbox, 10, 10).await, ["dead"]);
-    assert!(!inbox.retry(id("dead")).await.unwrap());
+    assert!(!inbox.retry_checked(id("dead")).await.unwrap());
     assert_eq!(database.counts().await, (406, 4));
 }
 

@@ -22,7 +22,7 @@ async fn server_without_room_for_prepared_statements_is_unavailable() {
 /// `KILL QUERY` can take effect when the server has already committed.
 #[tokio::test]
 async fn outcome_of_an_interrupted_commit_is_unknown() {
-    let server = Server::start();
+    let server = Server::start_without_binary_log();
     let database = Database::on(&server.url(), 1).await;
     let inbox = database.inbox().await.with_retry(RetryPolicy::never());
     let observer = database.observer().await;

@@ -25,7 +25,7 @@ async fn server_in_maintenance_is_unavailable() {
         .run("CREATE USER shop; GRANT SELECT, INSERT, UPDATE, DELETE ON * TO shop")
         .await;
     let inbox = without_idle_connections(&database, "shop");
-    let modes: &[&str] = if database.number("SELECT VERSION() LIKE '%MariaDB%'").await == 1 {
+    let modes: &[&str] = if database.is_mariadb().await {
         &["SET GLOBAL read_only", "SET GLOBAL tx_read_only"]
     } else {
         &[
@@ -50,7 +50,7 @@ async fn server_in_maintenance_is_unavailable() {
 
 #[tokio::test]
 async fn binary_log_of_statements_is_named_and_the_others_work() {
-    let server = Server::start_with("log_bin = binlog\nsync_binlog = 1\nbinlog_format = STATEMENT");
+    let server = Server::start_with("binlog_format = STATEMENT");
     let database = Database::on(&server.url(), 1).await;
     let inbox = without_idle_connections(&database, "root");
     for error in [

@@ -11,7 +11,7 @@ use crate::sql::{eventually, lease};
 
 #[tokio::test]
 async fn handler_that_ends_the_transaction_is_reported() {
-    let database = Database::without_xa(1).await;
+    let database = Database::new(1).await;
     let inbox = database.inbox().await;
     for (number, sql) in [
         "COMMIT",
@@ -59,69 +59,71 @@ CREATE TABLE accounts (id INT PRIMARY KEY, cents INT); INSERT INTO accounts VALU
 
 #[tokio::test]
 async fn deadlocks_of_handlers_are_retried_and_never_ignored() {
-    let database = Database::new(3).await;
-    let inbox = database.inbox().await;
-    database.run(ACCOUNTS).await;
-    let locks = AtomicU32::new(0);
-    let transfer = async |name: &str, first| {
-        inbox
-            .process(id(name), async |tx| update_both(tx, first, &locks).await)
-            .await
-    };
-    let (one, other) = tokio::join!(transfer("a", 1), transfer("b", 2));
-    assert_eq!(
-        (one.unwrap(), other.unwrap()),
-        (Outcome::Processed(()), Outcome::Processed(()))
-    );
-    assert_eq!(database.number("SELECT SUM(cents) FROM accounts").await, 4);
-
-    // The server has rolled back the claim, but accepts further statements.
-    let locks = AtomicU32::new(0);
-    let ignore = async |name: &str, first| {
-        let ignoring = async |tx: &mut MySqlTx| {
-            let _ = update_both(tx, first, &locks).await;
-            write_effect(tx, name).await
+    for database in Database::both(3).await {
+        let inbox = database.inbox().await;
+        database.run(ACCOUNTS).await;
+        let locks = AtomicU32::new(0);
+        let transfer = async |name: &str, first| {
+            inbox
+                .process(id(name), async |tx| update_both(tx, first, &locks).await)
+                .await
         };
-        inbox.process(id(name), ignoring).await
-    };
-    let (one, other) = tokio::join!(ignore("c", 1), ignore("d", 2));
-    let failed: Vec<_> = [one, other].into_iter().filter_map(Result::err).collect();
-    assert_eq!(failed.len(), 1, "{failed:?}");
-    assert_eq!(failed[0].kind(), ErrorKind::TransactionEnded, "{failed:?}");
-    assert_eq!(database.counts().await, (3, 1));
+        let (one, other) = tokio::join!(transfer("a", 1), transfer("b", 2));
+        assert_eq!(
+            (one.unwrap(), other.unwrap()),
+            (Outcome::Processed(()), Outcome::Processed(()))
+        );
+        assert_eq!(database.number("SELECT SUM(cents) FROM accounts").await, 4);
+
+        // The server has rolled back the claim, but accepts further statements.
+        let locks = AtomicU32::new(0);
+        let ignore = async |name: &str, first| {
+            let ignoring = async |tx: &mut MySqlTx| {
+                let _ = update_both(tx, first, &locks).await;
+                write_effect(tx, name).await
+            };
+            inbox.process(id(name), ignoring).await
+        };
+        let (one, other) = tokio::join!(ignore("c", 1), ignore("d", 2));
+        let failed: Vec<_> = [one, other].into_iter().filter_map(Result::err).collect();
+        assert_eq!(failed.len(), 1, "{failed:?}");
+        assert_eq!(failed[0].kind(), ErrorKind::TransactionEnded, "{failed:?}");
+        assert_eq!(database.counts().await, (3, 1));
+    }
 }
 
 /// After a deadlock, the savepoint no longer exists, and sqlx gets an error when it rolls back to it.
 #[tokio::test]
 async fn deadlocks_inside_savepoints_are_retried() {
-    let database = Database::new(3).await;
-    let inbox = database.inbox().await;
-    database.run(ACCOUNTS).await;
-    for (round, rolls_back) in [false, true].into_iter().enumerate() {
-        let locks = AtomicU32::new(0);
-        let transfer = async |delivery: Delivery, first| {
-            let in_savepoint = async |tx: &mut MySqlTx| {
-                let mut savepoint = tx.begin().await?;
-                let updated = update_both(&mut savepoint, first, &locks).await;
-                if rolls_back && updated.is_err() {
-                    savepoint.rollback().await?;
-                    return updated;
-                }
-                updated?;
-                savepoint.commit().await
+    for database in Database::both(3).await {
+        let inbox = database.inbox().await;
+        database.run(ACCOUNTS).await;
+        for (round, rolls_back) in [false, true].into_iter().enumerate() {
+            let locks = AtomicU32::new(0);
+            let transfer = async |delivery: Delivery, first| {
+                let in_savepoint = async |tx: &mut MySqlTx| {
+                    let mut savepoint = tx.begin().await?;
+                    let updated = update_both(&mut savepoint, first, &locks).await;
+                    if rolls_back && updated.is_err() {
+                        savepoint.rollback().await?;
+                        return updated;
+                    }
+                    updated?;
+                    savepoint.commit().await
+                };
+                inbox.process(delivery, in_savepoint).await
             };
-            inbox.process(delivery, in_savepoint).await
-        };
-        let (new, retried) = (id(format!("new {round}")), id(format!("retried {round}")));
-        let lease = lease(&inbox, retried).await;
-        let retried = Delivery::new(retried).with_lease(lease);
-        let (one, other) = tokio::join!(transfer(new.into(), 1), transfer(retried, 2));
-        assert_eq!(
-            (one.unwrap(), other.unwrap()),
-            (Outcome::Processed(()), Outcome::Processed(()))
-        );
+            let (new, retried) = (id(format!("new {round}")), id(format!("retried {round}")));
+            let lease = lease(&inbox, retried).await;
+            let retried = Delivery::new(retried).with_lease(lease);
+            let (one, other) = tokio::join!(transfer(new.into(), 1), transfer(retried, 2));
+            assert_eq!(
+                (one.unwrap(), other.unwrap()),
+                (Outcome::Processed(()), Outcome::Processed(()))
+            );
+        }
+        assert_eq!(database.number("SELECT SUM(cents) FROM accounts").await, 8);
     }
-    assert_eq!(database.number("SELECT SUM(cents) FROM accounts").await, 8);
 }
 
 /// The pool has a single connection, so each message needs the one that the previous message used.

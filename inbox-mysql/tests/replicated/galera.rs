@@ -118,10 +118,7 @@ async fn node_can_crash_and_check_reports_what_is_unsafe() {
     let mut cluster = Galera::start();
     let nodes = nodes(&cluster).await;
     let health = nodes[0].store().check().await.unwrap();
-    assert!(
-        matches!(health.findings(), [only] if only.problem.contains("cannot refuse")),
-        "{health}"
-    );
+    assert!(health.findings().is_empty(), "{health}");
     assert_eq!(process(&nodes[2], "a").await.unwrap(), Outcome::Processed(()));
     cluster.stop(2, Stop::Immediate);
     eventually("the others continue", async || match process(&nodes[0], "b").await {

@@ -12,8 +12,6 @@ use crate::node::{Node, column, effects, eventually, id, process, run};
 
 /// Each server ignores the options of the other one, because they are `loose`. MariaDB has no such plugins.
 const OPTIONS: &str = "
-log_bin = binlog
-sync_binlog = 1
 relay_log = relay
 plugin_load_add = semisync_source.so
 plugin_load_add = semisync_replica.so
@@ -143,8 +141,7 @@ async fn commit_whose_wait_is_killed_is_not_acknowledged() {
 async fn check_reports_commits_that_do_not_wait() {
     let pair = Pair::start().await;
     let health = async || pair.primary.store().check().await.unwrap().to_string();
-    let safe = health().await;
-    assert!(safe.lines().all(|line| line.contains("cannot refuse")), "{safe}");
+    assert_eq!(health().await, "healthy");
     for (setting, expected) in [
         ("timeout = 10000", "after 10000 ms"),
         ("wait_point = AFTER_COMMIT", "to AFTER_SYNC"),

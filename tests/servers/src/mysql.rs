@@ -18,7 +18,7 @@ use crate::shell::{Folder, Shell, free_port};
 const BINARY_LOG: &str = "log-bin = binlog\nsync_binlog = 1";
 
 /// Returns the URL of a server that all tests of this process share: the one in `INBOX_TEST_MYSQL_URL`, or a private
-/// one. Create a database with a [unique name](crate::unique_name) for each test.
+/// one. It must write a binary log. Create a database with a [unique name](crate::unique_name) for each test.
 ///
 /// # Panics
 ///

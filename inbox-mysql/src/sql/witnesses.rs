@@ -1,0 +1,114 @@
+//! Statements for [witnesses](crate::witness), and their format.
+//!
+//! A witness is a record in the internal group, without a fingerprint. It has the same time as the records that it
+//! lists, so a claim finds it with one look into the index `by_age`.
+
+use std::time::Duration;
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, duration_to_micros};
+
+use super::fragments::{EPOCH, NOW, TIME, is_group, is_message, literal, time};
+use super::records::{Clock, ReadLock};
+
+/// The ids of a transaction's witnesses begin with this many bytes of the transaction's id.
+const SHARED_BYTES: usize = 12;
+
+/// Returns the id of a transaction's witness with this number.
+pub(crate) fn witness_id(transaction: Uuid, number: usize) -> Uuid {
+    let mut id = transaction.into_bytes();
+    id[SHARED_BYTES..].copy_from_slice(&(number as u128).to_be_bytes()[SHARED_BYTES..]);
+    Uuid::from_bytes(id)
+}
+
+/// Returns the assignments that a transaction needs before it writes witnesses.
+pub(crate) fn witness_variables(transaction: Uuid) -> String {
+    let shared = literal(&transaction.as_bytes()[..SHARED_BYTES]);
+    format!("{} = {TIME}, @inbox_witnesses = {shared}", Clock::Transaction.time())
+}
+
+/// The messages of a witness. Its column `answer` has the group, a zero byte, and the ids.
+pub(crate) struct List {
+    pub(crate) group: ConsumerGroup,
+    pub(crate) ids: Vec<Uuid>,
+}
+
+impl List {
+    pub(crate) fn encode(group: &ConsumerGroup, ids: &[Uuid]) -> Vec<u8> {
+        let mut bytes = [group.as_str().as_bytes(), &[0]].concat();
+        bytes.extend(ids.iter().flat_map(Uuid::as_bytes));
+        bytes
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let end = bytes.iter().position(|byte| *byte == 0)?;
+        let (ids, _) = bytes[end + 1..].as_chunks();
+        Some(Self {
+            group: ConsumerGroup::new(str::from_utf8(&bytes[..end]).ok()?).ok()?,
+            ids: ids.iter().copied().map(Uuid::from_bytes).collect(),
+        })
+    }
+}
+
+pub(crate) struct Witnesses {
+    table: String,
+    /// Selects the id, the time in microseconds since 1970, and `answer` if the table has this column.
+    select: String,
+    /// A transaction also sees its own witnesses, which say nothing.
+    is_stored: String,
+}
+
+impl Witnesses {
+    pub(super) fn new(table: &str) -> Self {
+        Self {
+            table: table.to_owned(),
+            select: format!("SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), w.* FROM {table} w"),
+            is_stored: format!(
+                "w.{} AND w.fingerprint IS NULL AND NOT (LEFT(w.event_id, {SHARED_BYTES}) <=> @inbox_witnesses)",
+                is_group(&ConsumerGroup::internal())
+            ),
+        }
+    }
+
+    pub(crate) fn insert(&self, id: Uuid, list: Option<&[u8]>) -> String {
+        let (column, value) = list.map_or_else(Default::default, |list| (", answer", format!(", {}", literal(list))));
+        format!(
+            "INSERT INTO {} (event_id, consumer_group, processed_at{column}) VALUES ({}, {}, {}{value})",
+            self.table,
+            literal(id),
+            literal(ConsumerGroup::internal().as_str()),
+            Clock::Transaction.time()
+        )
+    }
+
+    pub(crate) fn delete(&self, id: Uuid) -> String {
+        let is_witness = is_message(&ConsumerGroup::internal(), id);
+        format!("DELETE FROM {} WHERE {is_witness}", self.table)
+    }
+
+    pub(crate) fn find(&self, id: Uuid, lock: ReadLock) -> String {
+        let is_witness = is_message(&ConsumerGroup::internal(), id);
+        format!("{} WHERE {is_witness} {}", self.select, lock.clause())
+    }
+
+    /// Selects the stored witnesses with this time, in microseconds since 1970.
+    pub(crate) fn at(&self, micros: i64) -> String {
+        let (select, is_stored) = (&self.select, &self.is_stored);
+        format!("{select} WHERE {is_stored} AND processed_at = {}", time(micros))
+    }
+
+    /// Selects the oldest stored witnesses that have at least this age.
+    pub(crate) fn oldest(&self, age: Duration, limit: u32) -> String {
+        let (select, is_stored, age) = (&self.select, &self.is_stored, duration_to_micros(age));
+        format!(
+            "{select} WHERE {is_stored} AND processed_at <= {NOW} - INTERVAL {age} MICROSECOND \
+             ORDER BY processed_at LIMIT {limit}"
+        )
+    }
+
+    /// An expression that says whether a stored witness has the time of the record `r`.
+    pub(super) fn exist_for_record(&self) -> String {
+        let (table, is_stored) = (&self.table, &self.is_stored);
+        format!("EXISTS (SELECT 1 FROM {table} w WHERE {is_stored} AND w.processed_at = r.processed_at)")
+    }
+}
