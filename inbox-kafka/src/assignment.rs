@@ -72,6 +72,10 @@ impl Assignment {
         self.partitions.values().map(|(_, partition)| partition)
     }
 
+    pub(crate) fn partitions_mut(&mut self) -> impl Iterator<Item = &mut Partition> {
+        self.partitions.values_mut().map(|(_, partition)| partition)
+    }
+
     /// Returns the values that `select` finds, with the names of their partitions.
     pub(crate) fn select<T>(&self, select: impl Fn(&Partition) -> Option<T>) -> Vec<(PartitionName, T)> {
         self.partitions

@@ -6,22 +6,26 @@ use std::{fmt, thread};
 
 use async_trait::async_trait;
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
-use inbox_core::{Error, ErrorKind, Result};
+use inbox_core::{BoxError, Error, ErrorKind, Result};
 use rdkafka::ClientConfig;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::assignment::{Assignment, Receipt};
-use crate::context::Member;
-use crate::message::{ID_HEADER, check_topic};
+use crate::clients::Clients;
+use crate::message::ID_HEADER;
+use crate::oauth::{Token, Tokens};
 use crate::openssl::init_openssl;
 use crate::partition::Partition;
-use crate::poller::Poller;
+use crate::settings;
 use crate::shared::{Phase, Shared};
-use crate::{error, settings};
+use crate::subscription::Subscription;
 
 /// How long a fetch waits for the first message.
 const WAIT: Duration = Duration::from_millis(250);
+
+/// The same until Kafka has accepted or refused the consumer. An empty answer would claim that it works.
+const FIRST_WAIT: Duration = Duration::from_secs(10);
 
 /// Used instead of longer delays, because `Duration::MAX` cannot be added to the current time.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -32,17 +36,22 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// before a rebalance, and when it is closed. A thread of its own keeps it in the group, however long a handler or an
 /// outage of the store takes.
 ///
+/// After an error, each fetch without messages fails until Kafka has accepted a commit again, and all topics and
+/// partitions can be reached. A client with a fatal error is replaced. The broker itself stops only if another process
+/// has taken its `group.instance.id`, or if continuing would skip messages.
+///
 /// Fetching is cancel safe, and dropping the broker does not block.
 pub struct Kafka {
     shared: Arc<Shared>,
     ids: IdSource,
+    source: String,
     /// The result of the thread, once it has ended.
     outcome: watch::Receiver<Option<Result<()>>>,
 }
 
 impl Kafka {
-    /// Creates a broker for `topics`. A name that begins with `^` is a regular expression. It reads message ids from
-    /// the header [`id`](ID_HEADER).
+    /// Creates a broker for `topics`. A name that begins with `^` is a regular expression, which need not match
+    /// to the end of a name. It reads message ids from the header [`id`](ID_HEADER).
     ///
     /// `config` needs `bootstrap.servers` and `group.id`. Other settings, such as those for TLS and SASL, are passed to
     /// the client. This function does not wait for Kafka: the broker joins its group at the first fetch.
@@ -53,22 +62,54 @@ impl Kafka {
     /// `enable.auto.commit=true`, `enable.auto.offset.store=true`, `auto.offset.reset=latest` or
     /// `isolation.level=read_uncommitted`.
     pub fn new(config: &ClientConfig, topics: &[&str]) -> Result<Self> {
+        Self::start(config, topics, Tokens::default())
+    }
+
+    /// Like [`new`](Self::new), but logs in with OAuth tokens (SASL `OAUTHBEARER`). Needs the feature `tls`.
+    /// `security.protocol` is `sasl_ssl` by default.
+    ///
+    /// `tokens` runs on the current runtime whenever a client needs a token, and has 10 seconds. If it fails, it is
+    /// called again after 10 seconds. That counts as a refused login.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`new`](Self::new). Also returns [`ErrorKind::InvalidInput`] outside a tokio runtime, or
+    /// if `config` chooses another way to log in.
+    pub fn with_oauth<F>(
+        config: &ClientConfig,
+        topics: &[&str],
+        tokens: impl Fn() -> F + Send + Sync + 'static,
+    ) -> Result<Self>
+    where
+        F: Future<Output = Result<Token, BoxError>> + Send + 'static,
+    {
+        Self::start(&settings::with_oauth(config)?, topics, Tokens::from_function(tokens)?)
+    }
+
+    fn start(config: &ClientConfig, topics: &[&str], tokens: Tokens) -> Result<Self> {
         init_openssl();
-        let topics = subscription(topics)?;
-        let (config, commit_interval) = settings::for_consumer(config)?;
-        let member = Member::default();
-        let shared = Arc::clone(&member.shared);
-        let client = config.create_with_context(member).map_err(error::of_settings)?;
+        let clients = Clients {
+            subscription: Subscription::new(topics)?,
+            settings: settings::for_consumer(config)?,
+            tokens,
+            shared: Arc::default(),
+        };
+        let (member, inspector) = (clients.member()?, clients.inspector()?);
         let (ended, outcome) = watch::channel(None);
-        thread::Builder::new()
-            .name("inbox-kafka".into())
-            .spawn(move || ended.send_replace(Some(Poller::new(client, commit_interval).run(&topics))))
-            .map_err(|error| Error::new(ErrorKind::Broker, "cannot start a thread for Kafka").with_source(error))?;
-        Ok(Self {
-            shared,
+        // First, so that its drop ends one thread if the other cannot start.
+        let broker = Self {
+            shared: Arc::clone(&clients.shared),
             ids: IdSource::header(ID_HEADER),
+            source: clients
+                .subscription
+                .describe(config.get("group.id").unwrap_or_default()),
             outcome,
-        })
+        };
+        spawn("inbox-kafka", move || {
+            ended.send_replace(Some(clients.run(member)));
+        })?;
+        spawn("inbox-inspector", move || inspector.run())?;
+        Ok(broker)
     }
 
     /// Sets where message ids come from. A message without a usable id becomes a dead letter.
@@ -112,13 +153,23 @@ impl Broker for Kafka {
 
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         self.shared.advance_to(Phase::Running);
-        let deadline = Instant::now() + WAIT;
+        let began = Instant::now();
+        let mut deadline = began + WAIT;
         loop {
             let fetched = self.take_buffered(limit);
-            if !fetched.is_empty() || Instant::now() >= deadline {
-                let trouble = self.shared.trouble.lock().take();
-                let error = trouble.or_else(|| self.shared.outage.lock().clone());
-                return error.filter(|_| fetched.is_empty()).map_or(Ok(fetched), Err);
+            if !fetched.is_empty() {
+                return Ok(fetched);
+            }
+            if Instant::now() >= deadline {
+                let health = self.shared.health.lock();
+                if !health.is_starting() {
+                    return health.error(Instant::now()).map_or(Ok(fetched), Err);
+                }
+                if began.elapsed() >= FIRST_WAIT {
+                    let text = "Kafka has not answered yet; if this lasts, check the cluster and `bootstrap.servers`";
+                    return Err(Error::new(ErrorKind::Unavailable, text));
+                }
+                deadline = Instant::now() + WAIT;
             }
             let due = self
                 .shared
@@ -165,6 +216,10 @@ impl Broker for Kafka {
         None
     }
 
+    fn source(&self) -> Option<String> {
+        Some(self.source.clone())
+    }
+
     fn keep_order(&self) -> DeliveryOrder {
         DeliveryOrder::Kept
     }
@@ -204,20 +259,10 @@ fn ack(assignment: &mut Assignment, delivery: &Committed<Receipt>) -> Result<()>
     Ok(())
 }
 
-fn subscription(topics: &[&str]) -> Result<Vec<String>> {
-    if topics.is_empty() {
-        return Err(Error::new(
-            ErrorKind::InvalidInput,
-            "there is no topic to consume; pass at least one",
-        ));
-    }
-    for topic in topics {
-        let is_pattern = topic.starts_with('^') && !topic.contains('\0');
-        if !is_pattern {
-            check_topic(topic)?;
-        }
-    }
-    Ok(topics.iter().map(|&topic| topic.into()).collect())
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
+    let thread = thread::Builder::new().name(name.into()).spawn(work);
+    let failure = |error| Error::new(ErrorKind::Broker, "cannot start a thread for Kafka").with_source(error);
+    thread.map(drop).map_err(failure)
 }
 
 fn stopped() -> Error {

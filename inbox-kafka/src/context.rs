@@ -1,52 +1,81 @@
-//! The client's callbacks: rebalances, errors and logs. They run on the thread that polls.
+//! The client's callbacks: rebalances, tokens, errors and logs. They run on the thread that polls.
 
+use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, TopicPartitionList};
 
 use crate::assignment::Assignment;
+use crate::error::ClientError;
+use crate::oauth::Tokens;
 use crate::offsets;
 use crate::shared::{Phase, Shared};
 
-/// Passes the client's logs and errors to `tracing`.
-pub(crate) struct Logs;
+/// Passes the client's logs to `tracing`.
+fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
+    match level {
+        RDKafkaLogLevel::Debug => tracing::debug!(target: "librdkafka", facility, "{text}"),
+        RDKafkaLogLevel::Info | RDKafkaLogLevel::Notice => tracing::info!(target: "librdkafka", facility, "{text}"),
+        _ => tracing::warn!(target: "librdkafka", facility, "{text}"),
+    }
+}
 
-impl ClientContext for Logs {
+/// The callbacks of a publisher's clients.
+#[derive(Clone)]
+pub(crate) struct Sender {
+    tokens: Tokens,
+    /// Explains why messages time out. A confirmation removes it.
+    pub(crate) last_error: Arc<Mutex<Option<ClientError>>>,
+}
+
+impl Sender {
+    pub(crate) fn new(tokens: Tokens) -> Self {
+        let last_error = Arc::default();
+        Self { tokens, last_error }
+    }
+}
+
+impl ClientContext for Sender {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
-        match level {
-            RDKafkaLogLevel::Debug => tracing::debug!(target: "librdkafka", facility, "{text}"),
-            RDKafkaLogLevel::Info | RDKafkaLogLevel::Notice => tracing::info!(target: "librdkafka", facility, "{text}"),
-            _ => tracing::warn!(target: "librdkafka", facility, "{text}"),
-        }
+        log(level, facility, text);
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
         tracing::warn!(target: "librdkafka", %error, "{reason}");
+        if let Some(error) = ClientError::new(&error, reason) {
+            *self.last_error.lock() = Some(error);
+        }
+    }
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        self.tokens.next()
     }
 }
 
 /// The callbacks of a member of a consumer group.
-#[derive(Default)]
 pub(crate) struct Member {
     pub(crate) shared: Arc<Shared>,
+    tokens: Tokens,
     /// The explanation of the error that the current poll returns, which itself has only a code.
     pub(crate) reason: Mutex<Option<String>>,
-    has_joined: AtomicBool,
 }
 
 impl Member {
-    pub(crate) fn has_joined(&self) -> bool {
-        self.has_joined.load(Ordering::Relaxed)
+    pub(crate) fn new(shared: Arc<Shared>, tokens: Tokens) -> Self {
+        let reason = Mutex::default();
+        Self { shared, tokens, reason }
     }
 
     fn assign(&self, partitions: &TopicPartitionList) {
         tracing::info!(partitions = partitions.count(), "Kafka has assigned partitions");
-        self.has_joined.store(true, Ordering::Relaxed);
+        self.shared.health.lock().member_has_joined();
         let mut assignment = self.shared.assignment.lock();
         for element in partitions.elements() {
             assignment.assign(element.topic(), element.partition());
@@ -77,12 +106,18 @@ impl Member {
 }
 
 impl ClientContext for Member {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
-        Logs.log(level, facility, text);
+        log(level, facility, text);
     }
 
     fn error(&self, _: KafkaError, reason: &str) {
         *self.reason.lock() = Some(reason.into());
+    }
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        self.tokens.next()
     }
 }
 

@@ -3,17 +3,55 @@
 use inbox_core::{Error, ErrorKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
+/// An error of a consumer.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// Says what to repair.
+    Cause(Error),
+    /// Says only that something does not work, such as a timeout. It must not hide a cause.
+    Symptom(Error),
+}
+
+/// An error of a producer that belongs to no message.
+#[derive(Debug, Clone)]
+pub(crate) struct ClientError {
+    code: Code,
+    reason: String,
+}
+
+impl ClientError {
+    /// Returns `None` for the summary that follows the errors of all nodes.
+    pub(crate) fn new(error: &KafkaError, reason: &str) -> Option<Self> {
+        let (code, reason) = (code_of(error), reason.into());
+        (code != Code::AllBrokersDown).then_some(Self { code, reason })
+    }
+}
+
+fn code_of(error: &KafkaError) -> Code {
+    match error {
+        KafkaError::MessageConsumptionFatal(code) => *code,
+        _ => error.rdkafka_error_code().unwrap_or(Code::Unknown),
+    }
+}
+
 /// Returns whether an error is part of normal operation, such as a rebalance or the restart of one node.
 pub(crate) fn is_routine(error: &KafkaError) -> bool {
     matches!(error, KafkaError::PartitionEOF(_))
         || matches!(
-            error.rdkafka_error_code(),
-            Some(Code::BrokerTransportFailure | Code::RebalanceInProgress | Code::IllegalGeneration)
+            code_of(error),
+            Code::BrokerTransportFailure | Code::RebalanceInProgress | Code::IllegalGeneration | Code::StaleMemberEpoch
         )
 }
 
-pub(crate) fn is_outage(error: &KafkaError) -> bool {
-    error.rdkafka_error_code() == Some(Code::AllBrokersDown)
+pub(crate) fn lacks_permission(error: &KafkaError) -> bool {
+    matches!(
+        code_of(error),
+        Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed
+    )
+}
+
+const fn is_refused_login(code: Code) -> bool {
+    matches!(code, Code::Authentication | Code::SaslAuthenticationFailed | Code::SSL)
 }
 
 pub(crate) fn concerns_one_topic(error: &KafkaError) -> bool {
@@ -32,7 +70,7 @@ pub(crate) fn of_settings(error: KafkaError) -> Error {
     let hint = if cfg!(feature = "tls") {
         ""
     } else {
-        " (TLS and SCRAM need the feature `kafka-tls`, or `tls` of inbox-kafka)"
+        " (TLS, SCRAM and OAuth need the feature `kafka-tls`, or `tls` of inbox-kafka)"
     };
     Error::new(
         ErrorKind::InvalidInput,
@@ -40,15 +78,20 @@ pub(crate) fn of_settings(error: KafkaError) -> Error {
     )
 }
 
-/// Once the client `has_joined` its group, its settings are known to work. A node that refuses it may be restarting.
-pub(crate) fn of_consumer(error: &KafkaError, reason: &str, has_joined: bool) -> Error {
-    let at_first = |kind| if has_joined { ErrorKind::Unavailable } else { kind };
-    let code = match error {
-        KafkaError::MessageConsumptionFatal(_) => Code::Fatal,
-        _ => error.rdkafka_error_code().unwrap_or(Code::Unknown),
+/// Only the kind [`Broker`](ErrorKind::Broker) stops the broker.
+pub(crate) fn of_consumer(error: &KafkaError, reason: &str) -> Failure {
+    let describe = |kind, remedy| {
+        Error::new(kind, format!("cannot consume from Kafka: {reason}; {remedy}")).with_source(error.clone())
     };
-    let (kind, remedy) = match code {
-        Code::Fatal => (ErrorKind::Broker, "remove the cause and start the consumer again"),
+    let (kind, remedy) = match code_of(error) {
+        Code::FencedInstanceId => (
+            ErrorKind::Broker,
+            "another process has replaced this one; give each process its own `group.instance.id`",
+        ),
+        Code::UnreleasedInstanceId => (
+            ErrorKind::Unavailable,
+            "the consumer waits until the other process with its `group.instance.id` stops or its session ends",
+        ),
         // The client would continue after these messages, and the next commit would lose them.
         Code::BadCompression | Code::BadMessage | Code::NotImplemented | Code::CriticalSystemResource => (
             ErrorKind::Broker,
@@ -58,33 +101,47 @@ pub(crate) fn of_consumer(error: &KafkaError, reason: &str, has_joined: bool) ->
             ErrorKind::Broker,
             "set the group's offsets, or remove `auto.offset.reset`",
         ),
-        Code::Authentication | Code::SaslAuthenticationFailed | Code::SSL => {
-            (at_first(ErrorKind::Denied), "check the credentials and certificates")
-        }
-        Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed => (
-            at_first(ErrorKind::Denied),
+        code if is_refused_login(code) => (ErrorKind::Denied, "check the credentials and certificates"),
+        _ if lacks_permission(error) => (
+            ErrorKind::Denied,
             "give the user the permission `Read` on the topics and the group",
         ),
-        Code::InconsistentGroupProtocol | Code::InvalidSessionTimeout | Code::InvalidGroupId => (
-            at_first(ErrorKind::InvalidInput),
+        Code::InconsistentGroupProtocol
+        | Code::InvalidSessionTimeout
+        | Code::InvalidGroupId
+        | Code::UnsupportedAssignor => (
+            ErrorKind::InvalidInput,
             "use group settings that the server and the other members accept",
         ),
+        Code::InvalidRegularExpression => (ErrorKind::InvalidInput, "correct the pattern of the topics"),
         Code::UnknownTopicOrPartition | Code::UnknownTopic => (ErrorKind::Unavailable, "create the topic"),
-        _ => (
-            ErrorKind::Unavailable,
-            "if this lasts, check the cluster and `bootstrap.servers`",
-        ),
+        _ => {
+            let remedy = "if this lasts, check the cluster and `bootstrap.servers`";
+            return Failure::Symptom(describe(ErrorKind::Unavailable, remedy));
+        }
     };
-    Error::new(kind, format!("cannot consume from Kafka: {reason}; {remedy}")).with_source(error.clone())
+    Failure::Cause(describe(kind, remedy))
 }
 
 pub(crate) fn of_commit(error: KafkaError) -> Error {
-    let text = "cannot commit offsets to Kafka; if this lasts, check the group's coordinator";
-    Error::new(ErrorKind::Unavailable, text).with_source(error)
+    let remedy = if lacks_permission(&error) {
+        "give the user the permission `Read` on the topics and the group"
+    } else {
+        "if this lasts, check the group's coordinator"
+    };
+    Error::new(
+        ErrorKind::Unavailable,
+        format!("cannot commit offsets to Kafka; {remedy}"),
+    )
+    .with_source(error)
 }
 
-pub(crate) fn of_producer(error: KafkaError, topic: &str) -> Error {
-    let (kind, remedy) = match error.rdkafka_error_code().unwrap_or(Code::Unknown) {
+/// `earlier` is the last error of the client, which explains a message that has no error of its own.
+pub(crate) fn of_producer(error: &KafkaError, topic: &str, earlier: Option<ClientError>) -> Error {
+    let describe = |kind, remedy: &str| {
+        Error::new(kind, format!("cannot publish to the Kafka topic {topic}: {remedy}")).with_source(error.clone())
+    };
+    let (kind, remedy) = match code_of(error) {
         Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => (
             ErrorKind::InvalidInput,
             "the message is too large; raise `message.max.bytes` of the client and `max.message.bytes` of the topic",
@@ -99,10 +156,17 @@ pub(crate) fn of_producer(error: KafkaError, topic: &str) -> Error {
         Code::TopicAuthorizationFailed | Code::ClusterAuthorizationFailed => {
             (ErrorKind::Denied, "give the user the permission `Write` on it")
         }
-        _ => (
-            ErrorKind::Unavailable,
-            "there is no confirmation; if this lasts, check the cluster and the client's settings",
-        ),
+        _ => {
+            const REMEDY: &str = "there is no confirmation; if this lasts, check the cluster and the client's settings";
+            return match earlier {
+                Some(ClientError { code, reason }) if is_refused_login(code) => describe(
+                    ErrorKind::Denied,
+                    &format!("{reason}; check the credentials and certificates"),
+                ),
+                Some(ClientError { reason, .. }) => describe(ErrorKind::Unavailable, &format!("{reason}; {REMEDY}")),
+                None => describe(ErrorKind::Unavailable, REMEDY),
+            };
+        }
     };
-    Error::new(kind, format!("cannot publish to the Kafka topic {topic}: {remedy}")).with_source(error)
+    describe(kind, remedy)
 }

@@ -25,17 +25,22 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The settings are those of librdkafka. TLS and SCRAM need the feature `tls`. The Kafka user needs the permission
-//! `Read` on the topics and the group, and `Write` on the topics to which it publishes.
+//! The settings are those of librdkafka. TLS, SCRAM and OAuth need the feature `tls`. The Kafka user needs the
+//! permission `Read` on the topics and the group, and `Write` on the topics to which it publishes.
 
-// `Kafka` (broker.rs) and a thread that owns the client (poller.rs) share the assigned partitions. The bookkeeping
-// (assignment.rs, partition/, crashes.rs) does no I/O.
+// `Kafka` (broker.rs), a thread that owns the client (clients.rs, poller.rs) and one that looks for silent faults
+// (inspector.rs) share the assigned partitions. The bookkeeping (assignment.rs, partition/, crashes.rs, health.rs) does
+// no I/O.
 mod assignment;
 mod broker;
+mod clients;
 mod context;
 mod crashes;
 mod error;
+mod health;
+mod inspector;
 mod message;
+mod oauth;
 mod offsets;
 mod openssl;
 mod partition;
@@ -44,10 +49,12 @@ mod publisher;
 mod received;
 mod settings;
 mod shared;
+mod subscription;
 
 pub use assignment::Receipt;
 pub use broker::Kafka;
 pub use message::ID_HEADER;
+pub use oauth::Token;
 pub use openssl::init_openssl;
 pub use publisher::KafkaPublisher;
 /// The Kafka client.

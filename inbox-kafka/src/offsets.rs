@@ -1,7 +1,6 @@
 //! Reads and writes the offsets of the group.
 //!
-//! Only the polling thread calls these functions, and they wait for Kafka's answer. So an older commit cannot replace
-//! a newer one.
+//! Only the polling thread commits, and it waits for Kafka's answer. So an older commit cannot replace a newer one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -17,7 +16,7 @@ use crate::partition::Checkpoint;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Gives new partitions the notes of their previous owners.
+/// Gives new partitions the offsets and notes of their previous owners.
 pub(crate) fn read_notes(
     client: &BaseConsumer<impl ConsumerContext>,
     assignment: &Mutex<Assignment>,
@@ -33,13 +32,22 @@ pub(crate) fn read_notes(
         list.add_partition(&name.topic, name.number);
     }
     for element in client.committed_offsets(list, READ_TIMEOUT)?.elements() {
+        element.error()?;
         // rdkafka panics if another program has written metadata that is not UTF-8.
         let note = catch_unwind(AssertUnwindSafe(|| Note::parse(element.metadata())));
         if let Some(partition) = assignment.lock().named(element.topic(), element.partition()) {
             partition.inherit(note.unwrap_or_default());
+            if let Offset::Offset(committed) = element.offset() {
+                partition.begin_at(committed);
+            }
         }
     }
     Ok(())
+}
+
+/// Waits until the client is connected to the group's coordinator.
+pub(crate) fn find_coordinator(client: &BaseConsumer<impl ConsumerContext>, timeout: Duration) -> KafkaResult<()> {
+    client.committed_offsets(TopicPartitionList::new(), timeout).map(drop)
 }
 
 /// Passes the transaction markers and aborted messages that the client has read, which would remain as lag.

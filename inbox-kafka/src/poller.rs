@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use inbox_core::Result;
+use inbox_core::{Error, ErrorKind, Result};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::{Message as _, TopicPartitionList};
 
 use crate::assignment::PartitionName;
 use crate::context::Member;
+use crate::error::Failure;
 use crate::partition::{Checkpoint, Partition};
 use crate::received::Received;
 use crate::shared::{Phase, Shared};
@@ -32,6 +33,9 @@ const COMMIT_BACKOFF: Duration = Duration::from_millis(250);
 /// How long the thread waits for a sign that an outage has ended.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long the consumer may work on the messages before an unreadable one.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How many messages are read before a waiting fetch is woken.
 const CHUNK: usize = 500;
 
@@ -43,6 +47,14 @@ pub(crate) struct Poller {
     had_room_at: Instant,
     /// Includes revoked partitions, because the client keeps them paused when they come back.
     paused: TopicPartitionList,
+}
+
+/// Why a client has ended.
+pub(crate) enum End {
+    /// The broker was closed or dropped, or cannot continue.
+    Stopped(Result<()>),
+    /// A new client may work.
+    ClientIsDead,
 }
 
 #[derive(Clone, Copy)]
@@ -64,10 +76,9 @@ impl Poller {
         }
     }
 
-    /// Runs until the broker is closed or dropped, or an error is not retryable. Then it leaves the group by dropping
-    /// the client, which can block for as long as the group's session lasts.
-    pub(crate) fn run(mut self, topics: &[String]) -> Result<()> {
-        self.shared.block_while_unused();
+    /// Runs until the client ends. Then it leaves the group by dropping the client, which can block for as long as the
+    /// group's session lasts.
+    pub(crate) fn run(mut self, topics: &[String]) -> End {
         let consumed = self.consume(topics);
         let checkpoint = match self.shared.phase() {
             Phase::Abandoned => Partition::checkpoint,
@@ -76,23 +87,35 @@ impl Poller {
         // The client discards messages while it leaves, so nothing may be committed after this.
         let assignment = mem::take(&mut *self.shared.assignment.lock());
         let committed = offsets::commit(&self.client, &assignment.select(checkpoint));
-        consumed.and(committed.map_err(error::of_commit))
+        consumed
+            .err()
+            .unwrap_or_else(|| End::Stopped(committed.map_err(error::of_commit)))
     }
 
-    fn consume(&mut self, topics: &[String]) -> Result<()> {
+    fn consume(&mut self, topics: &[String]) -> Result<(), End> {
         if self.shared.phase() == Phase::Running {
             let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
-            self.client.subscribe(&topics).map_err(error::of_settings)?;
+            let subscribed = self.client.subscribe(&topics);
+            subscribed.map_err(|error| End::Stopped(Err(error::of_settings(error))))?;
+            self.shared.health.lock().doubt(Instant::now());
         }
         while self.shared.phase() == Phase::Running {
             self.read().or_else(|error| self.report(&error))?;
-            self.commit_if_due();
-            if self.any_partition(Partition::has_fresh) {
-                self.shared.has_messages.notify_one();
-            }
+            self.serve();
         }
         offsets::skip_markers(&self.client, &self.shared.assignment);
         Ok(())
+    }
+
+    fn serve(&mut self) {
+        self.commit_if_due();
+        if self.any_partition(Partition::has_fresh) {
+            self.shared.has_messages.notify_one();
+        }
+        let warning = self.shared.health.lock().due_warning(Instant::now());
+        if let Some(error) = warning {
+            tracing::warn!("{error}");
+        }
     }
 
     /// Moves messages from the client to their partitions, and runs the client's callbacks.
@@ -141,23 +164,44 @@ impl Poller {
     }
 
     fn commit_if_due(&mut self) {
+        let now = Instant::now();
+        let has_partitions = self.has_partitions();
+        let needs_proof = self.shared.health.lock().awaits_proof(now, has_partitions);
+        let is_awaited = |partition: &Partition| partition.needs_note() || partition.awaits_commit();
         let is_due = match self.next_commit {
-            NextCommit::By(time) => time <= Instant::now() || self.any_partition(Partition::awaits_commit),
-            NextCommit::NotBefore(time) => time <= Instant::now(),
+            NextCommit::By(time) => time <= now || needs_proof || self.any_partition(is_awaited),
+            NextCommit::NotBefore(time) => time <= now,
         };
         if !is_due {
             return;
         }
-        self.next_commit = match self.commit().and_then(|()| self.end_outage()) {
+        let result = if needs_proof {
+            self.prove_health()
+        } else {
+            self.commit()
+        };
+        self.next_commit = match result {
             Ok(()) => NextCommit::By(Instant::now() + self.commit_interval),
             Err(error) => {
-                if !error::is_routine(&error) {
-                    tracing::warn!(%error, "cannot commit offsets to Kafka; trying again");
-                    self.shared.outage.lock().get_or_insert(error::of_commit(error));
+                if error::lacks_permission(&error) {
+                    self.shared.fail(Failure::Cause(error::of_commit(error)));
+                } else if !error::is_routine(&error) {
+                    self.shared.fail(Failure::Symptom(error::of_commit(error)));
                 }
                 NextCommit::NotBefore(Instant::now() + COMMIT_BACKOFF)
             }
         };
+    }
+
+    /// Commits even the partitions that have not moved. Kafka accepts that only from a member of the group who may
+    /// read their topics, so it shows what an empty fetch does not.
+    fn prove_health(&self) -> KafkaResult<()> {
+        offsets::find_coordinator(&self.client, PROBE_TIMEOUT)?;
+        (self.shared.assignment.lock().partitions_mut()).for_each(Partition::commit_again);
+        self.commit()?;
+        let has_partitions = self.has_partitions();
+        self.shared.health.lock().prove(Instant::now(), has_partitions);
+        Ok(())
     }
 
     fn commit(&self) -> KafkaResult<()> {
@@ -186,36 +230,53 @@ impl Poller {
         Ok(())
     }
 
-    /// Ends an outage if Kafka answers. The client does not report that, and there may have been nothing to commit.
-    fn end_outage(&self) -> KafkaResult<()> {
-        if self.shared.outage.lock().is_some() {
-            self.client.fetch_metadata(Some("__consumer_offsets"), PROBE_TIMEOUT)?;
-            *self.shared.outage.lock() = None;
-        }
-        Ok(())
-    }
-
-    /// Passes a retryable error on to a fetch, and returns any other.
-    fn report(&self, error: &KafkaError) -> Result<()> {
-        let member = self.client.context();
-        let reason = member.reason.lock().take().unwrap_or_else(|| error.to_string());
-        if error::is_routine(error) {
+    /// Begins an outage, or ends the client.
+    fn report(&mut self, error: &KafkaError) -> Result<(), End> {
+        let reason = self.client.context().reason.lock().take();
+        let fatal = self.client.client().fatal_error();
+        // The client never starts a partition whose offset it was not allowed to read.
+        let is_dead = fatal.is_some() || (error::lacks_permission(error) && self.cannot_read_offsets());
+        let (error, reason) = match fatal {
+            Some((code, reason)) => (KafkaError::MessageConsumptionFatal(code), reason),
+            None => (error.clone(), reason.unwrap_or_else(|| error.to_string())),
+        };
+        if error::is_routine(&error) && !is_dead {
             tracing::debug!(target: "librdkafka", "{reason}");
             return Ok(());
         }
-        let slot = if error::is_outage(error) {
-            &self.shared.outage
-        } else {
-            &self.shared.trouble
-        };
-        let error = error::of_consumer(error, &reason, member.has_joined());
-        if !error.is_retryable() {
-            return Err(error);
+        match error::of_consumer(&error, &reason) {
+            Failure::Cause(error) if error.kind() == ErrorKind::Broker => {
+                if !is_dead {
+                    self.finish_received(&error);
+                }
+                return Err(End::Stopped(Err(error)));
+            }
+            failure => self.shared.fail(failure),
         }
-        // A fetch returns the error only if it has no messages, and other topics may always have some.
-        tracing::warn!("{error}");
-        *slot.lock() = Some(error);
-        Ok(())
+        if is_dead { Err(End::ClientIsDead) } else { Ok(()) }
+    }
+
+    fn cannot_read_offsets(&self) -> bool {
+        offsets::read_notes(&self.client, &self.shared.assignment).is_err()
+    }
+
+    /// Lets the consumer finish what it has received, so that the group's offset is that of the unreadable messages.
+    /// Otherwise, an operator who skips those would skip good ones too.
+    fn finish_received(&mut self, cause: &Error) {
+        let waiting = Error::new(ErrorKind::Unavailable, cause.to_string());
+        self.shared.fail(Failure::Cause(waiting));
+        let began = Instant::now();
+        while self.any_partition(|partition| !partition.is_finished())
+            && began.elapsed() < FINISH_TIMEOUT
+            && self.shared.keeps_running_for(BUSY_WAIT)
+        {
+            self.shared.health.lock().doubt(Instant::now());
+            self.serve();
+        }
+    }
+
+    fn has_partitions(&self) -> bool {
+        self.any_partition(|_| true)
     }
 
     fn any_partition(&self, condition: impl Fn(&Partition) -> bool) -> bool {

@@ -9,8 +9,38 @@ use rdkafka::config::RDKafkaLogLevel;
 /// The longest time for which the producer tries to publish a message.
 const MESSAGE_TIMEOUT_MS: u32 = 10_000;
 
-/// Returns the settings of a consumer, and the time between its commits.
-pub(crate) fn for_consumer(config: &ClientConfig) -> Result<(ClientConfig, Duration)> {
+pub(crate) struct ConsumerSettings {
+    pub(crate) config: ClientConfig,
+    pub(crate) commit_interval: Duration,
+    pub(crate) protocol: GroupProtocol,
+    pub(crate) offset_reset: OffsetReset,
+}
+
+/// The setting `group.protocol`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum GroupProtocol {
+    Classic,
+    Consumer,
+}
+
+/// The setting `auto.offset.reset`: what happens if Kafka does not have the group's next message.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum OffsetReset {
+    Earliest,
+    Error,
+}
+
+/// Returns the settings for logging in with tokens.
+pub(crate) fn with_oauth(config: &ClientConfig) -> Result<ClientConfig> {
+    let mut settings = Settings(config.clone());
+    let harm = "does not use the function for OAuth tokens";
+    settings.restrict("security.protocol", &["sasl_ssl", "sasl_plaintext"], harm)?;
+    settings.restrict("sasl.mechanism", &["OAUTHBEARER"], harm)?;
+    settings.check("sasl.oauthbearer.method", |value| value == "default", harm)?;
+    Ok(settings.0)
+}
+
+pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
     let mut settings = Settings::new(config)?;
     settings.require("group.id", "the name of the consumer group")?;
     for name in ["enable.auto.commit", "enable.auto.offset.store"] {
@@ -27,13 +57,33 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<(ClientConfig, Durat
         "skips messages whenever a partition has no valid offset (to start at the end once, run \
          `kafka-consumer-groups.sh --reset-offsets --to-latest`)",
     )?;
+    // By default, the client delivers a message that was damaged on a disk or on its way.
+    settings.suggest("check.crcs", "true");
+    if settings.is("check.crcs", &["false", "f", "0"]) {
+        tracing::warn!("the Kafka setting `check.crcs=false` lets damaged messages reach the handler; remove it");
+    }
     // By default, the client prefetches 100,000 messages, and then rests for a second even if they are used up.
     settings.suggest("queued.min.messages", "10000");
     settings.suggest("fetch.queue.backoff.ms", "10");
 
     let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
     let interval = interval.map_err(|_| invalid("set `auto.commit.interval.ms` to a number of milliseconds".into()))?;
-    Ok((settings.0, Duration::from_millis(interval)))
+    let is_new_protocol = settings.is("group.protocol", &["consumer"]);
+    let stops_at_gaps = settings.is("auto.offset.reset", &["error"]);
+    Ok(ConsumerSettings {
+        config: settings.0,
+        commit_interval: Duration::from_millis(interval),
+        protocol: if is_new_protocol {
+            GroupProtocol::Consumer
+        } else {
+            GroupProtocol::Classic
+        },
+        offset_reset: if stops_at_gaps {
+            OffsetReset::Error
+        } else {
+            OffsetReset::Earliest
+        },
+    })
 }
 
 pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
@@ -52,6 +102,8 @@ pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
     )?;
     settings.suggest("message.timeout.ms", &MESSAGE_TIMEOUT_MS.to_string());
     settings.suggest("enable.idempotence", "true");
+    // By default, a misspelled name creates a topic that nobody reads.
+    settings.suggest("allow.auto.create.topics", "false");
     // Puts a key in the same partition as Java's producer does.
     settings.suggest("partitioner", "murmur2_random");
     // Below the timeout. Otherwise, a missing topic would look like an outage.
@@ -61,7 +113,9 @@ pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
     let propagation = timeout.unwrap_or(MESSAGE_TIMEOUT_MS) / 5;
     settings.suggest("topic.metadata.propagation.max.ms", &propagation.to_string());
     // So that the consumer's settings can be used without a warning.
-    settings.0.remove("group.id");
+    for name in ["group.id", "group.instance.id", "group.protocol"] {
+        settings.0.remove(name);
+    }
     Ok(settings.0)
 }
 
@@ -87,6 +141,11 @@ impl Settings {
     fn entries(&self, name: &str) -> impl Iterator<Item = (&str, &str)> {
         let entries = self.0.config_map().into_iter();
         entries.filter(move |(other, _)| canonical(other) == canonical(name))
+    }
+
+    fn is(&self, name: &str, values: &[&str]) -> bool {
+        let is_one = |value: &str| values.iter().any(|one| one.eq_ignore_ascii_case(value));
+        self.entries(name).any(|(_, value)| is_one(value))
     }
 
     fn suggest(&mut self, name: &str, default: &str) {
@@ -125,6 +184,7 @@ impl Settings {
 fn canonical(name: &str) -> &str {
     match name.strip_prefix("topic.").unwrap_or(name) {
         "metadata.broker.list" => "bootstrap.servers",
+        "sasl.mechanisms" => "sasl.mechanism",
         "request.required.acks" => "acks",
         "delivery.timeout.ms" => "message.timeout.ms",
         // With the prefix, this is another setting, which must not replace the default.

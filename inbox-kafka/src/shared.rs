@@ -1,10 +1,13 @@
-//! [`Shared`]: what the broker and its polling thread have in common.
+//! [`Shared`]: what the broker and its threads have in common.
 
-use inbox_core::Error;
+use std::time::{Duration, Instant};
+
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 use crate::assignment::Assignment;
+use crate::error::Failure;
+use crate::health::Health;
 
 /// No lock is held during a call to the client, so async code never waits for Kafka when it takes one.
 #[derive(Debug, Default)]
@@ -12,15 +15,12 @@ pub(crate) struct Shared {
     pub(crate) assignment: Mutex<Assignment>,
     phase: Mutex<Phase>,
     has_advanced: Condvar,
-    /// The latest retryable error that no fetch has returned yet.
-    pub(crate) trouble: Mutex<Option<Error>>,
-    /// Set while Kafka is unreachable or refuses commits. Every fetch without messages returns it.
-    pub(crate) outage: Mutex<Option<Error>>,
+    pub(crate) health: Mutex<Health>,
     /// Wakes a waiting fetch.
     pub(crate) has_messages: Notify,
 }
 
-/// What the broker wants from the thread.
+/// What the broker wants from the threads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// Nothing was fetched yet. A process that cannot reach its store must not take partitions from others.
@@ -36,13 +36,35 @@ impl Shared {
     /// Enters a phase, unless a later one has begun.
     pub(crate) fn advance_to(&self, next: Phase) {
         let mut phase = self.phase.lock();
-        *phase = next.max(*phase);
-        self.has_advanced.notify_one();
+        if next > *phase {
+            *phase = next;
+            self.has_advanced.notify_all();
+        }
     }
 
     pub(crate) fn block_while_unused(&self) {
         self.has_advanced
             .wait_while(&mut self.phase.lock(), |phase| *phase == Phase::Unused);
+    }
+
+    /// Blocks for `time`, or until the broker stops. Returns whether it still runs.
+    pub(crate) fn keeps_running_for(&self, time: Duration) -> bool {
+        let mut phase = self.phase.lock();
+        self.has_advanced
+            .wait_while_for(&mut phase, |phase| *phase == Phase::Running, time);
+        *phase == Phase::Running
+    }
+
+    /// Begins or prolongs an outage.
+    pub(crate) fn fail(&self, failure: Failure) {
+        let now = Instant::now();
+        let mut health = self.health.lock();
+        health.fail(failure, now);
+        let warning = health.due_warning(now);
+        drop(health);
+        if let Some(error) = warning {
+            tracing::warn!("{error}");
+        }
     }
 
     pub(crate) fn phase(&self) -> Phase {

@@ -24,6 +24,13 @@ pub(crate) struct Checkpoint {
     pub(crate) note: Option<Note>,
 }
 
+/// Offsets that the client has passed without a message: transaction markers, or compacted or deleted messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Gap {
+    from: i64,
+    to: i64,
+}
+
 /// A message on its way to the consumer.
 #[derive(Debug)]
 pub(crate) struct Delivery {
@@ -46,6 +53,10 @@ pub(crate) struct Partition {
     arrivals: u64,
     /// The offset that the client reads next.
     read_up_to: Option<i64>,
+    /// Kafka has deleted the messages below this offset.
+    log_start: Option<i64>,
+    /// The widest gap that has not been compared with the start of the log yet.
+    gap: Option<Gap>,
     /// `None` until the previous owner's note is known.
     watch: Option<CrashWatch>,
     confirmed: Option<Checkpoint>,
@@ -68,7 +79,18 @@ impl Partition {
         self.watch = Some(CrashWatch::new(note));
     }
 
+    /// Takes the offset that the group has committed. Call this before the first delivery.
+    pub(crate) fn begin_at(&mut self, committed: i64) {
+        match self.fresh.front() {
+            Some(first) => self.note_gap(committed, first.offset),
+            None => self.read_up_to = self.read_up_to.or(Some(committed)),
+        }
+    }
+
     pub(crate) fn receive(&mut self, offset: i64, received: Received) {
+        self.skip_to(offset);
+        // The topic may have been created again.
+        self.log_start.take_if(|start| *start > offset);
         self.arrivals += 1;
         let arrival = self.arrivals;
         let position = Position { offset, arrival };
@@ -84,8 +106,34 @@ impl Partition {
     }
 
     /// Passes offsets without messages, such as transaction markers. All messages below `offset` must be received.
-    pub(crate) const fn skip_to(&mut self, offset: i64) {
+    pub(crate) fn skip_to(&mut self, offset: i64) {
+        self.note_gap(self.first_unread().unwrap_or(offset), offset);
         self.read_up_to = Some(offset);
+    }
+
+    fn note_gap(&mut self, from: i64, to: i64) {
+        if to - from > self.gap.map_or(0, |gap| gap.to - gap.from) {
+            self.gap = Some(Gap { from, to });
+        }
+    }
+
+    pub(crate) const fn gap(&self) -> Option<Gap> {
+        self.gap
+    }
+
+    /// Passes the offsets below the start of the log, and returns how many of them were never read.
+    ///
+    /// `earlier` is the [gap](Self::gap) from before Kafka was asked. A later deletion may explain a later gap.
+    pub(crate) fn pass_deleted(&mut self, log_start: i64, earlier: Option<Gap>) -> i64 {
+        let gap = self.gap.take_if(|gap| gap.from < log_start || Some(*gap) == earlier);
+        let behind = gap.map_or(0, |gap| gap.to.min(log_start) - gap.from);
+        let ahead = self.first_unread().map_or(0, |unread| log_start - unread);
+        self.log_start = Some(log_start);
+        behind.max(0) + ahead.max(0)
+    }
+
+    fn first_unread(&self) -> Option<i64> {
+        self.read_up_to.max(self.log_start)
     }
 
     /// Returns the next message, unless it is larger than `max_size`.
@@ -168,6 +216,15 @@ impl Partition {
         (self.confirmed != Some(checkpoint)).then_some(checkpoint)
     }
 
+    /// Makes the next [checkpoint](Self::checkpoint) repeat what Kafka has already.
+    pub(crate) const fn commit_again(&mut self) {
+        self.confirmed = None;
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.unfinished.is_empty()
+    }
+
     /// Returns what an owner commits when it stops cleanly.
     pub(crate) fn parting_checkpoint(&self) -> Option<Checkpoint> {
         let offset = self.safe_offset()?;
@@ -185,7 +242,7 @@ impl Partition {
 
     /// Returns the lowest offset that is unfinished or unread. It never counts acks, because offsets have gaps.
     fn safe_offset(&self) -> Option<i64> {
-        let unread = self.read_up_to?;
+        let unread = self.first_unread()?;
         let first = self.unfinished.keys().next();
         Some(first.map_or(unread, |first| first.offset.min(unread)))
     }

@@ -126,12 +126,24 @@ fn produce_malformed(topic: &Topic, codec: i16) {
         .int16(acks)
         .int32(timeout_ms);
     let partition = request.length(1).string(&topic.name).length(1).int32(0);
-    let (offset, epoch, magic, checksum, no_producer) = ([0; 8], 0, [2], 0, [0xff; 14]);
+    let (offset, epoch, magic, last_offset, no_producer) = ([0; 8], 0, [2], [0; 4], [0xff; 14]);
+    let (codec, count) = (codec.to_be_bytes(), 1_i32.to_be_bytes());
+    let checked = [&codec[..], &last_offset, &time, &time, &no_producer, &count, RECORD].concat();
     let batch = partition
-        .length(61 + RECORD.len())
+        .length(21 + checked.len())
         .raw(offset)
-        .length(49 + RECORD.len());
-    let batch = batch.int32(epoch).raw(magic).int32(checksum).int16(codec).int32(0);
-    let batch = batch.raw(time).raw(time).raw(no_producer).length(1).raw(RECORD);
+        .length(9 + checked.len());
+    let batch = batch
+        .int32(epoch)
+        .raw(magic)
+        .raw(crc32c(&checked).to_be_bytes())
+        .raw(checked);
     batch.send(topic.config.get("bootstrap.servers").unwrap()).unwrap();
+}
+
+fn crc32c(bytes: &[u8]) -> u32 {
+    let shift = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
+    !bytes
+        .iter()
+        .fold(!0, |crc, &byte| (0..8).fold(crc ^ u32::from(byte), shift))
 }

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use inbox_consumer::{Broker, FetchLimit};
 use inbox_core::Error;
+use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::mock;
-use crate::support::{ack, eventually, failure, numbers, receive};
+use crate::support::{Topic, ack, eventually, failure, numbers, receive};
 
 #[tokio::test]
 async fn new_group_starts_at_the_beginning_and_commits_up_to_the_first_unfinished_message() {
@@ -70,6 +71,25 @@ async fn outage_is_retryable_and_does_not_block_a_drop() {
         start.elapsed() < Duration::from_secs(20),
         "it waited for the session to end"
     );
+}
+
+#[tokio::test]
+async fn partition_without_a_leader_is_an_outage_until_it_has_a_new_one() {
+    inbox_kafka::init_openssl();
+    let cluster = MockCluster::new(2).unwrap();
+    let topic = Topic::at(&cluster.bootstrap_servers());
+    cluster.create_topic(&topic.name, 1, 2).unwrap();
+    cluster
+        .coordinator(MockCoordinator::Group(topic.name.clone()), 1)
+        .unwrap();
+    cluster.partition_leader(&topic.name, 0, Some(2)).unwrap();
+    topic.fill(0..1, 1).await;
+    let broker = topic.broker();
+    receive(&broker, 1).await;
+    cluster.broker_down(2).unwrap();
+    failure(&broker, |error| error.to_string().contains("partitions")).await;
+    cluster.partition_leader(&topic.name, 0, Some(1)).unwrap();
+    eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
 }
 
 #[tokio::test]

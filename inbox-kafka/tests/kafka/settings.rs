@@ -1,5 +1,6 @@
 //! Settings that are refused.
 
+use inbox_consumer::Broker;
 use inbox_core::{Error, ErrorKind};
 use inbox_kafka::{Kafka, KafkaPublisher};
 use rdkafka::ClientConfig;
@@ -45,6 +46,28 @@ fn unsafe_publisher_settings_are_refused_with_the_remedy() {
         "delivery.timeout.ms=300000",
     ];
     assert_refused(&settings, |config| KafkaPublisher::new(config).err());
+}
+
+#[tokio::test]
+async fn settings_that_would_ignore_the_oauth_tokens_are_refused() {
+    let settings = [
+        "security.protocol=ssl",
+        "sasl.mechanisms=PLAIN",
+        "sasl.oauthbearer.method=oidc",
+    ];
+    let tokens = || async { Err("it is never called".into()) };
+    assert_refused(&settings, |config| Kafka::with_oauth(config, &["orders"], tokens).err());
+    assert_refused(&settings, |config| KafkaPublisher::with_oauth(config, tokens).err());
+}
+
+#[test]
+fn source_names_the_group_and_the_topics_in_any_order() {
+    let (_cluster, mut topic) = mock(1);
+    let broker = Kafka::new(topic.config.set("group.id", "billing"), &["refunds", "orders"]).unwrap();
+    assert_eq!(
+        broker.source().unwrap(),
+        r#"Kafka group "billing", topics orders, refunds"#
+    );
 }
 
 #[test]

@@ -3,28 +3,35 @@
 use std::time::Duration;
 
 use inbox_conformance::async_trait;
-use inbox_conformance::broker::{Fixture, Publishing};
+use inbox_conformance::broker::{Fixture, Law, Outcome, Publishing, run_law};
 use inbox_consumer::Broker;
-use inbox_core::{ErrorKind, Headers, Result};
+use inbox_core::{Headers, Result};
 use inbox_kafka::{ID_HEADER, Kafka};
 use tokio::sync::{Mutex, MutexGuard};
 
-use crate::server::{SERVER, secure_topic};
-use crate::support::{Topic, ack, eventually, failure, fetch, numbers, receive};
+use crate::protocols::{Protocol, concurrently, with_both_protocols};
+use crate::server::{SERVER, log_in, use_tls};
+use crate::support::{Topic, ack, eventually, fetch, numbers, receive};
 
 struct Subscription {
     topic: Topic,
     /// One test at a time uses the proxy, because it cuts all its connections.
-    _turn: MutexGuard<'static, ()>,
+    turn: Option<MutexGuard<'static, ()>>,
 }
 
 impl Subscription {
-    async fn new() -> Self {
+    fn direct(protocol: Protocol) -> Self {
+        let mut topic = protocol.topic(1, &[]);
+        log_in(&mut topic.config, "billing");
+        Self { topic, turn: None }
+    }
+
+    async fn proxied(protocol: Protocol) -> Self {
         static PROXY: Mutex<()> = Mutex::const_new(());
-        Self {
-            topic: secure_topic(),
-            _turn: PROXY.lock().await,
-        }
+        let mut topic = Self::direct(protocol).topic;
+        use_tls(&mut topic.config);
+        let turn = Some(PROXY.lock().await);
+        Self { topic, turn }
     }
 }
 
@@ -44,6 +51,7 @@ impl Fixture for Subscription {
     }
 
     async fn disconnect(&self) -> Result<()> {
+        assert!(self.turn.is_some(), "this law needs the proxy");
         SERVER.proxy().cut();
         Ok(())
     }
@@ -57,38 +65,38 @@ impl Fixture for Subscription {
     }
 }
 
-inbox_conformance::broker_laws!(Subscription::new().await);
-
-#[tokio::test]
-async fn wrong_password_or_unknown_certificate_stops_the_consumer() {
-    let subscription = Subscription::new().await;
-    let Topic { name, config } = &subscription.topic;
-    for config in [
-        config.clone().set("sasl.password", "wrong"),
-        config.clone().remove("ssl.ca.pem"),
-    ] {
-        let error = failure(&Kafka::new(config, &[name]).unwrap(), |error| !error.is_retryable()).await;
-        assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
-    }
+#[test]
+fn laws_for_brokers_hold() {
+    let rows = Law::ALL
+        .iter()
+        .flat_map(|&law| Protocol::BOTH.map(|protocol| (law, protocol)));
+    concurrently(rows, async |(law, protocol)| {
+        let subscription = match law {
+            Law::Reconnect | Law::StaleReceipts | Law::Publish => Subscription::proxied(protocol).await,
+            _ => Subscription::direct(protocol),
+        };
+        if let Outcome::Failed(failure) = run_law(law, subscription).await {
+            panic!("{failure}");
+        }
+    });
 }
 
-#[tokio::test]
-async fn member_that_was_expelled_joins_again_and_replays() {
-    let mut subscription = Subscription::new().await;
-    let topic = &mut subscription.topic;
-    topic
-        .config
-        .set("session.timeout.ms", "3000")
-        .set("max.poll.interval.ms", "3000");
-    topic.fill(0..2, 1).await;
-    let broker = topic.broker();
-    let old = receive(&broker, 2).await;
+#[test]
+fn member_that_was_expelled_joins_again_and_replays() {
+    with_both_protocols(async |protocol| {
+        let mut subscription = Subscription::proxied(protocol).await;
+        let topic = &mut subscription.topic;
+        protocol.limit_silence(topic, "3000");
+        topic.fill(0..2, 1).await;
+        let broker = topic.broker();
+        let old = receive(&broker, 2).await;
 
-    // The commit of this ack gets no answer, so the member cannot poll either.
-    SERVER.proxy().silence(true);
-    ack(&broker, &old[0]).await.ok();
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    SERVER.proxy().silence(false);
-    eventually("the replay", async || numbers(&fetch(&broker, 2).await).contains(&1)).await;
-    assert!(!broker.is_current(&old[1].receipt));
+        // The commit of this ack gets no answer, so the member cannot poll either.
+        SERVER.proxy().silence(true);
+        ack(&broker, &old[0]).await.ok();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        SERVER.proxy().silence(false);
+        eventually("the replay", async || numbers(&fetch(&broker, 2).await).contains(&1)).await;
+        assert!(!broker.is_current(&old[1].receipt));
+    });
 }

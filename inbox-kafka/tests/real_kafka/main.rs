@@ -4,7 +4,12 @@
 
 mod conformance;
 mod group;
+mod guide;
 mod java;
+mod logins;
+mod monitoring;
+mod permissions;
+mod protocols;
 mod server;
 #[path = "../support/mod.rs"]
 mod support;

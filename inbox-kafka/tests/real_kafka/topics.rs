@@ -1,41 +1,166 @@
-//! Topics that are missing, or that refuse messages.
+//! Topics that are missing, or that refuse, damage or delete messages.
 
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use inbox_consumer::Broker;
 use inbox_core::{ErrorKind, Headers};
+use inbox_kafka::Kafka;
+use rdkafka::admin::{AdminClient, AdminOptions};
+use rdkafka::{Offset, TopicPartitionList};
 
-use crate::server::{SERVER, topic};
-use crate::support::{Topic, failure, numbers, publish, receive};
+use crate::monitoring::has_logged;
+use crate::protocols::with_both_protocols;
+use crate::server::SERVER;
+use crate::support::{Topic, ack, eventually, failure, fetch, numbers, publish, receive};
 
-#[tokio::test]
-async fn message_that_the_topic_refuses_does_not_take_its_batch_with_it() {
-    let mut topic = topic(1, &[("max.message.bytes", "2000"), ("cleanup.policy", "compact")]);
-    topic.config.set("linger.ms", "100");
-    let publisher = topic.publisher();
-    let mut without_key = topic.message(9, "", 1);
-    without_key.headers = Headers::new();
-    for (first, refused) in [(0, topic.message(9, "k", 5_000)), (2, without_key)] {
-        let batch = [topic.message(first, "a", 1), refused, topic.message(first + 1, "b", 1)];
-        let results = publish(&publisher, &batch).await;
-        assert!(
-            matches!(&results[..], [Ok(()), Err(error), Ok(())] if error.kind() == ErrorKind::InvalidInput),
-            "{results:?}"
-        );
-    }
-    let mut stored = numbers(&receive(&topic.broker(), 4).await);
-    stored.sort_unstable();
-    assert_eq!(stored, [0, 1, 2, 3]);
+#[test]
+fn message_that_the_topic_refuses_does_not_take_its_batch_with_it() {
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.topic(1, &[("max.message.bytes", "2000"), ("cleanup.policy", "compact")]);
+        topic.config.set("linger.ms", "100");
+        let publisher = topic.publisher();
+        let mut without_key = topic.message(9, "", 1);
+        without_key.headers = Headers::new();
+        for (first, refused) in [(0, topic.message(9, "k", 5_000)), (2, without_key)] {
+            let batch = [topic.message(first, "a", 1), refused, topic.message(first + 1, "b", 1)];
+            let results = publish(&publisher, &batch).await;
+            assert!(
+                matches!(&results[..], [Ok(()), Err(error), Ok(())] if error.kind() == ErrorKind::InvalidInput),
+                "{results:?}"
+            );
+        }
+        let mut stored = numbers(&receive(&topic.broker(), 4).await);
+        stored.sort_unstable();
+        assert_eq!(stored, [0, 1, 2, 3]);
+    });
 }
 
-#[tokio::test]
-async fn missing_topic_is_reported_and_works_once_it_exists() {
-    let mut topic = Topic::at(&SERVER.address());
-    let (publisher, messages) = (topic.publisher(), [topic.message(0, "k", 1)]);
-    let error = publish(&publisher, &messages).await.remove(0).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error:#}");
-    topic.config.set("topic.metadata.refresh.interval.ms", "500");
-    let broker = topic.broker();
-    failure(&broker, |error| error.to_string().contains("create the topic")).await;
+#[test]
+fn missing_topic_is_reported_and_works_once_it_exists() {
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.missing_topic();
+        let (publisher, messages) = (topic.publisher(), [topic.message(0, "k", 1)]);
+        let error = publish(&publisher, &messages).await.remove(0).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error:#}");
+        topic.config.set("topic.metadata.refresh.interval.ms", "500");
+        let broker = topic.broker();
+        failure(&broker, |error| error.to_string().contains("create the topic")).await;
+        for _ in 0..16 {
+            assert!(
+                broker
+                    .fetch(1)
+                    .await
+                    .unwrap_err()
+                    .to_string()
+                    .contains("create the topic")
+            );
+        }
 
-    SERVER.create_topic(&topic.name, 1, &[]);
-    publish(&publisher, &messages).await.remove(0).unwrap();
-    assert_eq!(numbers(&receive(&broker, 1).await), [0]);
+        SERVER.create_topic(&topic.name, 1, &[]);
+        publish(&publisher, &messages).await.remove(0).unwrap();
+        assert_eq!(numbers(&receive(&broker, 1).await), [0]);
+    });
+}
+
+#[test]
+fn publisher_creates_a_topic_if_the_user_allows_it() {
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.missing_topic();
+        topic.config.set("allow.auto.create.topics", "true");
+        let (publisher, messages) = (topic.publisher(), [topic.message(0, "k", 1)]);
+        eventually("a confirmation", async || {
+            publish(&publisher, &messages).await[0].is_ok()
+        })
+        .await;
+        assert_eq!(numbers(&receive(&topic.broker(), 1).await), [0]);
+    });
+}
+
+#[test]
+fn pattern_matches_the_beginning_of_a_name_unless_it_has_an_end() {
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.missing_topic();
+        let prefix = topic.name.clone();
+        for (number, suffix) in ["-eu", "_exactly", "_exact"].into_iter().enumerate() {
+            topic.name = format!("{prefix}{suffix}");
+            SERVER.create_topic(&topic.name, 1, &[]);
+            topic.fill(number..=number, 1).await;
+        }
+        let broker = Kafka::new(&topic.config, &[&format!("^{prefix}-"), &format!("^{prefix}_exact$")]).unwrap();
+        let mut received = numbers(&receive(&broker, 2).await);
+        received.extend(numbers(&fetch(&broker, 1).await));
+        received.sort_unstable();
+        assert_eq!(received, [0, 2]);
+    });
+}
+
+#[test]
+fn damaged_message_stops_the_consumer_after_the_messages_before_it() {
+    with_both_protocols(async |protocol| {
+        let topic = protocol.topic(1, &[]);
+        for payload in [b"cents=200", b"cents=100", b"cents=300"] {
+            topic.produce(None, &[], Some(payload)).await;
+        }
+        let path = SERVER.first_segment(&topic.name, 0);
+        let at = fs::read(&path)
+            .unwrap()
+            .windows(7)
+            .position(|bytes| bytes == b"cents=1");
+        let segment = fs::File::options().write(true).open(path).unwrap();
+        segment.write_all_at(b"cents=9", at.unwrap() as u64).unwrap();
+
+        let broker = topic.broker();
+        let good = receive(&broker, 1).await.remove(0);
+        assert_eq!(good.message.payload, b"cents=200");
+        ack(&broker, &good).await.unwrap();
+        let error = failure(&broker, |error| !error.is_retryable()).await;
+        assert_eq!(error.kind(), ErrorKind::Broker, "{error}");
+        assert_eq!(topic.offsets(0), (1, 3));
+    });
+}
+
+#[test]
+fn messages_that_were_deleted_unread_are_counted_and_leave_no_lag() {
+    with_both_protocols(async |protocol| {
+        for remaining in [0, 10] {
+            let topic = protocol.topic(1, &[]);
+            delete_500_unread(&topic, remaining).await;
+            let broker = topic.broker();
+            fetch(&broker, 0).await;
+            for delivery in receive(&broker, remaining).await {
+                ack(&broker, &delivery).await.unwrap();
+            }
+            eventually("the warning", async || has_logged(&[&topic.name, "lost=500"])).await;
+            let end = 501 + i64::try_from(remaining).unwrap();
+            eventually("no lag", async || topic.offsets(0) == (end, end)).await;
+        }
+    });
+}
+
+#[test]
+fn deleted_messages_stop_each_start_if_the_user_wants_that() {
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.topic(1, &[]);
+        delete_500_unread(&topic, 0).await;
+        topic.config.set("auto.offset.reset", "error");
+        let error = failure(&topic.broker(), |error| !error.is_retryable()).await;
+        assert_eq!(error.kind(), ErrorKind::Broker, "{error}");
+        assert_eq!(topic.offsets(0), (1, 501));
+    });
+}
+
+/// Consumes one message, and deletes the next 500.
+async fn delete_500_unread(topic: &Topic, remaining: usize) {
+    topic.fill(0..501 + remaining, 1).await;
+    let broker = topic.broker();
+    ack(&broker, &receive(&broker, 1).await[0]).await.unwrap();
+    broker.close().await.unwrap();
+
+    let mut starts = TopicPartitionList::new();
+    starts
+        .add_partition_offset(&topic.name, 0, Offset::Offset(501))
+        .unwrap();
+    let admin: AdminClient<_> = topic.config.create().unwrap();
+    admin.delete_records(&starts, &AdminOptions::new()).await.unwrap();
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use crate::kafka_request::{Metadata, create_topic, has_coordinator, metadata, serves};
+use crate::kafka_request::{KafkaPermission, Metadata, create_topic, has_coordinator, metadata, serves};
 use crate::programs::find;
 use crate::proxy::Proxy;
 use crate::shell::{Folder, Shell, free_port};
@@ -17,13 +17,12 @@ const START: &str = r#"
 exec "$0" kafka.Kafka server.properties
 "#;
 
-/// Few threads and small buffers, and short waits for new members and dead nodes.
+/// Kafka's defaults, except for speed: few threads and small buffers, and short waits for new or dead members and nodes.
 const SETTINGS: &str = "
 process.roles=broker,controller
 controller.listener.names=CONTROLLER
-listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,PROXIED:PLAINTEXT
+listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,PROXIED:PLAINTEXT,SECOND:PLAINTEXT
 log.dirs=data
-auto.create.topics.enable=false
 num.network.threads=1
 num.io.threads=2
 background.threads=2
@@ -36,6 +35,8 @@ group.initial.rebalance.delay.ms=0
 group.min.session.timeout.ms=500
 group.consumer.min.heartbeat.interval.ms=200
 group.consumer.heartbeat.interval.ms=200
+group.consumer.min.session.timeout.ms=500
+group.consumer.session.timeout.ms=6000
 broker.heartbeat.interval.ms=500
 ";
 
@@ -45,7 +46,8 @@ pub fn shared_kafka() -> &'static Kafka {
     SHARED.get_or_init(Kafka::start)
 }
 
-/// A private Kafka cluster on loopback ports. Its nodes are numbered from 0. It creates no topics by itself.
+/// A private Kafka cluster on loopback ports. Its nodes are numbered from 0. As by default, it creates the
+/// topics that producers ask for.
 ///
 /// The folder that `scripts/program kafka` prints must be on the `PATH`. Methods that wait panic after a minute.
 #[derive(Debug)]
@@ -57,6 +59,7 @@ pub struct Kafka {
 struct Node {
     shell: Shell,
     address: String,
+    second_address: String,
     proxy: Proxy,
     is_running: bool,
 }
@@ -108,6 +111,30 @@ impl Kafka {
     /// Returns the proxy of the listener `PROXIED`, which a test can also [set up](Self::start_with) for TLS or SASL.
     pub fn proxy(&self) -> &Proxy {
         &self.any_node().proxy
+    }
+
+    /// Returns the address of the listener `SECOND`, which is like `PROXIED` but has no proxy.
+    pub fn second_address(&self) -> &str {
+        &self.any_node().second_address
+    }
+
+    /// Returns the file with the first messages of a partition.
+    pub fn first_segment(&self, topic: &str, partition: i32) -> PathBuf {
+        let folder = self.nodes[self.leader(topic, partition)].shell.folder();
+        folder.join(format!("data/{topic}-{partition}/{:020}.log", 0))
+    }
+
+    /// Grants or revokes a permission, and waits until that applies. The server needs an `authorizer.class.name`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if Kafka does not answer.
+    pub fn permit(&self, permission: KafkaPermission<'_>, is_granted: bool) {
+        let Node { shell, address, .. } = self.any_node();
+        (permission.set(address, is_granted)).unwrap_or_else(|error| panic!("cannot set {permission:?}: {error}"));
+        shell.wait_until("a permission", || {
+            permission.is_granted(address).ok() == Some(is_granted)
+        });
     }
 
     /// Creates a topic with settings such as `("cleanup.policy", "compact")`, and waits until it is ready.
@@ -178,8 +205,10 @@ impl Node {
         let folder = Folder::new();
         let (address, proxied) = (free_address(), reserve_port());
         let proxy = Proxy::before("127.0.0.1", proxied);
-        let advertised = format!("PLAINTEXT://{address},PROXIED://127.0.0.1:{}", proxy.port());
-        let listeners = format!("PLAINTEXT://{address},PROXIED://127.0.0.1:{proxied},CONTROLLER://{controller}");
+        let second_address = free_address();
+        let direct = format!("PLAINTEXT://{address},SECOND://{second_address}");
+        let advertised = format!("{direct},PROXIED://127.0.0.1:{}", proxy.port());
+        let listeners = format!("{direct},PROXIED://127.0.0.1:{proxied},CONTROLLER://{controller}");
         let file = folder.path().join("server.properties");
         let settings = format!("node.id={id}\nlisteners={listeners}\nadvertised.listeners={advertised}\n{settings}\n");
         fs::write(&file, settings).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
@@ -190,6 +219,7 @@ impl Node {
         Self {
             shell,
             address,
+            second_address,
             proxy,
             is_running: true,
         }

@@ -155,3 +155,58 @@ pub(crate) fn create_topic(address: &str, name: &str, partitions: i32, settings:
         _ => Err(io::Error::other(String::from_utf8_lossy(&response.string()?))),
     }
 }
+
+/// An entry of Kafka's access control list, which allows a user one operation.
+#[derive(Debug, Clone, Copy)]
+pub struct KafkaPermission<'a> {
+    /// The name of the user.
+    pub user: &'a str,
+    /// What the user may do.
+    pub operation: KafkaOperation,
+    /// The name of the topic or group.
+    pub name: &'a str,
+}
+
+/// What a [`KafkaPermission`] allows. Reading and writing include describing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "these are Kafka's own names")]
+pub enum KafkaOperation {
+    DescribeTopic,
+    ReadTopic,
+    WriteTopic,
+    DescribeGroup,
+    ReadGroup,
+}
+
+impl KafkaPermission<'_> {
+    pub(crate) fn set(self, address: &str, is_granted: bool) -> io::Result<()> {
+        let (create, delete) = (30, 31);
+        let request = KafkaRequest::new(if is_granted { create } else { delete }, 1);
+        let mut response = self.append_to(request.length(1)).send(address)?;
+        let (_throttle, _results) = (response.int32()?, response.int32()?);
+        match response.int16()? {
+            0 => Ok(()),
+            _ => Err(io::Error::other(String::from_utf8_lossy(&response.string()?))),
+        }
+    }
+
+    pub(crate) fn is_granted(self, address: &str) -> io::Result<bool> {
+        let mut response = self.append_to(KafkaRequest::new(29, 1)).send(address)?;
+        let (_throttle, _error, _message) = (response.int32()?, response.int16()?, response.string()?);
+        Ok(response.int32()? > 0)
+    }
+
+    fn append_to(self, request: KafkaRequest) -> KafkaRequest {
+        let (topic, group, read, write, describe, literal, allow) = (2, 3, 3, 4, 8, 3, 3);
+        let (resource, operation) = match self.operation {
+            KafkaOperation::DescribeTopic => (topic, describe),
+            KafkaOperation::ReadTopic => (topic, read),
+            KafkaOperation::WriteTopic => (topic, write),
+            KafkaOperation::DescribeGroup => (group, describe),
+            KafkaOperation::ReadGroup => (group, read),
+        };
+        let request = request.raw([resource]).string(self.name).raw([literal]);
+        let request = request.string(format!("User:{}", self.user)).string("*");
+        request.raw([operation, allow])
+    }
+}

@@ -1,0 +1,81 @@
+//! [`Clients`]: creates the client of a consumer, and replaces it after a fatal error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::consumer::BaseConsumer;
+
+use crate::context::Member;
+use crate::error::{self, Failure};
+use crate::inspector::Inspector;
+use crate::oauth::Tokens;
+use crate::poller::{End, Poller};
+use crate::settings::ConsumerSettings;
+use crate::shared::{Phase, Shared};
+use crate::subscription::Subscription;
+
+/// The time between the end of a client and the start of the next one.
+const PAUSE: Duration = Duration::from_secs(1);
+
+pub(crate) struct Clients {
+    pub(crate) settings: ConsumerSettings,
+    pub(crate) subscription: Subscription,
+    pub(crate) tokens: Tokens,
+    pub(crate) shared: Arc<Shared>,
+}
+
+impl Clients {
+    pub(crate) fn member(&self) -> Result<BaseConsumer<Member>> {
+        let member = Member::new(Arc::clone(&self.shared), self.tokens.clone());
+        let client = self.settings.config.create_with_context(member);
+        client.map_err(error::of_settings)
+    }
+
+    pub(crate) fn inspector(&self) -> Result<Inspector> {
+        let mut config = self.settings.config.clone();
+        // Its logs would repeat those of the member.
+        config.set_log_level(RDKafkaLogLevel::Emerg).remove("debug");
+        let client = config.create_with_context(Member::new(Arc::default(), self.tokens.clone()));
+        Ok(Inspector {
+            client: client.map_err(error::of_settings)?,
+            shared: Arc::clone(&self.shared),
+            topics: self.subscription.names(),
+            offset_reset: self.settings.offset_reset,
+        })
+    }
+
+    /// Runs one client after another, until the broker is closed or dropped, or cannot continue.
+    pub(crate) fn run(self, first: BaseConsumer<Member>) -> Result<()> {
+        self.shared.block_while_unused();
+        let topics = self.subscription.for_client(self.settings.protocol);
+        let mut next = Some(first);
+        while let Some(client) = next {
+            next = match Poller::new(client, self.settings.commit_interval).run(&topics) {
+                End::ClientIsDead => self.replacement(),
+                End::Stopped(result) => {
+                    self.shared.advance_to(Phase::Closed);
+                    return result;
+                }
+            };
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the broker stops meanwhile.
+    fn replacement(&self) -> Option<BaseConsumer<Member>> {
+        while self.shared.keeps_running_for(PAUSE) {
+            match self.member() {
+                Ok(client) => return Some(client),
+                // The settings have worked before. Perhaps a certificate is being replaced.
+                Err(error) => {
+                    let text = format!("cannot create a new Kafka client: {error}");
+                    let error = Error::new(ErrorKind::Unavailable, text);
+                    self.shared.fail(Failure::Cause(error));
+                }
+            }
+        }
+        None
+    }
+}

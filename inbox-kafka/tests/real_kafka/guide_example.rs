@@ -1,0 +1,33 @@
+use inbox::kafka::Kafka;
+use inbox::kafka::rdkafka::ClientConfig;
+use inbox::postgres::PostgresInbox;
+use inbox::{BoxError, Consumer, Inbox};
+use sqlx::postgres::PgPoolOptions;
+
+async fn consume(database_url: &str, kafka_servers: &str) -> Result<(), BoxError> {
+    // Each running handler needs a connection. The default is 10.
+    let pool = PgPoolOptions::new().max_connections(20).connect(database_url).await?;
+    sqlx::query("CREATE TABLE IF NOT EXISTS invoices (customer text, body bytea)").execute(&pool).await?;
+    let inbox = Inbox::new(PostgresInbox::new(pool), "billing")?;
+    inbox.setup().await?;
+
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", kafka_servers).set("group.id", "billing");
+
+    Consumer::new(Kafka::new(&config, &["orders"])?, inbox)
+        .in_order_of_keys()
+        .concurrency(16)
+        .until(async { tokio::signal::ctrl_c().await.unwrap_or_default() })
+        .run(async |tx, message| {
+            // A key is bytes. This one is the name of a customer.
+            let customer = message.key().map(std::str::from_utf8).transpose()?;
+            sqlx::query("INSERT INTO invoices (customer, body) VALUES ($1, $2)")
+                .bind(customer)
+                .bind(&message.payload)
+                .execute(&mut **tx)
+                .await?;
+            Ok::<_, BoxError>(())
+        })
+        .await?;
+    Ok(())
+}

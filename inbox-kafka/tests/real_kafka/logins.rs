@@ -1,0 +1,104 @@
+//! Passwords, certificates and OAuth tokens.
+
+use std::future::{Ready, ready};
+use std::time::{Duration, SystemTime};
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use inbox_consumer::Broker;
+use inbox_core::{BoxError, ErrorKind};
+use inbox_kafka::{Kafka, KafkaPublisher, Token};
+use tokio::time::sleep;
+
+use crate::protocols::{Protocol, with_both_protocols};
+use crate::server::{log_in, use_sasl, use_tls};
+use crate::support::{eventually, failure, fetch, numbers, publish};
+
+#[test]
+fn wrong_password_or_unknown_certificate_stops_the_consumer() {
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.topic(1, &[]);
+        let config = log_in(&mut topic.config, "billing");
+        for config in [
+            config.clone().set("sasl.password", "wrong"),
+            use_tls(&mut config.clone()).remove("ssl.ca.pem"),
+        ] {
+            let broker = Kafka::new(config, &[&topic.name]).unwrap();
+            // After an empty answer, a consumer would take the error for an outage.
+            eventually("the refusal", async || {
+                broker.fetch(1).await.unwrap_err().kind() == ErrorKind::Denied
+            })
+            .await;
+        }
+    });
+}
+
+#[tokio::test]
+async fn publisher_says_that_its_password_is_wrong() {
+    let mut topic = Protocol::Classic.topic(1, &[]);
+    log_in(&mut topic.config, "billing")
+        .set("sasl.password", "wrong")
+        .set("message.timeout.ms", "1000");
+    let (publisher, messages) = (topic.publisher(), [topic.message(0, "k", 1)]);
+    eventually("the cause", async || {
+        let error = publish(&publisher, &messages).await.remove(0).unwrap_err();
+        error.kind() == ErrorKind::Denied && error.to_string().contains("credentials")
+    })
+    .await;
+}
+
+const LIFETIME: Duration = Duration::from_secs(8);
+
+/// Returns a token without a signature, which the server accepts until it expires.
+async fn token() -> Result<Token, BoxError> {
+    // Needs the runtime, as a request to an identity provider does.
+    sleep(Duration::from_millis(1)).await;
+    let expires_at = SystemTime::now() + LIFETIME;
+    let seconds = expires_at.duration_since(SystemTime::UNIX_EPOCH)?.as_secs_f64();
+    let parts = [
+        r#"{"alg":"none"}"#.into(),
+        format!(r#"{{"sub":"billing","exp":{seconds:.3}}}"#),
+    ];
+    let [header, claims] = parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part));
+    Ok(Token::new(format!("{header}.{claims}."), expires_at))
+}
+
+#[test]
+fn consumer_and_publisher_log_in_with_tokens_and_renew_them() {
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.topic(1, &[]);
+        use_sasl(&mut topic.config);
+        let publisher = KafkaPublisher::with_oauth(&topic.config, token).unwrap();
+        let broker = Kafka::with_oauth(&topic.config, &[&topic.name], token).unwrap();
+        for (number, pause) in [(0, Duration::ZERO), (1, LIFETIME)] {
+            sleep(pause).await;
+            let messages = [topic.message(number, "k", 1)];
+            eventually("a confirmation", async || {
+                publish(&publisher, &messages).await[0].is_ok()
+            })
+            .await;
+            eventually("the message", async || numbers(&fetch(&broker, 1).await) == [number]).await;
+        }
+    });
+}
+
+#[test]
+fn missing_or_failing_token_function_stops_the_consumer_with_the_cause() {
+    fn refusal() -> Ready<Result<Token, BoxError>> {
+        ready(Err("the client secret has expired".into()))
+    }
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.topic(1, &[]);
+        let config = use_sasl(&mut topic.config).set("sasl.mechanism", "OAUTHBEARER");
+        for (broker, cause) in [
+            (
+                Kafka::with_oauth(config, &[&topic.name], refusal),
+                "the client secret has expired",
+            ),
+            (Kafka::new(config, &[&topic.name]), "use `with_oauth`"),
+        ] {
+            let error = failure(&broker.unwrap(), |error| !error.is_retryable()).await;
+            assert!(error.to_string().contains(cause), "{error:#}");
+        }
+    });
+}
