@@ -82,7 +82,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "IP:PORT", requires = "broker")]
     pub(crate) metrics: Option<SocketAddr>,
 
-    /// With a broker: retries the group's dead letters
+    /// With a broker: retries the group's dead letters, except those that may have effects
     #[arg(long, alias = "put-back", requires = "broker")]
     pub(crate) retry: bool,
 

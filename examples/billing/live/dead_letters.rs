@@ -24,12 +24,13 @@ pub(super) async fn print<S: Pending>(inboxes: impl Iterator<Item = &Inbox<S>>) 
     Ok(count)
 }
 
-/// Retries all dead letters, and returns their number.
+/// Retries the dead letters that cannot have an invoice yet, and returns their number.
 pub(super) async fn retry<S: Pending>(inboxes: impl Iterator<Item = &Inbox<S>>) -> Result<usize> {
     let mut count = 0;
     for inbox in inboxes {
-        for id in inbox.select_pending(PendingState::Dead, |_| true).await? {
-            count += usize::from(inbox.retry(id).await?);
+        let is_safe = |pending: &PendingMessage| !pending.may_have_effects();
+        for id in inbox.select_pending(PendingState::Dead, is_safe).await? {
+            count += usize::from(inbox.retry_checked(id).await?);
         }
     }
     Ok(count)

@@ -49,7 +49,7 @@ pub(crate) async fn each_store_gets_the_right_totals_and_emits_each_invoice_once
             // A panic shows the name of its thread.
             let row = thread::Builder::new().name(database.kind().into());
             row.spawn_scoped(scope, || {
-                bill_and_emit(&runtime.block_on(new().with_sample()), database)
+                bill_and_emit(&runtime.block_on(new().with_sample()), database);
             })
             .unwrap();
         }
