@@ -1,5 +1,18 @@
 //! What all drivers have in common, and claims in transactions that the application begins through its driver.
 
+use inbox_core::Transactions;
+use inbox_postgres::PostgresInbox;
+use inbox_test_servers::postgres_url;
+
+use crate::support::driver::{Driver, for_each_driver};
+
+async fn store_knows_the_size_of_its_pool<D: Driver>() {
+    let pool = D::connect(&postgres_url(), &[], 7).await.unwrap();
+    assert_eq!(PostgresInbox::new(pool).pool_size(), Some(7));
+}
+
+for_each_driver!(store_knows_the_size_of_its_pool);
+
 /// Tests that apply to every driver but sqlx, which has more detailed ones. Each needs the function `Driver`.
 #[cfg(any(feature = "tokio-postgres", feature = "sea-orm", feature = "diesel-async"))]
 mod others {

@@ -84,7 +84,7 @@ impl<'a> Case<'a> {
         database.inbox().await;
         let pool = PoolOptions::new().max_connections(2);
         let pool = pool.connect_lazy_with(database.options().username(&database.schema));
-        let case = Self {
+        let this = Self {
             privilege,
             cause,
             severity,
@@ -94,11 +94,11 @@ impl<'a> Case<'a> {
             broker: broker(0),
         };
         // The table of nats-outbox has such a column.
-        case.run("ALTER TABLE inbox_events ADD id bigserial; CREATE ROLE $name; GRANT INSERT ON effects TO $name")
+        this.run("ALTER TABLE inbox_events ADD id bigserial; CREATE ROLE $name; GRANT INSERT ON effects TO $name")
             .await;
-        case.run(&PRIVILEGES.map(|(privilege, ..)| grant(privilege)).join(";"))
+        this.run(&PRIVILEGES.map(|(privilege, ..)| grant(privilege)).join(";"))
             .await;
-        case
+        this
     }
 
     async fn run(&self, sql: &str) {

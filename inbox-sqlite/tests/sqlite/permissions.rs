@@ -45,8 +45,8 @@ fn has_run_as_nobody(test: &str) -> bool {
         .args(["--exact", test])
         .output()
         .unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains("1 passed"), "{text}");
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && report.contains("1 passed"), "{report}");
     true
 }
 
@@ -74,7 +74,7 @@ async fn consume(broker: &MemoryBroker, inbox: &Inbox<SqliteInbox>) -> Result<()
 }
 
 async fn eventually(obstacle: Obstacle, what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(1);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < deadline, "{obstacle:?}: not within a minute: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
