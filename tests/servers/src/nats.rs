@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::Path;
+use std::process::Command;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub fn nats_url() -> String {
 pub struct Nats {
     shell: Shell,
     port: u16,
+    /// The part of the configuration that a reload keeps.
+    fixed_settings: String,
 }
 
 impl Nats {
@@ -44,7 +47,16 @@ impl Nats {
     ///
     /// Panics if nats-server is not installed or does not start within five minutes.
     pub fn start_with(settings: &str) -> Self {
-        let server = Self::launch(settings);
+        Self::start_in_domain("", settings)
+    }
+
+    /// Like [`start_with`](Self::start_with), with a JetStream domain. An empty name means none.
+    ///
+    /// # Panics
+    ///
+    /// Panics if nats-server is not installed or does not start within five minutes.
+    pub fn start_in_domain(domain: &str, settings: &str) -> Self {
+        let server = Self::launch(domain, settings);
         server.wait_until_ready();
         server
     }
@@ -61,30 +73,56 @@ impl Nats {
         let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
         let servers = ports.map(|port| {
             let cluster = format!("name: test, listen: \"127.0.0.1:{port}\", routes: {routes:?}");
-            Self::launch(&format!("server_name: node{port}\ncluster {{ {cluster} }}"))
+            Self::launch("", &format!("server_name: node{port}\ncluster {{ {cluster} }}"))
         });
         servers.iter().for_each(Self::wait_until_ready);
         servers
     }
 
-    fn launch(settings: &str) -> Self {
+    fn launch(domain: &str, settings: &str) -> Self {
         let folder = Folder::new();
         let port = free_port();
         let file = folder.path().join("nats.conf");
         let store = folder.path().join("store");
-        let settings = format!(
-            "listen: \"127.0.0.1:{port}\"\njetstream {{ store_dir: {:?} }}\n{settings}\n",
+        let fixed_settings = format!(
+            "listen: \"127.0.0.1:{port}\"\npid_file: {:?}\njetstream {{ store_dir: {:?}, domain: {domain:?} }}",
+            folder.path().join("pid").display(),
             store.display()
         );
-        fs::write(&file, settings).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let program = find("nats-server", "nats-server");
         let server = [program.as_os_str(), "-c".as_ref(), file.as_os_str()];
         let mut server = Self {
             shell: folder.into_shell(&server, "KILL"),
             port,
+            fixed_settings,
         };
+        server.configure(settings);
         server.shell.send("start");
         server
+    }
+
+    fn configure(&self, settings: &str) {
+        let file = self.folder().join("nats.conf");
+        fs::write(&file, format!("{}\n{settings}\n", self.fixed_settings))
+            .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+    }
+
+    /// Replaces the additional settings of the running server, and waits until it has applied them.
+    ///
+    /// # Panics
+    ///
+    /// Panics if it does not apply them within five minutes.
+    pub fn reload(&self, settings: &str) {
+        let reloads = || self.log().matches("Reloaded server configuration").count();
+        let before = reloads();
+        self.configure(settings);
+        let pid = fs::read_to_string(self.folder().join("pid")).unwrap_or_else(|error| panic!("no pid file: {error}"));
+        let signal = Command::new(find("nats-server", "nats-server"))
+            .args(["--signal", &format!("reload={}", pid.trim())])
+            .status();
+        assert!(signal.is_ok_and(|status| status.success()), "cannot signal nats-server");
+        self.shell
+            .wait_until("the reload of nats-server", || reloads() > before);
     }
 
     /// Starts a [killed](Self::kill) server again, with the same data and port.

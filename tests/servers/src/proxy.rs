@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,11 +19,28 @@ pub struct Proxy {
     faults: Arc<Mutex<Faults>>,
 }
 
+/// What happens to a connection. See [`Proxy::disturb`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// The client loses its connection when it sends a request. The server gets the request in [`Proxy::deliver`].
+    Delay,
+    /// The client loses its connection when the server answers.
+    LoseAnswer,
+    /// The proxy drops all requests, without closing the connection.
+    Silence,
+}
+
 #[derive(Debug, Default)]
 struct Faults {
     /// Both ends of all connections.
     sockets: Vec<Weak<TcpStream>>,
     is_silent: bool,
+    /// Where new connections lead.
+    server_port: u16,
+    /// The fault of the connections that have none yet.
+    of_open: Arc<OnceLock<Fault>>,
+    /// Requests that [`Fault::Delay`] holds back, with their connections to the server.
+    delayed: Vec<(Vec<u8>, Arc<TcpStream>)>,
     /// The answer to the next request that contains these bytes is dropped.
     drop_answer_to: Option<&'static [u8]>,
     replacements: Vec<(Vec<u8>, Vec<u8>)>,
@@ -43,10 +60,12 @@ impl Proxy {
             cut_at_commit: Arc::default(),
             faults: Arc::default(),
         };
-        let (handle, server) = (proxy.clone(), (host.to_owned(), port));
+        proxy.redirect(port);
+        let (handle, host) = (proxy.clone(), host.to_owned());
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                if let Ok(server) = TcpStream::connect((server.0.as_str(), server.1)) {
+                let port = handle.faults().server_port;
+                if let Ok(server) = TcpStream::connect((host.as_str(), port)) {
                     handle.connect(&Arc::new(client), &Arc::new(server));
                 }
             }
@@ -59,7 +78,19 @@ impl Proxy {
         self.faults().sockets.extend([client, server].map(Arc::downgrade));
         let (is_asked, is_cut) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (proxy, asked, cut) = (self.clone(), Arc::clone(&is_asked), Arc::clone(&is_cut));
+        let fault = Arc::clone(&self.faults().of_open);
+        let (own_fault, own_server) = (Arc::clone(&fault), Arc::clone(server));
         forward(client, server, move |request| {
+            match own_fault.get() {
+                Some(Fault::Delay) => {
+                    let delayed = (request.to_vec(), Arc::clone(&own_server));
+                    proxy.faults().delayed.push(delayed);
+                    return Action::CutSender;
+                }
+                Some(Fault::Silence) => return Action::Drop,
+                Some(Fault::LoseAnswer) => cut.store(true, Ordering::SeqCst),
+                None => {}
+            }
             asked.store(true, Ordering::SeqCst);
             proxy.wait_while_silent();
             let contains = |text: &[u8]| request.windows(text.len()).any(|part| part == text);
@@ -67,7 +98,7 @@ impl Proxy {
             if is_chosen || (proxy.cut_at_commit.load(Ordering::SeqCst) && COMMIT.into_iter().all(contains)) {
                 cut.store(true, Ordering::SeqCst);
             }
-            true
+            Action::Forward
         });
         let proxy = self.clone();
         forward(server, client, move |reply| {
@@ -77,7 +108,11 @@ impl Proxy {
             proxy.wait_while_silent();
             let asked = is_asked.swap(false, Ordering::SeqCst);
             proxy.round_trips.fetch_add(usize::from(asked), Ordering::SeqCst);
-            !is_cut.load(Ordering::SeqCst)
+            if is_cut.load(Ordering::SeqCst) || fault.get() == Some(&Fault::Delay) {
+                Action::Cut
+            } else {
+                Action::Forward
+            }
         });
     }
 
@@ -96,6 +131,35 @@ impl Proxy {
         for socket in self.faults().sockets.iter().filter_map(Weak::upgrade) {
             let _ = socket.shutdown(Shutdown::Both);
         }
+    }
+
+    /// Gives a fault to the open connections that have none yet. New connections work.
+    pub fn disturb(&self, fault: Fault) {
+        let _ = std::mem::take(&mut self.faults().of_open).set(fault);
+    }
+
+    /// Sends the requests that [`Fault::Delay`] has held back, and blocks until the server has answered them.
+    ///
+    /// # Panics
+    ///
+    /// Panics if there is none, or if the server has closed its connection.
+    pub fn deliver(&self) {
+        let delayed = std::mem::take(&mut self.faults().delayed);
+        assert!(!delayed.is_empty(), "no request was delayed");
+        for (request, server) in delayed {
+            (&*server)
+                .write_all(&request)
+                .unwrap_or_else(|error| panic!("cannot deliver a request: {error}"));
+            // The thread that reads the answer ends then.
+            while Arc::strong_count(&server) > 1 {
+                thread::sleep(Duration::from_millis(1));
+            }
+        }
+    }
+
+    /// Connects new clients to another port of the same host.
+    pub fn redirect(&self, port: u16) {
+        self.faults().server_port = port;
     }
 
     /// Sets whether to hold back all data, in both directions.
@@ -148,16 +212,31 @@ fn replace(data: &mut [u8], from: &[u8], to: &[u8]) {
     }
 }
 
-/// Forwards data in a thread. Cuts the connection if `look` returns `false`.
-fn forward(from: &Arc<TcpStream>, to: &Arc<TcpStream>, mut look: impl FnMut(&mut [u8]) -> bool + Send + 'static) {
+/// What to do with data.
+enum Action {
+    Forward,
+    Drop,
+    Cut,
+    /// The connection to the receiver stays open.
+    CutSender,
+}
+
+/// Forwards data in a thread, as `look` decides.
+fn forward(from: &Arc<TcpStream>, to: &Arc<TcpStream>, mut look: impl FnMut(&mut [u8]) -> Action + Send + 'static) {
     let (from, to) = (Arc::clone(from), Arc::clone(to));
     let _ = to.set_nodelay(true);
     thread::spawn(move || {
         let (mut from, mut to) = (&*from, &*to);
         let mut data = vec![0; 1 << 16];
         while let Ok(read @ 1..) = from.read(&mut data) {
-            if !look(&mut data[..read]) || to.write_all(&data[..read]).is_err() {
-                break;
+            match look(&mut data[..read]) {
+                Action::Forward if to.write_all(&data[..read]).is_ok() => {}
+                Action::Drop => {}
+                Action::Forward | Action::Cut => break,
+                Action::CutSender => {
+                    let _ = from.shutdown(Shutdown::Both);
+                    return;
+                }
             }
         }
         let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));

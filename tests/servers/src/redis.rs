@@ -73,9 +73,9 @@ impl Redis {
         server.extend(["--port", &port.to_string(), "--bind", "127.0.0.1"].map(OsString::from));
         // The default is the port plus 10,000, which another program may use. Only clusters listen on it.
         server.extend(["--cluster-port", &bus_port.to_string()].map(OsString::from));
+        // For speed.
         server.extend(["--repl-diskless-sync-delay", "0"].map(OsString::from));
-        server.extend(["--save", "", "--enable-debug-command", "yes", "--dir"].map(OsString::from));
-        server.push(folder.path().into());
+        server.extend(["--dir".into(), folder.path().into()]);
         server.extend(settings.iter().map(OsString::from));
         let server: Vec<&OsStr> = server.iter().map(AsRef::as_ref).collect();
         let mut redis = Self {

@@ -25,6 +25,7 @@ impl RedisCluster {
     }
 
     fn start_program(program: &str) -> Self {
+        // For fast failovers. With so short a timeout, replicas would soon count as too old for a promotion.
         const SETTINGS: &str = "cluster-enabled yes\n\
             cluster-node-timeout 3000\n\
             cluster-replica-validity-factor 0\n\
