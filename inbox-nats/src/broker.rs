@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_nats::jetstream::AckKind;
-use async_nats::jetstream::consumer::{AckPolicy, PullConsumer};
+use async_nats::jetstream::consumer::PullConsumer;
 use async_trait::async_trait;
 use futures_util::future::try_join_all;
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::order::{Recovery, Sequencer};
 use crate::pull::{Puller, WAIT};
 use crate::receipt::Receipt;
+use crate::settings;
 
 /// Connects a JetStream pull consumer to a [`Consumer`](inbox_consumer::Consumer).
 #[derive(Debug)]
@@ -22,40 +23,29 @@ pub struct JetStream {
     puller: Puller,
     /// Set if the consumer has ordering keys.
     sequencer: OnceLock<Mutex<Sequencer>>,
+    /// Set from an acknowledgement that failed until the server answers again.
+    unconfirmed: Mutex<Option<Receipt>>,
 }
 
 impl JetStream {
     /// Creates a broker from a pull consumer. It reads message ids from the header `Nats-Msg-Id`, which JetStream uses
     /// for its own deduplication.
     ///
+    /// It logs a warning for each setting of the consumer or its stream that drops messages. If JetStream does not
+    /// answer, it makes the client reconnect.
+    ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if messages would be lost because of the consumer's settings: an
     /// acknowledgement policy other than `explicit`, or delivery of headers only.
     pub fn new(consumer: PullConsumer) -> Result<Self> {
-        let info = consumer.cached_info();
-        let invalid = |problem: &str| {
-            let message = format!("the consumer {} of stream {} {problem}", info.name, info.stream_name);
-            Err(Error::new(ErrorKind::InvalidInput, message))
-        };
-        if info.config.ack_policy != AckPolicy::Explicit {
-            return invalid(
-                "does not require an acknowledgement for each message; create one with `AckPolicy::Explicit`",
-            );
-        }
-        if info.config.headers_only {
-            return invalid("delivers headers without payloads; create one without `headers_only`");
-        }
-        if info.config.max_deliver > 0 {
-            tracing::warn!(
-                consumer = info.name,
-                max_deliver = info.config.max_deliver,
-                "the server drops messages after `max_deliver` deliveries, even after crashes; set it to -1"
-            );
+        if let Some(problem) = settings::unsuitable(consumer.cached_info()) {
+            return Err(Error::new(ErrorKind::InvalidInput, problem));
         }
         Ok(Self {
             puller: Puller::new(consumer),
             sequencer: OnceLock::new(),
+            unconfirmed: Mutex::new(None),
         })
     }
 
@@ -72,6 +62,19 @@ impl JetStream {
     pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
         self.puller.ids = source.into();
         self
+    }
+
+    /// Fails while acknowledgements do not work. Pulls would still succeed, and so hide the outage.
+    async fn require_acks(&self) -> Result<()> {
+        let Some(receipt) = self.unconfirmed.lock().clone() else {
+            return Ok(());
+        };
+        if let Err(error) = Box::pin(receipt.probe()).await {
+            Box::pin(self.puller.info()).await?;
+            return Err(error);
+        }
+        *self.unconfirmed.lock() = None;
+        Ok(())
     }
 
     /// Returns messages that no lost delivery precedes. Returns none if it is still waiting for lost ones.
@@ -115,6 +118,7 @@ impl Broker for JetStream {
     }
 
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        self.require_acks().await?;
         match self.sequencer.get() {
             Some(sequencer) => self.fetch_in_order(sequencer, limit).await,
             None => self.puller.pull(limit).await,
@@ -131,7 +135,11 @@ impl Broker for JetStream {
         if let Some(sequencer) = self.sequencer.get() {
             sequencer.lock().acknowledged(&receipts);
         }
-        vec![Receipt::send_all(&receipts, AckKind::Ack).await; receipts.len()]
+        let result = Receipt::send_all(&receipts, AckKind::Ack).await;
+        if result.is_err() {
+            *self.unconfirmed.lock() = receipts.last().copied().cloned();
+        }
+        vec![result; receipts.len()]
     }
 
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
@@ -147,6 +155,10 @@ impl Broker for JetStream {
 
     fn ack_deadline(&self) -> Option<Duration> {
         Some(*self.puller.ack_waits().start())
+    }
+
+    fn source(&self) -> Option<String> {
+        Some(self.puller.source())
     }
 
     fn keep_order(&self) -> DeliveryOrder {

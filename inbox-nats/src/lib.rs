@@ -49,18 +49,23 @@
 //!
 //! The NATS user needs permission to publish to `$JS.API.CONSUMER.MSG.NEXT.STREAM.CONSUMER`,
 //! `$JS.API.CONSUMER.INFO.STREAM.CONSUMER`, `$JS.ACK.STREAM.CONSUMER.>` and `$JS.ACK.*.*.STREAM.CONSUMER.>` (the form
-//! that newer servers can use), and to subscribe to `_INBOX.>`.
+//! that newer servers can use), and to subscribe to `_INBOX.>`. With `$JS.API.STREAM.INFO.STREAM`, the consumer also
+//! warns of settings with which the stream drops messages.
 //!
 //! For TLS and credentials, enable features of async-nats in your own `Cargo.toml`.
 
 mod broker;
+mod client;
 mod deprecated;
+mod duplicate;
 mod message;
 mod order;
 mod publisher;
 mod pull;
 mod receipt;
 mod replies;
+mod settings;
+mod streams;
 
 /// The NATS client.
 #[doc(no_inline)]

@@ -2,30 +2,33 @@
 
 use std::collections::HashMap;
 use std::error::Error as _;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::header::NATS_MESSAGE_ID;
-use async_nats::jetstream::context::{GetStreamByNameErrorKind, PublishError, PublishErrorKind};
-use async_nats::jetstream::message::StreamMessage;
-use async_nats::jetstream::publish::PublishAck;
-use async_nats::jetstream::stream::RawMessageErrorKind;
+use async_nats::jetstream::context::{
+    GetStreamByNameError, GetStreamByNameErrorKind, PublishError, PublishErrorKind, RequestError, RequestErrorKind,
+};
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use async_trait::async_trait;
+use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use inbox_consumer::Publisher;
-use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
+use inbox_core::{Error, ErrorKind, Message, Result};
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
+
+use crate::client::{API_TIMEOUT, Reconnector, SECOND_LOOK};
+use crate::duplicate::{self, SUBJECT_HEADER};
+use crate::streams::Streams;
 
 /// The server closes the connection if a line of the protocol exceeds 4,096 bytes.
 const MAX_SUBJECT: usize = 3_900;
 
-/// How long to wait before asking again whether a subject has a stream.
-const SECOND_LOOK: Duration = Duration::from_secs(1);
-
-/// The time limit for finding out whether a subject has a stream.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the first message of a stream waits for the check of its settings, so that a short job also warns.
+const FIRST_LOOK: Duration = Duration::from_millis(500);
 
 /// The server's errors that concern one message, and that waiting does not cure.
 const REJECTIONS: [ErrorCode; 10] = [
@@ -44,15 +47,30 @@ const REJECTIONS: [ErrorCode; 10] = [
 /// Publishes the messages of an outbox to JetStream, with their ids in the header `Nats-Msg-Id`.
 ///
 /// A message becomes a dead letter if no stream has its subject, if it is too large, or if a header is not one line of
-/// text. A stream that is full or has no leader counts as an outage.
+/// text. A stream that refuses messages or has no leader counts as an outage. So does a subject whose stream may be on
+/// the other side of a leaf node.
 ///
-/// Ids must be unique in the whole stream, because it drops a message that has the id of a recent one.
+/// **By default, a full stream drops its oldest messages and confirms new ones.** The publisher logs a warning for each
+/// such setting.
 ///
-/// The NATS user needs permission to publish to the subjects, `$JS.API.STREAM.NAMES` and `$JS.API.STREAM.MSG.GET.*`, and
-/// to subscribe to `_INBOX.>`.
+/// Ids must be unique in the whole stream, because it drops a message that has the id of a recent one. To recognize its
+/// own copies, the publisher repeats the subject in the header `Inbox-Subject`.
+///
+/// The NATS user needs permission to publish to the subjects, `$JS.API.STREAM.NAMES` and `$JS.API.STREAM.MSG.GET.*`,
+/// and to subscribe to `_INBOX.>`. The warnings need `$JS.API.STREAM.INFO.*`. If JetStream does not answer, the
+/// publisher makes the client reconnect.
 #[derive(Debug, Clone)]
 pub struct JetStreamPublisher {
     context: Context,
+    /// Created at its first use, because the constructor is `const`.
+    memory: OnceLock<Arc<Memory>>,
+}
+
+#[derive(Debug, Default)]
+struct Memory {
+    /// Those that have confirmed a message.
+    streams: Streams,
+    reconnector: Reconnector,
 }
 
 /// Why the server has not confirmed a message.
@@ -65,7 +83,14 @@ enum Failure {
 impl JetStreamPublisher {
     /// Creates a publisher. It waits for each confirmation as long as the context's timeout, which is 5 s by default.
     pub const fn new(context: Context) -> Self {
-        Self { context }
+        Self {
+            context,
+            memory: OnceLock::new(),
+        }
+    }
+
+    fn memory(&self) -> &Memory {
+        self.memory.get_or_init(Arc::default)
     }
 
     async fn send(&self, message: &Message, is_connected: bool) -> Result<(), Failure> {
@@ -74,79 +99,85 @@ impl JetStreamPublisher {
         // Before its first connection, the client only guesses the server's limit on the size.
         if !is_connected {
             return Err(Failure::Other(unavailable(
-                "the client is not connected to a NATS server".into(),
+                "the client is not connected to a NATS server; it stays so if it is drained or has reached its \
+                 `max_reconnects`"
+                    .into(),
             )));
         }
         let sent = self
             .context
             .publish_with_headers(message.subject.clone(), headers, message.payload.clone().into());
         let ack = sent.await?.await?;
+        if let Some(look) = self.memory().streams.note(&self.context, &ack.stream, &ack.domain) {
+            let _ = Box::pin(timeout(FIRST_LOOK, look)).await;
+        }
         if ack.duplicate {
-            Box::pin(self.check_duplicate(message, &ack))
+            Box::pin(duplicate::check(&self.context, message, &ack))
                 .await
                 .map_err(Failure::Other)?;
         }
         Ok(())
     }
 
-    /// The server compares only ids, so it also drops a different message that has the id of a recent one.
-    async fn check_duplicate(&self, message: &Message, ack: &PublishAck) -> Result<()> {
-        if ack.sequence == 0 {
-            return Err(unavailable(
-                "the cluster knows the id of the message, but has not stored it yet".into(),
+    async fn explain_silence(&self, subject: &str) -> Error {
+        let mut is_missing = self.lacks_stream(subject).await;
+        if is_missing {
+            sleep(SECOND_LOOK).await;
+            is_missing = self.lacks_stream(subject).await;
+        }
+        if !is_missing {
+            return unavailable(format!(
+                "the stream for {subject} does not answer; if this repeats, check that this user may publish to it and \
+                 to $JS.API.STREAM.NAMES, and subscribe to _INBOX.>"
             ));
         }
-        let first = timeout(LOOKUP_TIMEOUT, self.find(ack)).await;
-        match first.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Ok(Some(first)) if first.subject.as_str() != message.subject || first.payload != message.payload => {
-                Err(rejected(format!(
-                    "a different message on {} has the same id, so the stream {} drops this one; send it again with an \
-                     id of its own",
-                    first.subject, ack.stream
-                )))
-            }
-            Ok(_) => Ok(()),
-            Err(cause) => Err(unavailable(format!(
-                "cannot compare the message with the one that has its id; if this repeats, check that this user may \
-                 publish to $JS.API.STREAM.MSG.GET.{}",
-                ack.stream
-            ))
-            .with_source(cause)),
-        }
-    }
-
-    /// Returns the message that `ack` refers to. A work queue has often deleted it by now.
-    async fn find(&self, ack: &PublishAck) -> Result<Option<StreamMessage>, BoxError> {
-        let stream = self.context.get_stream_no_info(&ack.stream).await?;
-        match stream.get_raw_message(ack.sequence).await {
-            Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => Ok(None),
-            found => Ok(Some(found?)),
-        }
-    }
-
-    /// Asks twice, because a server that is starting answers before it has loaded its streams.
-    async fn has_no_stream(&self, subject: &str) -> bool {
-        let is_missing = async || {
-            let found = self.context.stream_by_subject(subject).await;
-            found.is_err_and(|error| error.kind() == GetStreamByNameErrorKind::NotFound)
-        };
-        if !is_missing().await {
-            return false;
-        }
-        sleep(SECOND_LOOK).await;
-        is_missing().await
-    }
-
-    async fn explain_silence(&self, subject: &str) -> Error {
-        if timeout(LOOKUP_TIMEOUT, self.has_no_stream(subject)).await == Ok(true) {
+        if timeout(API_TIMEOUT, self.sees_all_streams()).await == Ok(true) {
             rejected(format!(
                 "no stream has the subject {subject}; add it to a stream, and retry the message"
             ))
         } else {
             unavailable(format!(
-                "the stream for {subject} does not answer; if this repeats, check that this user may publish to it"
+                "no stream of this JetStream has the subject {subject}, and none behind a leaf node answers; check the \
+                 subject and the leaf node's connection"
             ))
         }
+    }
+
+    /// Returns whether the JetStream of the context answers that it has no stream for the subject.
+    async fn lacks_stream(&self, subject: &str) -> bool {
+        let found = timeout(API_TIMEOUT, self.context.stream_by_subject(subject)).await;
+        let is_silent = |error: &GetStreamByNameError| {
+            let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+            causes.any(|cause| cause.downcast_ref().map(RequestError::kind) == Some(RequestErrorKind::TimedOut))
+        };
+        match found {
+            Ok(Ok(_name)) => false,
+            Ok(Err(error)) if !is_silent(&error) => error.kind() == GetStreamByNameErrorKind::NotFound,
+            Ok(Err(_)) | Err(_) => {
+                self.memory().reconnector.after_silence(&self.context.client()).await;
+                false
+            }
+        }
+    }
+
+    /// Messages cross leaf nodes, but requests to JetStream's API stay in their domain.
+    async fn sees_all_streams(&self) -> bool {
+        let mut remote = self.memory().streams.possibly_remote();
+        let mut names = self.context.stream_names();
+        while !remote.is_empty() {
+            let Ok(Some(name)) = names.try_next().await else {
+                return false;
+            };
+            remote.remove(&name);
+        }
+        // With a context for another domain, the application has said where its streams are.
+        let server = self.context.client().server_info();
+        let Some(own) = server.domain.filter(|own| !own.is_empty()) else {
+            return true;
+        };
+        // The client's `query_account` cannot read the answer of nats-server 2.9.
+        let account: Result<Value, _> = self.context.request("INFO", &json!({})).await;
+        account.is_ok_and(|account| account["domain"].as_str().is_some_and(|asked| asked != own))
     }
 }
 
@@ -212,7 +243,7 @@ fn headers(message: &Message) -> Result<HeaderMap> {
     for (name, value) in message
         .headers
         .iter()
-        .filter(|(name, _)| !name.eq_ignore_ascii_case("Nats-Msg-Id"))
+        .filter(|(name, _)| !name.eq_ignore_ascii_case("Nats-Msg-Id") && !name.eq_ignore_ascii_case(SUBJECT_HEADER))
     {
         let value = std::str::from_utf8(value)
             .ok()
@@ -223,13 +254,8 @@ fn headers(message: &Message) -> Result<HeaderMap> {
         };
         headers.append(name, value);
     }
-    // Receivers trim headers, which could give two messages the same id. The UUID stands for the exact text.
-    let id = &message.original_id;
-    if id.trim() == id && !id.contains(char::is_control) {
-        headers.insert(NATS_MESSAGE_ID, id.as_str());
-    } else {
-        headers.insert(NATS_MESSAGE_ID, message.id.to_string().as_str());
-    }
+    headers.insert(NATS_MESSAGE_ID, &*duplicate::id_of(message));
+    headers.insert(HeaderName::from_static(SUBJECT_HEADER), message.subject.as_str());
     Ok(headers)
 }
 

@@ -1,21 +1,26 @@
 //! [`Puller`]: requests messages within the limits of the server.
 
+use std::collections::HashSet;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_nats::Client;
-use async_nats::jetstream::consumer::pull::BatchConfig;
+use async_nats::jetstream::Context;
+use async_nats::jetstream::consumer::pull::{BatchConfig, BatchError, BatchErrorKind};
 use async_nats::jetstream::consumer::{Config, Info, PullConsumer};
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
 use inbox_consumer::{FetchLimit, Fetched, IdSource};
-use inbox_core::{BoxError, Error, ErrorKind, Result};
+use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::client::{API_TIMEOUT, Reconnector, SECOND_LOOK};
 use crate::message::convert;
 use crate::receipt::{REPLY, Receipt};
 use crate::replies::Replies;
+use crate::settings;
+use crate::streams::Streams;
 
 /// How long a request waits for a message. It is short, because at `max_ack_pending` the server keeps a request open
 /// that already has some messages.
@@ -28,8 +33,13 @@ const MAX_BYTES: usize = 8 << 20;
 pub(crate) struct Puller {
     consumer: PullConsumer,
     pub(crate) ids: IdSource,
-    /// Known from the first message on.
+    /// Known from the first message on, like the client.
+    context: OnceLock<Context>,
     client: OnceLock<Arc<Client>>,
+    reconnector: Reconnector,
+    streams: Streams,
+    /// The warnings about the consumer's settings that were logged.
+    warnings: Mutex<HashSet<&'static str>>,
     /// Kept only after a request that the server has ended, so that no message can arrive unnoticed.
     replies: Mutex<Option<Replies>>,
     limits: Mutex<Limits>,
@@ -46,8 +56,8 @@ struct Limits {
     wait: Duration,
 }
 
-/// Whether the stream contains a message with a header that is not UTF-8. async-nats closes the connection at each of its
-/// deliveries, which also loses the messages after it.
+/// Whether the stream contains a message with a header that is not UTF-8. async-nats closes the connection at each of
+/// its deliveries, which also loses the messages after it.
 #[derive(Debug, Clone, Copy)]
 enum Unreadable {
     NoSign,
@@ -68,6 +78,8 @@ enum End {
     /// The server ended it with an error. It also does so if the next message exceeds the request's bytes.
     Refused(BoxError),
     Silent,
+    /// The client has stopped for good.
+    Closed,
 }
 
 impl Limits {
@@ -95,15 +107,32 @@ impl Limits {
 impl Puller {
     pub(crate) fn new(consumer: PullConsumer) -> Self {
         let limits = Mutex::new(Limits::of(&consumer.cached_info().config));
-        Self {
+        let puller = Self {
             consumer,
             ids: IdSource::header("Nats-Msg-Id"),
+            context: OnceLock::new(),
             client: OnceLock::new(),
+            reconnector: Reconnector::default(),
+            streams: Streams::default(),
+            warnings: Mutex::default(),
             replies: Mutex::new(None),
             limits,
             unreadable: Mutex::new(Unreadable::NoSign),
             last_delivery: Mutex::new(None),
+        };
+        puller.warn_of_settings(puller.consumer.cached_info());
+        puller
+    }
+
+    fn warn_of_settings(&self, info: &Info) {
+        for warning in settings::of_consumer(info).filter(|warning| self.warnings.lock().insert(warning)) {
+            tracing::warn!(stream = info.stream_name, consumer = info.name, "{warning}");
         }
+    }
+
+    pub(crate) fn source(&self) -> String {
+        let Info { stream_name, name, .. } = self.consumer.cached_info();
+        format!("JetStream consumer {name:?} of stream {stream_name}")
     }
 
     /// Returns `STREAM.CONSUMER`.
@@ -151,6 +180,15 @@ impl Puller {
         if let Some(last) = messages.last() {
             *self.last_delivery.lock() = Some(last.receipt.delivery);
         }
+        if let Some(context) = self.context.get() {
+            self.streams.note(context, &self.consumer.cached_info().stream_name, "");
+        }
+        // Somebody may have set `headers_only` since the start.
+        let is_stripped =
+            |message: &Message| message.payload.is_empty() && message.headers.get("Nats-Msg-Size").is_some();
+        if messages.iter().any(|fetched| is_stripped(&fetched.message)) {
+            self.info().await?;
+        }
         let error = match end {
             End::Complete => return Ok(messages),
             End::Refused(_) if !messages.is_empty() => return Ok(messages),
@@ -162,6 +200,12 @@ impl Puller {
                 Error::new(ErrorKind::Unavailable, text).with_source(error)
             }
             End::Silent => self.explain_silence().await,
+            // Only the application can create another client.
+            End::Closed => Error::new(
+                ErrorKind::Broker,
+                "the NATS client is closed; do not drain it while the consumer runs, and leave \
+                 `max_reconnects` unlimited",
+            ),
         };
         if messages.is_empty() { Err(error) } else { Ok(messages) }
     }
@@ -177,6 +221,10 @@ impl Puller {
         let earlier = self.replies.lock().take();
         let mut replies = match timeout(REPLY, Replies::request(earlier, &self.consumer, request)).await {
             Ok(Ok(replies)) => replies,
+            // Subscribing needs no answer, so it fails only if the client's task has ended.
+            Ok(Err(error)) if error.downcast_ref().map(BatchError::kind) == Some(BatchErrorKind::Subscribe) => {
+                return End::Closed;
+            }
             Ok(Err(error)) => return End::Refused(error),
             Err(_elapsed) => return End::Silent,
         };
@@ -189,7 +237,10 @@ impl Puller {
                 true = async { Box::pin(self.has_expired(limits.wait, messages.last())).await } => return End::Complete,
             };
             match next {
-                Ok(Some(message)) => messages.extend(convert(message, &self.ids, &self.client)),
+                Ok(Some(message)) => {
+                    self.context.get_or_init(|| message.context.clone());
+                    messages.extend(convert(message, &self.ids, &self.client));
+                }
                 Ok(None) => break,
                 Err(error) => return End::Refused(error),
             }
@@ -198,8 +249,8 @@ impl Puller {
         End::Complete
     }
 
-    /// Returns whether an overdue request is gone without losing a delivery. nats-server 2.9 sends no answer if a request
-    /// expires just when it has a message for it.
+    /// Returns whether an overdue request is gone without losing a delivery. nats-server 2.9 sends no answer if a
+    /// request expires just when it has a message for it.
     async fn has_expired(&self, wait: Duration, last: Option<&Fetched<Receipt>>) -> bool {
         sleep(wait + WAIT).await;
         // Only once without a message, so that missing permissions are still reported.
@@ -246,21 +297,48 @@ impl Puller {
 
     /// Returns the consumer's current state, and adopts its limits.
     pub(crate) async fn info(&self) -> Result<Info> {
-        let info = self.consumer.get_info().await.map_err(|error| {
-            let Info { stream_name, name, .. } = self.consumer.cached_info();
-            let (kind, text) = match error.kind() {
-                ConsumerInfoErrorKind::NotFound | ConsumerInfoErrorKind::StreamNotFound => (
-                    ErrorKind::Broker,
-                    format!("the consumer {name} of stream {stream_name} was deleted; create it again"),
-                ),
-                _ => (
-                    ErrorKind::Unavailable,
-                    format!("the NATS server is unavailable: {error}"),
-                ),
-            };
-            Error::new(kind, text).with_source(error)
-        })?;
+        let info = match self.ask().await {
+            Err(error) if error.kind() == ErrorKind::Broker => {
+                sleep(SECOND_LOOK).await;
+                self.ask().await?
+            }
+            info => info?,
+        };
+        if let Some(problem) = settings::unsuitable(&info) {
+            return Err(Error::new(ErrorKind::Broker, problem));
+        }
+        self.warn_of_settings(&info);
         *self.limits.lock() = Limits::of(&info.config);
         Ok(info)
+    }
+
+    async fn ask(&self) -> Result<Info> {
+        let error = match timeout(API_TIMEOUT, self.consumer.get_info()).await {
+            Ok(Ok(info)) => return Ok(info),
+            Ok(Err(error)) => error,
+            Err(_elapsed) => ConsumerInfoErrorKind::TimedOut.into(),
+        };
+        let Info { stream_name, name, .. } = self.consumer.cached_info();
+        let (kind, text) = match error.kind() {
+            ConsumerInfoErrorKind::NotFound | ConsumerInfoErrorKind::StreamNotFound => (
+                ErrorKind::Broker,
+                format!("the consumer {name} of stream {stream_name} was deleted; create it again"),
+            ),
+            ConsumerInfoErrorKind::TimedOut => {
+                if let Some(client) = self.client.get() {
+                    self.reconnector.after_silence(client).await;
+                }
+                let text = format!(
+                    "the NATS server does not answer; if it is running, check that this user may publish to \
+                     $JS.API.CONSUMER.INFO.{stream_name}.{name} and subscribe to _INBOX.>"
+                );
+                (ErrorKind::Unavailable, text)
+            }
+            _ => (
+                ErrorKind::Unavailable,
+                format!("the NATS server is unavailable: {error}"),
+            ),
+        };
+        Err(Error::new(kind, text).with_source(error))
     }
 }

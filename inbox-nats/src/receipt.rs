@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::AckKind;
-use async_nats::{Client, Request, Subject};
+use async_nats::{Client, Request, RequestErrorKind, Subject};
 use inbox_core::{BoxError, Error, ErrorKind, Result};
 use tokio::time::timeout;
 
@@ -73,12 +73,26 @@ impl Receipt {
         .await
     }
 
+    /// Fails if the server does not answer on the subject for acknowledgements. It only extends the deadline, because
+    /// an old position can mean another message if the consumer was created again.
+    pub(crate) async fn probe(&self) -> Result<()> {
+        self.within_time(async {
+            let request = Request::new().payload(AckKind::Progress.into());
+            match self.client.send_request(self.reply.clone(), request).await {
+                // The user may publish. The next pull finds out what has happened to the consumer.
+                Err(error) if error.kind() != RequestErrorKind::NoResponders => Err(error.into()),
+                _ => Ok(()),
+            }
+        })
+        .await
+    }
+
     async fn within_time(&self, sent: impl Future<Output = Result<(), BoxError>>) -> Result<()> {
         let sent = timeout(REPLY, sent).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         sent.map_err(|error| {
             let text = format!(
                 "the NATS server did not confirm an acknowledgement: {error}; if this repeats, check that this user's \
-                 permissions allow publishing to {}",
+                 permissions allow publishing to {} and subscribing to _INBOX.>",
                 self.reply
             );
             Error::new(ErrorKind::Unavailable, text).with_source(error)

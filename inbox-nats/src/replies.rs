@@ -3,15 +3,22 @@
 //! async-nats subscribes and unsubscribes for each request, and clones its client for each message. With small batches,
 //! that slows the consumer down.
 
+use std::time::Duration;
+
 use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::consumer::pull::{Batch, BatchConfig};
 use async_nats::{StatusCode, Subject, Subscriber, jetstream};
 use futures_util::StreamExt;
 use inbox_core::BoxError;
+use tokio::time::Instant;
 
 /// Requests take turns with this many reply subjects, because the server can send a status after a request's last
 /// message. They are few, so that the server can cache their routes.
 const SUBJECTS: u64 = 16;
+
+/// After this time, async-nats ends a silent batch as if the server had no messages. Our own time limit is shorter, but
+/// a blocked thread sees both at once.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The answers to the latest request. Dropping this unsubscribes, and the server then forgets the request.
 pub(crate) struct Replies {
@@ -21,8 +28,8 @@ pub(crate) struct Replies {
 }
 
 enum Route {
-    /// Until the client is known.
-    OneRequest(Box<Batch>),
+    /// Until the client is known. The request was sent at this time.
+    OneRequest(Box<Batch>, Instant),
     Lasting(Subscription),
 }
 
@@ -48,19 +55,20 @@ impl Replies {
             last: Some(last),
         }) = earlier
         else {
+            let sent = Instant::now();
             let fetch = consumer
                 .fetch()
                 .max_messages(request.batch)
                 .max_bytes(request.max_bytes);
             let batch = fetch.expires(request.expires.unwrap_or_default()).messages().await?;
             return Ok(Self {
-                route: Route::OneRequest(Box::new(batch)),
+                route: Route::OneRequest(Box::new(batch), sent),
                 last: None,
             });
         };
         let mut subscription = match route {
             Route::Lasting(subscription) => subscription,
-            Route::OneRequest(_) => Subscription::new(&last.context).await?,
+            Route::OneRequest(..) => Subscription::new(&last.context).await?,
         };
         subscription.request(consumer, request).await?;
         Ok(Self {
@@ -72,7 +80,10 @@ impl Replies {
     /// Returns the next message, or `None` at the end of the request. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<&jetstream::Message>, BoxError> {
         match &mut self.route {
-            Route::OneRequest(batch) => Ok(batch.next().await.transpose()?.map(|next| &*self.last.insert(next))),
+            Route::OneRequest(batch, sent) => match batch.next().await.transpose()? {
+                None if sent.elapsed() >= BATCH_TIMEOUT => Err("the request got no answer in time".into()),
+                next => Ok(next.map(|next| &*self.last.insert(next))),
+            },
             Route::Lasting(subscription) => {
                 Ok(subscription.next().await?.zip(self.last.as_mut()).map(|(next, last)| {
                     last.message = next;

@@ -3,12 +3,17 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod conformance;
+mod gauge;
+mod leaf_nodes;
 mod limits;
+mod logs;
 mod order;
+mod permissions;
 mod publisher;
+mod settings;
 
 use std::io::{BufRead, BufReader, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_consumer::Consumer;
 use inbox_core::{BoxError, Error, ErrorKind, Inbox, MemoryInbox, MemoryTx, Message, PendingMessage, PendingState};
@@ -29,7 +34,10 @@ struct Server {
 
 impl Server {
     async fn start() -> Self {
-        let nats = Nats::start();
+        Self::on(Nats::start()).await
+    }
+
+    async fn on(nats: Nats) -> Self {
         let context = jetstream::new(async_nats::connect(nats.url()).await.unwrap());
         let config = stream::Config {
             name: "ORDERS".into(),
@@ -93,6 +101,15 @@ impl Server {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+}
+
+/// Waits until a condition holds.
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !holds() {
+        assert!(start.elapsed() < Duration::from_secs(120), "waited in vain for {what}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 

@@ -7,15 +7,19 @@ use inbox_core::{ErrorKind, Message, NewMessage};
 use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::jetstream::stream;
 use inbox_nats::{JetStream, JetStreamPublisher};
+use inbox_test_servers::Nats;
+use serde_json::json;
 
 use crate::Server;
+use crate::logs::Logs;
+use crate::settings::create_stream;
 
 fn event(id: &str) -> NewMessage {
     NewMessage::new(id, "250").unwrap().subject("orders.a")
 }
 
 /// Returns the kind of each error.
-async fn publish(server: &Server, events: &[NewMessage]) -> Vec<Option<ErrorKind>> {
+pub(crate) async fn publish(server: &Server, events: &[NewMessage]) -> Vec<Option<ErrorKind>> {
     let messages: Vec<&Message> = events.iter().map(|event| &event.message).collect();
     let results = JetStreamPublisher::new(server.context.clone()).publish(&messages).await;
     results
@@ -125,12 +129,37 @@ async fn other_message_with_a_recent_id_is_not_dropped_silently() {
 }
 
 #[tokio::test]
-async fn copy_of_a_deleted_message_is_confirmed() {
-    let server = Server::start().await;
+async fn message_with_the_id_of_a_deleted_one_is_confirmed_with_a_warning() {
+    let (server, logs) = (Server::start().await, Logs::collect());
     assert_eq!(publish(&server, &[event("17")]).await, [None]);
     let stream = server.context.get_stream("ORDERS").await.unwrap();
     assert!(stream.delete_message(1).await.unwrap());
     assert_eq!(publish(&server, &[event("17")]).await, [None]);
+    assert_eq!(logs.count(&["WARN", "17", "ORDERS", "cannot compare"]), 1);
+}
+
+#[tokio::test]
+async fn copy_is_confirmed_although_the_server_has_changed_its_subject() {
+    let server = Server::on(Nats::start_with(r#"mappings { "orders.old.*": "orders.new.$1" }"#)).await;
+    // nats-server 2.9 ignores the transform.
+    let transform = json!({"subjects": ["in.*"], "subject_transform": {"src": "in.*", "dest": "stored.$1"}});
+    create_stream(&server, "transformed", transform).await;
+    for start in ["orders.old", "in"] {
+        let events = ["a", "a", "b"].map(|end| event("17").subject(format!("{start}.{end}")));
+        let expected = [None, None, Some(ErrorKind::InvalidInput)];
+        assert_eq!(publish(&server, &events).await, expected, "{start}");
+    }
+}
+
+/// The first message does not say under which subject it was published.
+#[tokio::test]
+async fn possible_copy_of_a_foreign_message_is_not_safe_to_retry() {
+    let server = Server::start().await;
+    server.publish(&[("Nats-Msg-Id", "17")], "250").await;
+    let events = [event("17"), event("17").subject("orders.b")];
+    let publisher = JetStreamPublisher::new(server.context.clone());
+    let results = publisher.publish(&[&events[0].message, &events[1].message]).await;
+    assert!(results[0].is_ok() && results[1].as_ref().unwrap_err().may_have_effects());
 }
 
 #[tokio::test]

@@ -1,0 +1,53 @@
+//! What the consumer and the publisher need beside the application's client.
+
+use std::time::Duration;
+
+use async_nats::Client;
+use async_nats::connection::State;
+use async_nats::jetstream::{self, Context};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+/// The time limit for a request to JetStream's API. The application may have turned the client's own limit off.
+pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long to wait before asking again whether something exists. A server that is starting answers before it has
+/// loaded its streams.
+pub(crate) const SECOND_LOOK: Duration = Duration::from_secs(1);
+
+/// Replaces a connection on which JetStream's API does not answer.
+///
+/// By default, async-nats notices a silent connection only after minutes. And if the server has refused or removed the
+/// client's subscription for replies, the client subscribes again only on a new connection.
+#[derive(Debug, Default)]
+pub(crate) struct Reconnector {
+    last: Mutex<Option<Instant>>,
+}
+
+impl Reconnector {
+    /// The application's other subscriptions can miss messages in a reconnect, so keep them rare.
+    const INTERVAL: Duration = Duration::from_secs(10);
+
+    pub(crate) async fn after_silence(&self, client: &Client) {
+        if client.connection_state() == State::Connected && self.take_turn() {
+            tracing::info!("JetStream does not answer; connecting again");
+            let _ = timeout(API_TIMEOUT, client.force_reconnect()).await;
+        }
+    }
+
+    fn take_turn(&self) -> bool {
+        let mut last = self.last.lock();
+        let is_due = last.is_none_or(|last| last.elapsed() >= Self::INTERVAL);
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+/// Returns a context for the domain that a confirmation names, unless it is that of the client's server.
+pub(crate) fn other_domain(context: &Context, domain: &str) -> Option<Context> {
+    let client = context.client();
+    let is_other = !domain.is_empty() && client.server_info().domain.as_deref() != Some(domain);
+    is_other.then(|| jetstream::with_domain(client, domain))
+}

@@ -1,0 +1,122 @@
+//! Settings with which JetStream drops or changes messages.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_consumer::{Broker, FetchLimit};
+use inbox_core::{ErrorKind, NewMessage};
+use inbox_nats::JetStream;
+use inbox_nats::async_nats::jetstream::consumer::pull::Config;
+use serde_json::{Value, json};
+
+use crate::limits::next;
+use crate::logs::Logs;
+use crate::publisher::publish;
+use crate::{Server, until};
+
+/// Creates a stream whose subject is its name. Returns the settings that the server has accepted.
+pub(crate) async fn create_stream(server: &Server, name: &str, mut settings: Value) -> Value {
+    settings["name"] = name.into();
+    let subject = format!("STREAM.CREATE.{name}");
+    let answer: Value = server.context.request(subject, &settings).await.unwrap();
+    assert!(answer["error"].is_null(), "{answer}");
+    answer["config"].clone()
+}
+
+#[tokio::test]
+async fn publisher_and_consumer_name_each_setting_of_a_stream_that_drops_messages() {
+    let (server, logs) = (Server::start().await, Logs::collect());
+    let rows = [
+        (json!({"max_msgs": 10}), Some("`max_msgs`")),
+        (json!({"max_bytes": 100_000}), Some("`max_bytes`")),
+        (
+            json!({"max_msgs_per_subject": 9, "discard": "new"}),
+            Some("`max_msgs_per_subject`"),
+        ),
+        (json!({"storage": "memory"}), Some("`storage`")),
+        (json!({"max_msgs": 10, "max_bytes": 100_000, "discard": "new"}), None),
+        (
+            json!({"max_age": 3_600_000_000_000_u64, "retention": "workqueue"}),
+            None,
+        ),
+    ];
+    join_all(rows.into_iter().enumerate().map(async |(row, (settings, setting))| {
+        let name = format!("stream{row}");
+        create_stream(&server, &name, settings).await;
+        let warnings = || logs.count(&["WARN", &name, setting.unwrap_or_default()]);
+        let events = ["1", "2"].map(|id| NewMessage::new(id, "").unwrap().subject(&name));
+        assert_eq!(publish(&server, &events).await, [None; 2]);
+        if setting.is_none() {
+            until("the note", || logs.count(&[&name, "checked the stream"]) == 1).await;
+            return assert_eq!(warnings(), 0);
+        }
+        until("the publisher's warning", || warnings() == 1).await;
+        let consumer = server.context.create_consumer_on_stream(durable(), &name).await;
+        next(&JetStream::new(consumer.unwrap()).unwrap(), FetchLimit::new(1, 1_000)).await;
+        until("the consumer's warning", || warnings() == 2).await;
+    }))
+    .await;
+}
+
+fn durable() -> Config {
+    Config {
+        durable_name: Some("billing".into()),
+        ..Config::default()
+    }
+}
+
+#[tokio::test]
+async fn publisher_warns_of_interest_retention() {
+    let (server, logs) = (Server::start().await, Logs::collect());
+    create_stream(&server, "news", json!({"retention": "interest"})).await;
+    let event = NewMessage::new("1", "").unwrap().subject("news");
+    assert_eq!(publish(&server, &[event]).await, [None]);
+    until("the warning", || {
+        logs.count(&["WARN", "`retention`", "no consumer"]) == 1
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn consumer_names_its_own_settings_that_drop_messages() {
+    let (server, logs) = (Server::start().await, Logs::collect());
+    let broker = JetStream::new(server.consumer(Config::default()).await).unwrap();
+    assert_eq!(
+        broker.source().unwrap(),
+        r#"JetStream consumer "billing" of stream ORDERS"#
+    );
+    assert_eq!(logs.count(&["WARN"]), 0);
+    let ephemeral = Config {
+        max_deliver: 3,
+        ..Config::default()
+    };
+    let consumer = server.context.create_consumer_on_stream(ephemeral, "ORDERS").await;
+    JetStream::new(consumer.unwrap()).unwrap();
+    for setting in ["`max_deliver`", "`inactive_threshold`"] {
+        assert_eq!(logs.count(&["WARN", setting]), 1, "{setting}");
+    }
+}
+
+#[tokio::test]
+async fn consumer_that_is_changed_to_headers_only_delivers_nothing() {
+    let server = Server::start().await;
+    let broker = JetStream::new(server.consumer(Config::default()).await).unwrap();
+    let changed = Config {
+        headers_only: true,
+        ack_wait: Duration::from_secs(30),
+        ..durable()
+    };
+    server
+        .context
+        .create_consumer_on_stream(changed, "ORDERS")
+        .await
+        .unwrap();
+    server.publish_orders(0..1).await;
+    let error = loop {
+        match broker.fetch(1).await {
+            Ok(fetched) => assert!(fetched.is_empty()),
+            Err(error) => break error,
+        }
+    };
+    assert_eq!(error.kind(), ErrorKind::Broker, "{error}");
+}
