@@ -49,6 +49,7 @@ macro_rules! __each_law {
             Repair repair "A repair replaces the content of a message that nobody holds, and keeps its record.";
             Enqueue enqueue "An id is enqueued once, together with its transaction, and is never dropped silently.";
             BusyKeys busy_keys "A message that gets in front of a running one with its ordering key waits for it.";
+            EarlyEnd early_end "What a store reports of a transaction that its handler has ended is what is stored.";
         }
     };
 }

@@ -24,7 +24,7 @@ const BROKER_WARNINGS: Duration = Duration::from_millis(900);
 /// Before the server has worked, an error probably means a wrong setting. After that, the settings are right, and proxies
 /// and administrators produce errors that no list can foresee. So only the server's answer that the tables or the
 /// subscription are gone ends the consumer, because the program may create them when it starts again.
-fn ends_run(error: &Error, has_worked: bool) -> bool {
+pub(crate) fn ends_run(error: &Error, has_worked: bool) -> bool {
     if has_worked {
         matches!(error.kind(), ErrorKind::Schema | ErrorKind::Broker)
     } else {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::outage::{BrokerHealth, StoreHealth};
+use crate::outage::{BrokerHealth, StoreHealth, ends_run};
 use crate::parts::Shard;
 
 /// How often a consumer that stands by asks for the lease.
@@ -63,7 +63,7 @@ impl<S: Transactions> Election<S> {
     ) {
         let inbox = self.inbox.clone();
         let Some(store) = inbox.store().pending() else { return };
-        let mut outage = None;
+        let (mut has_worked, mut outage) = (false, None);
         while !stop.is_cancelled() {
             if self.token.is_some() && broker.outage() > self.lease {
                 tracing::warn!(group = %inbox.group(), "the broker does not answer; making way for another consumer");
@@ -77,6 +77,7 @@ impl<S: Transactions> Election<S> {
             }
             match for_consumers::answer(&inbox, self.acquire_or_renew(store)).await {
                 Ok(token) => {
+                    has_worked = true;
                     drop(outage.take());
                     self.token = token;
                     let now = if token.is_some() {
@@ -87,7 +88,7 @@ impl<S: Transactions> Election<S> {
                     log_change(inbox.group(), role.send_replace(Ok(now)).unwrap_or(now), now);
                 }
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
-                Err(error) if !self.health.ends_run(&error) => outage = Some(self.health.report(&error)),
+                Err(error) if !ends_run(&error, has_worked) => outage = Some(self.health.report(&error)),
                 Err(error) => {
                     drop(role.send_replace(Err(error)));
                     break;

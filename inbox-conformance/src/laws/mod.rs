@@ -10,6 +10,7 @@ mod busy_keys;
 mod changes;
 mod clock;
 mod dead_letters;
+mod early_end;
 mod enqueue;
 mod fingerprint;
 mod first;
@@ -70,6 +71,7 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::Scan => scan::law(cx).await,
         Law::Changes => changes::law(cx).await,
         Law::Repair => repair::law(cx).await,
+        Law::EarlyEnd => early_end::law(cx).await,
     }
 }
 

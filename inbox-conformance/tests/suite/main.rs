@@ -34,6 +34,8 @@ broken_stores! {
     commit_that_stores_nothing: CommitStoresNothing breaks First, "commit returns Ok but stores nothing";
     rollback_that_commits: RollbackCommits breaks Rollback, "outside the transaction";
     ended_transaction: EndedTransactionGoesUnnoticed breaks Rollback, "does not notice that its transaction has ended";
+    early_commit_called_rollback: EarlyCommitIsCalledRollback breaks EarlyEnd, "the early end is guessed";
+    lost_effect_called_committed: LostEffectIsCalledCommitted breaks EarlyEnd, "the early end is guessed";
     claim_that_commits_alone: ClaimCommitsAlone breaks Together, "commits by itself";
     look_up_before_insert: LooksBeforeInserting breaks Once, "looks for a record before it inserts one";
     duplicate_while_in_flight: DuplicateWhileInFlight breaks Handover, "Duplicate is returned for an uncommitted claim";

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use inbox_conformance::{Fixture, async_trait};
 use inbox_core::{
-    Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, MemoryInbox, MemoryTx, MessageId,
-    Pending, Processed, Purge, Purged, Record, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
+    Claim, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, Health, InboxStore, Key, MemoryInbox, MemoryTx,
+    MessageId, Pending, Processed, Purge, Purged, Record, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
 };
 
 /// What is wrong with the store.
@@ -18,6 +18,8 @@ pub(crate) enum Mistake {
     RollbackCommits,
     RollbackLeavesLock,
     EndedTransactionGoesUnnoticed,
+    EarlyCommitIsCalledRollback,
+    LostEffectIsCalledCommitted,
     ClaimCommitsAlone,
     LooksBeforeInserting,
     DuplicateWhileInFlight,
@@ -127,6 +129,9 @@ impl Fixture for Store {
     }
 
     async fn write_effect(&self, _store: &Self, tx: &mut Tx, name: &str) -> Result<()> {
+        if self.mistake == Mistake::LostEffectIsCalledCommitted && tx.open.is_none() {
+            return Ok(());
+        }
         let name = name.to_owned();
         tx.open()?.apply(|effects| effects.push(name));
         Ok(())
@@ -256,7 +261,8 @@ impl Transactions for Store {
         let Some(mut open) = tx.open else {
             return match self.mistake {
                 Mistake::EndedTransactionGoesUnnoticed => Ok(()),
-                _ => Err(ended()),
+                Mistake::EarlyCommitIsCalledRollback => Err(ended().with_early_end(EarlyEnd::RolledBack)),
+                _ => Err(ended().with_early_end(EarlyEnd::Committed)),
             };
         };
         match self.mistake {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::for_consumers::meter;
 use inbox_core::{Inbox, Result, Transactions, Upkeep};
 
 use super::publish::publish_and_settle;
@@ -106,6 +107,7 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
     pub async fn run(self) -> Result<ConsumerCounts> {
         let run = self.consumer.start()?;
         let parts = Arc::clone(&run.parts);
+        let _running = meter::relay(parts.shards[0].inbox.group());
         Box::pin(run.run(|batch| publish_and_settle(&parts, &self.publisher, batch))).await
     }
 }

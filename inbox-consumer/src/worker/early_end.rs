@@ -14,6 +14,7 @@ use crate::parts::Shard;
 /// Notes in each job what the transaction has left of it.
 pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T>], error: Error) -> Result<Ending> {
     let (end, keeps_pending) = (error.early_end(), shard.inbox.store().pending().is_some());
+    let mut processed = Vec::new();
     for job in &mut *jobs {
         let Some(progress) = job.progress.of_handler() else {
             continue;
@@ -24,12 +25,21 @@ pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T
         }
         let risky = || error.clone().with_possible_effects();
         job.progress = match Remains::of(end, progress) {
-            Remains::Undone | Remains::Processed => continue,
+            Remains::Undone => continue,
+            Remains::Processed => {
+                processed.push(job.delivery(false));
+                continue;
+            }
             Remains::NotRun => Progress::Stranded(not_run()),
             // Its pending row is still there.
             Remains::MayHaveEffects { has_record: false } if job.origin == Origin::Store => Progress::Failed(risky()),
             Remains::MayHaveEffects { .. } => Progress::Stranded(risky()),
         };
+    }
+    if !processed.is_empty() {
+        let inbox = &shard.inbox;
+        let mark = || answer(inbox, inbox.store().mark_processed(inbox.group(), &processed));
+        shard.health.insist(mark).await?;
     }
     Ok(match end {
         Some(end) if end.stores_claims() => {

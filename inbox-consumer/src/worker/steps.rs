@@ -108,7 +108,11 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
             Ok(Claim::Duplicate(_)) => Progress::Duplicate,
             Ok(Claim::InFlight(_)) if job.origin == Origin::Store => Progress::LeaseLost,
             Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
-            Err(error) if error.may_have_effects() => Progress::Stranded(error),
+            // Its record is unfinished, so this transaction makes it a dead letter.
+            Err(error) if error.may_have_effects() => {
+                (job.task, job.pending.error) = (Task::Park(Parking::Dead), error.stored_text());
+                Progress::Claimed
+            }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
                 separate(&mut job.pending.message)?;
                 Progress::Mismatch(error)

@@ -1,5 +1,6 @@
 //! Tests of what the consumer expects from other brokers.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Committed, Consumer, DeliveryOrder, Fetched, MemoryBroker};
@@ -47,6 +48,10 @@ impl Broker for Other {
 
     fn keep_order(&self) -> DeliveryOrder {
         self.1.clone()
+    }
+
+    fn source(&self) -> Option<String> {
+        Some(format!("queue with {:?} order", self.1))
     }
 
     fn is_current(&self, delivery: &usize) -> bool {
@@ -120,8 +125,8 @@ async fn consumer_that_cannot_reach_the_broker_makes_way() {
 
 #[tokio::test(start_paused = true)]
 async fn consumer_that_can_never_become_active_stops() {
-    let mut store = Store::new();
-    store.denies_leases = true;
+    let store = Store::new();
+    store.denies_leases.store(true, Ordering::Relaxed);
     let result = consumer(&Setup::with(store), shared(), 60)
         .in_order_of(key)
         .run(handle)

@@ -108,7 +108,7 @@ async fn run(seed: u64, batch: usize, is_leased: bool) {
         let inbox = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
         for dead in inbox.list_pending(PendingState::Dead, None, 5).await.unwrap() {
             match random.below(4) {
-                0 => drop(inbox.retry(dead.message.id).await.unwrap()),
+                0 => drop(inbox.retry_checked(dead.message.id).await.unwrap()),
                 1 if inbox.discard(dead.message.id).await.unwrap() => discarded.push(dead.message.original_id),
                 _ => {}
             }

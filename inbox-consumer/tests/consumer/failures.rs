@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use inbox_core::{BoxError, EarlyEnd, Error, ErrorKind, Message, MessageId, PendingState};
+use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId, PendingState};
 use tokio::time::Instant;
 
 use crate::store::{Commit, DriverError, Setup, Store, Tx, handle, write};
@@ -43,7 +43,13 @@ async fn operators_retry_and_discard_dead_letters() {
     assert_eq!(setup.pending().await.dead, 2);
 
     is_fixed.store(true, Ordering::Relaxed);
-    assert!(setup.inbox.retry(MessageId::new("retried").unwrap()).await.unwrap());
+    assert!(
+        setup
+            .inbox
+            .retry_checked(MessageId::new("retried").unwrap())
+            .await
+            .unwrap()
+    );
     assert!(setup.inbox.discard(MessageId::new("discarded").unwrap()).await.unwrap());
     setup.publish(["retried", "discarded"]);
     let counts = setup.consumer().run(handler).await.unwrap();
@@ -258,29 +264,6 @@ async fn store_without_pending_messages_returns_failed_messages_to_the_broker() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn early_commit_affects_only_messages_whose_effects_are_uncertain() {
-    for (end, dead) in [(EarlyEnd::Committed, 1), (EarlyEnd::PartlyCommitted, 3)] {
-        let mut store = Store::new();
-        store.early_end = Some(end);
-        let setup = Setup::with(store);
-        let names = ["0", "1", "commits", "3", "4", "5"];
-        setup.publish(names);
-        let counts = setup.consumer().batch(6).run(async |tx: &mut Tx, message: &Message| {
-            write(tx, message);
-            if message.payload == b"commits" {
-                setup.store().commit_in_handler(tx).await;
-                return Err("and then fails");
-            }
-            Ok(())
-        });
-        let counts = counts.await.unwrap();
-        assert_eq!((counts.processed, counts.dead), (6 - dead, dead));
-        assert_eq!(setup.pending().await.dead, dead);
-        assert_eq!(setup.store().effects(), names);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn message_that_cannot_be_parked_is_retried_from_the_broker() {
     let setup = Setup::new();
     setup.publish(["huge", "one", "two"]);
@@ -295,30 +278,4 @@ async fn message_that_cannot_be_parked_is_retried_from_the_broker() {
     });
     assert!(counts.await.unwrap().not_stored >= 5);
     assert_eq!(setup.store().effects(), ["one", "two", "huge"]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_message_runs_twice_or_disappears_after_an_early_end() {
-    for (end, dead) in [
-        (EarlyEnd::Committed, ["ends", "huge"]),
-        (EarlyEnd::PartlyRolledBack, ["first", "ends"]),
-    ] {
-        let mut store = Store::new();
-        store.early_end = Some(end);
-        let setup = Setup::with(store);
-        setup.publish(["first", "ends", "huge", "last"]);
-        let counts = setup.consumer().batch(4).run(async |tx: &mut Tx, message: &Message| {
-            match (&*message.payload, end) {
-                (b"ends", EarlyEnd::Committed) => setup.store().commit_in_handler(tx).await,
-                (b"ends", _) => setup.store().roll_back_in_handler(tx).await,
-                _ => return Ok(()),
-            }
-            Err("and then fails")
-        });
-        let counts = counts.await.unwrap();
-        assert_eq!((counts.processed, counts.failed), (2, 2));
-        for id in dead {
-            assert!(setup.find(id).await.unwrap().error.contains("check"));
-        }
-    }
 }

@@ -40,7 +40,7 @@ async fn message_without_an_id_becomes_a_dead_letter() {
     );
 
     // Handlers often write the id into their tables, so it is never blank.
-    assert!(setup.inbox.retry(dead.message.id).await.unwrap());
+    assert!(setup.inbox.retry_checked(dead.message.id).await.unwrap());
     let consumer = setup.consumer();
     let run = consumer.run(async |tx, message| {
         let id = message.original_id.clone();

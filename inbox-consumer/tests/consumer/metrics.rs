@@ -1,9 +1,10 @@
 //! The metrics, as the Prometheus exporter prints them.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use inbox_consumer::ConsumerCounts;
-use inbox_core::{BoxError, Message};
+use inbox_consumer::{ConsumerCounts, MemoryBroker, Outbox};
+use inbox_core::{BoxError, Message, NewMessage, Transactions};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::store::{Setup, Tx, handle};
@@ -139,4 +140,61 @@ fn broken_order_lost_lease_and_refused_message_are_counted() {
     ] {
         assert_eq!(sum(&text, metric, ""), 1, "{metric}: {text}");
     }
+}
+
+/// Probes still work, so only the refused transaction can show the outage.
+#[test]
+fn privilege_that_only_retries_need_is_an_outage_until_the_repair() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let outages = || sum(&recorder.handle().render(), "inbox_outages", r#"server="store""#);
+    record(async {
+        let _recording = metrics::set_default_local_recorder(&recorder);
+        let setup = Setup::new();
+        setup.publish(["bad"]);
+        setup.store().denies_leases.store(true, Ordering::Relaxed);
+        let consumer = tokio::spawn(setup.consumer().attempts(2).run(handle));
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        for _ in 0..500 {
+            tokio::time::sleep(Duration::from_millis(130)).await;
+            assert_eq!(outages(), 1);
+        }
+        setup.store().denies_leases.store(false, Ordering::Relaxed);
+        assert_eq!(consumer.await.unwrap().unwrap().failed, 2);
+        assert_eq!(outages(), 0);
+    });
+}
+
+#[test]
+fn outbox_reports_its_messages_its_conflicts_and_its_relays() {
+    let recorder = PrometheusBuilder::new().with_recommended_naming(true).build_recorder();
+    let value = |metric, labels| {
+        sum(
+            &recorder.handle().render().replace("billing-outbox", "billing"),
+            metric,
+            labels,
+        )
+    };
+    record(async {
+        let _recording = metrics::set_default_local_recorder(&recorder);
+        let setup = Setup::new();
+        let outbox = Outbox::new(&setup.inbox).unwrap();
+        let mut tx = setup.store().begin().await.unwrap();
+        for payload in ["first", "first", "second"] {
+            let message = NewMessage::new("a", payload).unwrap().subject("invoices");
+            outbox
+                .send(&mut tx, message.delay(Duration::from_secs(3_600)))
+                .await
+                .unwrap();
+        }
+        setup.store().commit(tx).await.unwrap();
+        assert_eq!(value("inbox_id_conflicts_total", ""), 1);
+
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert_eq!(value("inbox_pending_messages", r#"state="waiting""#), 1);
+        assert_eq!(value("inbox_relays", ""), 0);
+        let relay = tokio::spawn(outbox.relay(MemoryBroker::new()).run());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(value("inbox_relays", ""), 1);
+        relay.abort();
+    });
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Broker, Committed, Consumer, Fetched};
 use inbox_core::{BoxError, Error, ErrorKind, Inbox, MemoryInbox, Message, Result, async_trait};
+use tokio::time::sleep;
 
 use crate::store::{Commit, DriverError, Setup, Store, Tx, handle, write};
 
@@ -17,7 +18,7 @@ async fn nothing_is_fetched_until_the_store_answers() {
         setup.publish(["one"]);
         setup.store().set_down(true);
         for _restart in 0..20 {
-            let consumer = setup.consumer().until(tokio::time::sleep(Duration::from_secs(10)));
+            let consumer = setup.consumer().until(sleep(Duration::from_secs(10)));
             let counts = consumer.run(handle).await.unwrap();
             assert_eq!(counts.processed, 0);
         }
@@ -36,11 +37,11 @@ async fn outage_stops_fetching_and_does_not_count_as_an_attempt() {
         let fetched = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&fetched);
         let outage = tokio::spawn(async move {
-            tokio::time::sleep(Duration::from_secs(5)).await;
+            sleep(Duration::from_secs(5)).await;
             store.set_down(true);
-            tokio::time::sleep(Duration::from_secs(60)).await;
+            sleep(Duration::from_secs(60)).await;
             let before: usize = (0..50).map(|n| watched.deliveries(n)).sum();
-            tokio::time::sleep(Duration::from_secs(600)).await;
+            sleep(Duration::from_secs(600)).await;
             let after: usize = (0..50).map(|n| watched.deliveries(n)).sum();
             counted.store(after - before, Ordering::Relaxed);
             store.set_down(false);
@@ -50,7 +51,7 @@ async fn outage_stops_fetching_and_does_not_count_as_an_attempt() {
             .consumer()
             .batch(batch)
             .run(async |tx: &mut Tx, message: &Message| {
-                tokio::time::sleep(Duration::from_secs(1)).await;
+                sleep(Duration::from_secs(1)).await;
                 if store.is_down() {
                     return Err(DriverError(ErrorKind::Unavailable));
                 }
@@ -123,7 +124,7 @@ async fn message_that_crashes_the_store_becomes_a_dead_letter() {
                     store.set_down(true);
                     let store = store.clone();
                     tokio::spawn(async move {
-                        tokio::time::sleep(Duration::from_secs(3)).await;
+                        sleep(Duration::from_secs(3)).await;
                         store.set_down(false);
                     });
                     return Err(DriverError(ErrorKind::Unavailable));
@@ -151,6 +152,8 @@ async fn permanent_store_error_stops_the_consumer() {
 /// A broker that rejects every request, or immediately returns no messages.
 struct IdleBroker {
     requests: Arc<AtomicU32>,
+    /// The number of requests before the first error.
+    answers: u32,
     error: Option<ErrorKind>,
 }
 
@@ -159,8 +162,9 @@ impl Broker for IdleBroker {
     type Receipt = ();
 
     async fn fetch(&self, _limit: usize) -> Result<Vec<Fetched<()>>> {
-        self.requests.fetch_add(1, Ordering::Relaxed);
+        let request = self.requests.fetch_add(1, Ordering::Relaxed);
         self.error
+            .filter(|_| request >= self.answers)
             .map_or(Ok(Vec::new()), |kind| Err(Error::new(kind, "test failure")))
     }
 
@@ -187,18 +191,20 @@ async fn idle_or_failing_broker_is_not_polled_in_a_tight_loop() {
         let requests = Arc::new(AtomicU32::new(0));
         let broker = IdleBroker {
             requests: Arc::clone(&requests),
+            answers: 0,
             error,
         };
         let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
         let consumer = Consumer::new(broker, inbox)
             .concurrency(4)
-            .until(tokio::time::sleep(Duration::from_secs(60)));
+            .until(sleep(Duration::from_secs(60)));
         consumer.run(async |_tx, _message| Ok::<_, BoxError>(())).await.unwrap();
         let requests = requests.load(Ordering::Relaxed);
         assert!((30..most).contains(&requests), "{requests} requests in a minute");
     }
     let broker = IdleBroker {
         requests: Arc::default(),
+        answers: 0,
         error: Some(ErrorKind::Broker),
     };
     let consumer = Consumer::new(broker, Inbox::new(MemoryInbox::new(), "billing").unwrap());
@@ -209,17 +215,57 @@ async fn idle_or_failing_broker_is_not_polled_in_a_tight_loop() {
     assert_eq!(error.kind(), ErrorKind::Broker, "a permanent error stops the consumer");
 }
 
+/// The kinds of errors, and whether they end a consumer that has worked.
+const AFTER_THE_START: [(ErrorKind, bool); 6] = [
+    (ErrorKind::Unavailable, false),
+    (ErrorKind::Denied, false),
+    (ErrorKind::Store, false),
+    (ErrorKind::InvalidInput, false),
+    (ErrorKind::Schema, true),
+    (ErrorKind::Broker, true),
+];
+
 #[tokio::test(start_paused = true)]
-async fn privilege_that_only_retries_need_stops_the_consumer() {
-    let mut store = Store::new();
-    store.denies_leases = true;
-    let setup = Setup::with(store);
-    setup.publish(["bad"]);
-    assert_eq!(
-        setup.consumer().run(handle).await.unwrap_err().kind(),
-        ErrorKind::Denied
-    );
-    assert_eq!(setup.find("bad").await.unwrap().message.attempt, 1);
+async fn store_that_has_worked_is_waited_for_unless_its_tables_are_gone() {
+    for (kind, ends) in AFTER_THE_START {
+        let setup = Setup::new();
+        setup.publish(["one", "two", "three"]);
+        let slow = async |tx: &mut Tx, message: &Message| {
+            sleep(Duration::from_secs(1)).await;
+            handle(tx, message).await
+        };
+        let failure = async {
+            sleep(Duration::from_millis(1_500)).await;
+            setup.store().fail_with(kind);
+            sleep(Duration::from_secs(600)).await;
+            setup.store().fail_with(None);
+        };
+        let (result, ()) = tokio::join!(setup.consumer().run(slow), failure);
+        let result = result.map(|counts| (counts.processed, counts.failed));
+        assert_eq!(
+            result.map_err(|error| error.kind()),
+            if ends { Err(kind) } else { Ok((3, 0)) }
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broker_that_has_worked_is_waited_for_unless_the_subscription_is_gone() {
+    for (error, ends) in AFTER_THE_START {
+        for (answers, ends) in [(0, !error.is_retryable()), (1, ends)] {
+            let broker = IdleBroker {
+                requests: Arc::default(),
+                answers,
+                error: Some(error),
+            };
+            let consumer = Consumer::new(broker, Setup::new().inbox).until(sleep(Duration::from_secs(60)));
+            assert_eq!(
+                consumer.run(handle).await.is_err(),
+                ends,
+                "{error} after {answers} answers"
+            );
+        }
+    }
 }
 
 /// The outage lasts longer than the handler's time limit, and than the lease.
@@ -238,7 +284,7 @@ async fn silent_store_does_not_cost_the_last_attempt() {
                     let store = setup.store().clone();
                     store.set_down(true);
                     tokio::spawn(async move {
-                        tokio::time::sleep(Duration::from_secs(seconds)).await;
+                        sleep(Duration::from_secs(seconds)).await;
                         store.set_down(false);
                     });
                     std::future::pending().await

@@ -189,7 +189,7 @@ async fn rejected_message_becomes_a_dead_letter_and_stops_no_other() {
             .error
             .contains("too large")
     );
-    assert!(outbox.inbox().retry(id).await.unwrap());
+    assert!(outbox.inbox().retry_checked(id).await.unwrap());
     assert_eq!(
         drain(&outbox, &Scripted::new(|_, _| Answer::Confirms)).await.processed,
         1

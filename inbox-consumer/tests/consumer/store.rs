@@ -35,7 +35,9 @@ pub(crate) struct Store {
     /// The number of transactions that were neither committed nor rolled back.
     pub(crate) open: Arc<AtomicU32>,
     /// Whether the database user lacks the privileges to settle and acquire.
-    pub(crate) denies_leases: bool,
+    pub(crate) denies_leases: Arc<AtomicBool>,
+    /// The messages whose records are reported as unfinished until they are parked.
+    pub(crate) unfinished: Arc<Mutex<Vec<MessageId>>>,
     /// What the store says about a transaction that a handler has ended.
     pub(crate) early_end: Option<EarlyEnd>,
 }
@@ -60,7 +62,8 @@ impl Store {
             keeps_pending: true,
             latency: None,
             open: Arc::default(),
-            denies_leases: false,
+            denies_leases: Arc::default(),
+            unfinished: Arc::default(),
             early_end: None,
         }
     }
@@ -81,8 +84,8 @@ impl Store {
         self.is_down.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn fail_with(&self, kind: ErrorKind) {
-        *self.error.lock().unwrap() = Some(kind);
+    pub(crate) fn fail_with(&self, kind: impl Into<Option<ErrorKind>>) {
+        *self.error.lock().unwrap() = kind.into();
     }
 
     /// Simulates a raw `COMMIT` in a handler. The store detects it at the end of the transaction.
@@ -113,7 +116,7 @@ impl Store {
     }
 
     fn allowed(&self) -> Result<&MemoryInbox<Effects>> {
-        if self.denies_leases {
+        if self.denies_leases.load(Ordering::Relaxed) {
             return Err(Error::new(ErrorKind::Denied, "test: permission denied"));
         }
         self.up()
@@ -135,7 +138,11 @@ impl InboxStore for Store {
     type Tx = Tx;
 
     async fn try_claim(&self, tx: &mut Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        self.up()?.try_claim(tx, group, delivery).await
+        let mut claim = self.up()?.try_claim(tx, group, delivery).await?;
+        if let Claim::Duplicate(record) = &mut claim {
+            record.is_unfinished = self.unfinished.lock().unwrap().contains(&delivery.id());
+        }
+        Ok(claim)
     }
 }
 
@@ -146,6 +153,10 @@ impl Transactions for Store {
         let tx = self.up()?.begin().await?;
         self.open.fetch_add(1, Ordering::Relaxed);
         Ok(tx)
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        Some(10)
     }
 
     fn can_begin_early(&self) -> bool {
@@ -197,6 +208,7 @@ impl Pending for Store {
         if message.message.payload.ends_with(b"huge") {
             return Err(Error::new(ErrorKind::InvalidInput, "test: the message is too large"));
         }
+        self.unfinished.lock().unwrap().retain(|id| *id != message.message.id);
         self.up()?.park(tx, message, delay).await
     }
 

@@ -209,6 +209,20 @@ pub trait Transactions: InboxStore {
     /// - Other driver errors. The database then rolls back when the connection is closed.
     async fn rollback(&self, tx: Self::Tx) -> Result<()>;
 
+    /// Notes that these messages are processed, although a handler has [committed](crate::EarlyEnd::Committed) their
+    /// transaction. Only the caller knows whose handlers had succeeded.
+    ///
+    /// Until then, a store may report them as [unfinished](crate::Processed::is_unfinished), or keep those with a lease as
+    /// dead letters. The default implementation does nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors. The call can then be repeated.
+    async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        let _ = (group, deliveries);
+        Ok(())
+    }
+
     /// Makes the statements of a handler in `tx` fail if they are still running after `limit` from now.
     ///
     /// The inbox calls this before a handler. Only a store whose statements block their thread needs it, because a

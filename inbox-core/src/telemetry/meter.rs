@@ -35,6 +35,7 @@ mod on {
     const NOT_STORED: &str = "inbox.not_stored";
     const ID_CONFLICTS: &str = "inbox.id_conflicts";
     const OUTAGES: &str = "inbox.outages";
+    const RELAYS: &str = "inbox.relays";
     const PURGED: &str = "inbox.purged_records";
 
     const GROUP: &str = "messaging.consumer.group.name";
@@ -116,6 +117,7 @@ mod on {
             Unit::Count,
             "Above 0 while a consumer waits for its store or broker"
         );
+        describe_gauge!(RELAYS, Unit::Count, "Relays that are running for an outbox");
         for server in ["store", "broker"] {
             // Not `set`, because another consumer of the group may be waiting.
             outages(group, server).increment(0);
@@ -228,6 +230,11 @@ mod on {
         fn drop(&mut self) {
             self.0.decrement(1);
         }
+    }
+
+    /// Reports that a relay runs, until the result is dropped.
+    pub fn relay(group: &ConsumerGroup) -> impl Send + use<> {
+        Outage::begin(gauge!(RELAYS, GROUP => name(group)))
     }
 
     /// Records the time until it is dropped, so that it includes code that is cancelled or panics.
@@ -373,6 +380,10 @@ mod off {
     pub(crate) fn purged(_: &ConsumerGroup, _: u64) {}
 
     pub fn store_outage(_: &ConsumerGroup) -> Outage {
+        Outage
+    }
+
+    pub fn relay(_: &ConsumerGroup) -> impl Send + use<> {
         Outage
     }
 

@@ -1,0 +1,120 @@
+//! Different messages with the same id.
+
+use std::time::Duration;
+
+use inbox_consumer::{Consumer, Outbox};
+use inbox_core::{BoxError, Enqueued, ErrorKind, Message, MessageId, NewMessage, PendingState, Transactions};
+use tokio::time::sleep;
+
+use crate::logs::warnings;
+use crate::store::{Setup, handle};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+fn cancellation() -> NewMessage {
+    NewMessage::new("order-7-cancelled", "late").unwrap().subject("orders")
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_content_is_reported_and_the_same_is_not() {
+    let setup = Setup::new();
+    let (inbox, outbox) = (&setup.inbox, Outbox::new(&setup.inbox).unwrap());
+    let mut tx = setup.store().begin().await.unwrap();
+    assert_eq!(inbox.enqueue(&mut tx, cancellation()).await.unwrap(), Enqueued::New);
+    assert_eq!(outbox.send(&mut tx, cancellation()).await.unwrap(), Enqueued::New);
+
+    let mut other_payload = cancellation();
+    other_payload.message.payload = b"fraud".into();
+    for (message, is_other) in [
+        (cancellation(), false),
+        (cancellation().delay(DAY).header("traceparent", "00-other"), false),
+        (other_payload, true),
+        (cancellation().subject("refunds"), true),
+        (cancellation().ordering_key("7"), true),
+        (cancellation().header("reason", "fraud"), true),
+    ] {
+        let lines = warnings("id is taken", async {
+            assert_eq!(
+                inbox.enqueue(&mut tx, message.clone()).await.unwrap(),
+                Enqueued::Duplicate
+            );
+            assert_eq!(
+                outbox.send(&mut tx, message.clone()).await.unwrap(),
+                Enqueued::Duplicate
+            );
+        });
+        assert_eq!(lines.await.len(), 2 * usize::from(is_other), "{message:?}");
+        let expected = if is_other {
+            Err(ErrorKind::PayloadMismatch)
+        } else {
+            Ok(Enqueued::Duplicate)
+        };
+        let enqueued = inbox.enqueue_checked(&mut tx, message.clone()).await;
+        assert_eq!(enqueued.map_err(|error| error.kind()), expected);
+        let sent = outbox.send_checked(&mut tx, message).await;
+        assert_eq!(sent.map_err(|error| error.kind()), expected);
+    }
+    setup.store().commit(tx).await.unwrap();
+
+    // The fingerprint of an enqueued message is not that of a payload.
+    let delivery = cancellation().message.id.with_payload("late");
+    let outcome = inbox.process(delivery, async |_| Ok::<_, BoxError>(())).await;
+    assert!(matches!(outcome, Ok(inbox_core::Outcome::Duplicate(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reminder_that_enqueues_its_own_id_is_reported() {
+    let setup = Setup::new();
+    let reminder = || NewMessage::new("reminder-17", "").unwrap();
+    let mut tx = setup.store().begin().await.unwrap();
+    setup.inbox.enqueue(&mut tx, reminder()).await.unwrap();
+    setup.store().commit(tx).await.unwrap();
+    let lines = warnings("id is taken", async {
+        let consumer = Consumer::from_store(setup.inbox.clone()).until(sleep(Duration::from_secs(1)));
+        let run = consumer.run(async |tx, _| setup.inbox.enqueue(tx, reminder().delay(DAY)).await.map(drop));
+        assert_eq!(run.await.unwrap().processed, 1);
+    });
+    assert_eq!(lines.await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn follow_ups_that_differ_only_in_key_headers_or_delay_are_refused() {
+    let setup = Setup::new();
+    let outbox = Outbox::new(&setup.inbox).unwrap();
+    let cause = Message::new(MessageId::new("transfer-17").unwrap(), "");
+    let follow_up = || outbox.follow_up(&cause, "accounts.changed", "");
+    let mut tx = setup.store().begin().await.unwrap();
+    assert_eq!(outbox.send(&mut tx, follow_up()).await.unwrap(), Enqueued::New);
+    assert_eq!(outbox.send(&mut tx, follow_up()).await.unwrap(), Enqueued::Duplicate);
+    for other in [
+        follow_up().ordering_key("bob"),
+        follow_up().header("to", "bob"),
+        follow_up().delay(DAY),
+    ] {
+        assert_eq!(
+            outbox.send(&mut tx, other).await.unwrap_err().kind(),
+            ErrorKind::PayloadMismatch
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn delivery_with_another_payload_becomes_one_dead_letter_that_can_be_retried() {
+    for batch in [1, 10] {
+        let setup = Setup::new();
+        for payload in ["first", "second", "first", "second"] {
+            setup.broker.publish("orders", "order-17", payload);
+        }
+        let run = || setup.consumer().batch(batch).compare_payloads().run(handle);
+        assert_eq!(run().await.unwrap().dead, 1);
+        assert_eq!(setup.store().effects(), ["first"]);
+
+        let dead = setup.inbox.list_pending(PendingState::Dead, None, 10).await.unwrap();
+        assert_eq!(dead[0].message.original_id, "order-17");
+        assert!(dead[0].error.contains("different payload"), "{}", dead[0].error);
+        assert!(setup.inbox.retry_checked(dead[0].message.id).await.unwrap());
+        setup.broker.publish("orders", "order-17", "second");
+        assert_eq!(run().await.unwrap().dead, 0);
+        assert_eq!(setup.store().effects(), ["first", "second"]);
+    }
+}

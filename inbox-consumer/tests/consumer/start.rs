@@ -1,0 +1,98 @@
+//! Mistakes that a consumer sees when it starts.
+
+use std::time::Duration;
+
+use inbox_consumer::{Consumer, DeliveryOrder, MemoryBroker, Outbox};
+use inbox_core::{ErrorKind, Inbox, NewMessage, Result, Transactions};
+use tokio::time::sleep;
+
+use crate::logs::warnings;
+use crate::store::{Setup, Store, handle};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn send(outbox: &Outbox<Store>) {
+    let store = outbox.inbox().store();
+    let mut tx = store.begin().await.unwrap();
+    let message = NewMessage::new("invoice-17", "").unwrap().subject("invoices");
+    outbox.send(&mut tx, message).await.unwrap();
+    store.commit(tx).await.unwrap();
+}
+
+async fn publish(outbox: &Outbox<Store>) -> u64 {
+    let relay = outbox.relay(MemoryBroker::new()).until(sleep(MINUTE));
+    relay.run().await.unwrap().processed
+}
+
+/// Runs a consumer that shares only the store, like one in another process.
+async fn intrude(setup: &Setup) -> Result<()> {
+    let inbox = Inbox::new(setup.store().clone(), "billing-outbox")?;
+    let consumer = Consumer::new(MemoryBroker::new(), inbox).until(sleep(MINUTE));
+    consumer.run(handle).await.map(drop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_refuses_the_group_of_an_outbox() {
+    let setup = Setup::new();
+    let outbox = Outbox::new(&setup.inbox).unwrap();
+    send(&outbox).await;
+    assert_eq!(intrude(&setup).await.unwrap_err().kind(), ErrorKind::InvalidInput);
+    assert_eq!(publish(&outbox).await, 1);
+    assert_eq!(intrude(&setup).await.unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_that_was_there_first_leaves_the_messages_of_an_outbox() {
+    let setup = Setup::new();
+    let outbox = Outbox::new(&setup.inbox).unwrap();
+    let later = async {
+        sleep(MINUTE / 2).await;
+        send(&outbox).await;
+    };
+    assert_eq!(
+        tokio::join!(intrude(&setup), later).0.unwrap_err().kind(),
+        ErrorKind::InvalidInput
+    );
+    assert_eq!(publish(&outbox).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn name_of_an_outbox_alone_only_warns() {
+    let run = async { intrude(&Setup::new()).await.unwrap() };
+    assert_eq!(warnings("name of an outbox", run).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumers_of_one_group_warn_if_their_sources_differ() {
+    let setup = Setup::new();
+    let run = |order| async { crate::brokers::consumer(&setup, order, 1).run(handle).await.unwrap() };
+    let lines = warnings("different sources", async {
+        tokio::join!(run(DeliveryOrder::Kept), run(DeliveryOrder::Kept));
+        run(DeliveryOrder::Unknown).await;
+        tokio::join!(run(DeliveryOrder::Kept), run(DeliveryOrder::Unknown));
+    });
+    let [line] = &lines.await[..] else {
+        panic!("expected one warning")
+    };
+    assert!(
+        line.contains("with Kept order") && line.contains("with Unknown order"),
+        "{line}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn pool_below_the_concurrency_is_logged() {
+    for (workers, expected) in [(10, 0), (16, 1)] {
+        let run = async {
+            drop(
+                Setup::new()
+                    .consumer()
+                    .concurrency(workers)
+                    .until(sleep(MINUTE))
+                    .run(handle)
+                    .await,
+            )
+        };
+        assert_eq!(warnings("pool is smaller", run).await.len(), expected);
+    }
+}
