@@ -173,3 +173,38 @@ tests:
         eval_time: 18m
         exp_samples:
           - { labels: '{alertname="InboxBrokerUnavailable"}', value: 1 }
+
+  - name: nobody has started the relay, until minute 20
+    interval: 1m
+    input_series:
+      - series: inbox_pending_age_seconds{messaging_consumer_group_name="billing-outbox", inbox_state="waiting"}
+        values: 0+60x30
+      - series: inbox_relays{messaging_consumer_group_name="billing-outbox"}
+        values: _x20 1+0x10
+      - series: inbox_pending_age_seconds{messaging_consumer_group_name="billing", inbox_state="waiting"}
+        values: 0+60x30
+    promql_expr_test:
+      - expr: &all count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: *all
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="InboxNotPublished"}', value: 1 }
+      - expr: *all
+        eval_time: 25m
+        exp_samples: []
+
+  - name: an id is used for a second message
+    interval: 1m
+    input_series:
+      - series: inbox_id_conflicts_total{messaging_consumer_group_name="billing"}
+        values: 0+0x20 1+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 19m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 23m
+        exp_samples:
+          - { labels: '{alertname="InboxIdConflicts"}', value: 1 }

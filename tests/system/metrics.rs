@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use inbox::{BoxError, Consumer, Error, Inbox, MemoryBroker, MemoryInbox, Message, MessageId};
+use inbox::{BoxError, Consumer, Error, Inbox, MemoryBroker, MemoryInbox, Message, MessageId, Outbox};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 const ALERT_CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/alerts.yml");
@@ -165,6 +165,8 @@ fn every_metric() -> String {
             .await
             .unwrap();
         inbox.record_pending().await.unwrap();
+        let relay = Outbox::new(&inbox).unwrap().relay(MemoryBroker::new());
+        relay.until(async {}).run().await.unwrap();
 
         let id = MessageId::new("conflict").unwrap();
         let is_first = std::sync::atomic::AtomicBool::new(true);

@@ -16,7 +16,7 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: there are dead letters ({{ $value }})"
           description: >-
             These messages are not retried any more. First, find out why they failed:
-            inbox pending list --by-error --group {{ $labels.messaging_consumer_group_name }}.
+            inbox pending list --by-error --group '{{ $labels.messaging_consumer_group_name }}'.
             Then fix the cause, and retry or discard the messages.
 
       - alert: InboxWaitingMessagesGrow
@@ -119,3 +119,33 @@ groups:
           description: >-
             No messages arrive, or those of an outbox wait in the store. First, read the warnings "the broker is
             unavailable".
+
+      - alert: InboxNotPublished
+        # While a relay runs, old messages are delayed on purpose, or one of the two rules above fires.
+        expr: >-
+          max by (messaging_consumer_group_name) (
+            inbox_pending_age_seconds{messaging_consumer_group_name=~".+-outbox", inbox_state=~"waiting|running"}
+          ) > 600
+          unless max by (messaging_consumer_group_name) (inbox_relays) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: messages are not published"
+          description: >-
+            The oldest message of the outbox is {{ $value | humanizeDuration }} old, and no relay runs. Nothing is lost.
+            First, check that a process calls "run" on the outbox's relay, and read its last errors.
+
+      - alert: InboxIdConflicts
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_id_conflicts_total unless inbox_id_conflicts_total offset 15m)
+            or increase(inbox_id_conflicts_total[15m])
+          ) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: different messages have the same id"
+          description: >-
+            The later ones were not enqueued or sent. First, read the warnings "dropping a message whose id is taken".
+            Then give each message its own id.
