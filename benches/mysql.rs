@@ -23,9 +23,9 @@ fn main() {
         .build()
         .unwrap();
     let server = if std::env::args().any(|argument| argument == "binlog") {
-        MySql::start_with("log_bin = binlog\nsync_binlog = 1")
-    } else {
         MySql::start()
+    } else {
+        MySql::start_without_binary_log()
     };
     let pool = runtime.block_on(connect(&server));
     runtime.block_on(sql::run(&pool, "CREATE TABLE effects (id BINARY(16)) ENGINE = InnoDB"));

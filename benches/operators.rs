@@ -173,7 +173,7 @@ fn peak_memory() -> Option<u64> {
     status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()
 }
 
-/// Makes the calls of `inbox pending retry --all` in 0a1ab31, and makes the messages dead letters again. Returns the times for
+/// Makes the calls of `inbox pending retry --all` in version 0.1.1, and makes the messages dead letters again. Returns the times for
 /// listing and for retrying.
 async fn retry_one_by_one<S: Pending>(inbox: &Inbox<S>, sample: u32) -> Result<(Duration, Duration)> {
     let (start, mut ids) = (Instant::now(), Vec::new());
@@ -184,7 +184,7 @@ async fn retry_one_by_one<S: Pending>(inbox: &Inbox<S>, sample: u32) -> Result<(
     }
     let (listing, start) = (start.elapsed(), Instant::now());
     for &id in &ids[..(LARGE / sample) as usize] {
-        assert!(inbox.retry(id).await?);
+        assert!(Pending::retry(inbox.store(), &inbox.key(id)).await?);
     }
     let retrying = start.elapsed() * sample;
     let waiting = inbox.select(&PendingFilter::new().state(PendingState::Waiting)).await?;

@@ -41,6 +41,7 @@ pages! {
     OnCall: "on-call.md",
     Pending: "pending.md",
     Upgrading: "upgrading.md",
+    UpgradingFromTheFirst: "upgrading-from-0.1.0.md",
     Command: "command.md",
     Reference: "reference.md",
     Limits: "limits.md",

@@ -28,24 +28,25 @@
 //!
 //! # Features
 //!
-//! This crate re-exports everything in [`inbox_core`] and [`inbox_consumer`]. Features add these modules:
+//! This crate re-exports everything in [`inbox_core`] and [`inbox_consumer`]. Features add these modules, and
+//! the page *Features, defaults and errors* of the guide says which version of Rust each needs:
 //!
 //! | feature | module |
 //! | --- | --- |
 //! | `sqlite-bundled` (default) | `sqlite`, with its own copy of SQLite |
 //! | `sqlite` | `sqlite`, with the SQLite library of your system |
-//! | `postgres` | `postgres`, with sqlx (Rust 1.94) |
-//! | `tokio-postgres` | `postgres`, with tokio-postgres (Rust 1.94) |
-//! | `sea-orm` | `postgres`, with SeaORM (Rust 1.94) |
-//! | `diesel-async` | `postgres`, with diesel-async (Rust 1.94) |
-//! | `mysql` | `mysql`, for MySQL and MariaDB (Rust 1.94) |
-//! | `redis` | `redis` (Rust 1.88) |
+//! | `postgres` | `postgres`, with sqlx |
+//! | `tokio-postgres` | `postgres`, with tokio-postgres |
+//! | `sea-orm` | `postgres`, with SeaORM |
+//! | `diesel-async` | `postgres`, with diesel-async |
+//! | `mysql` | `mysql`, for MySQL and MariaDB |
+//! | `redis` | `redis` |
 //! | `redis-tls` | `redis` with TLS |
 //! | `http` | `http`, a layer for axum that answers each repeated request with the first response |
-//! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream (Rust 1.89) |
+//! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream |
 //! | `kafka` | `kafka`, which connects it to Kafka (needs a C compiler and `make`) |
 //! | `kafka-tls` | `kafka` with TLS |
-//! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ (Rust 1.91) |
+//! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ |
 //! | `rabbitmq-tls` | `rabbitmq` with TLS |
 //! | `ui` | `ui`, a web page for operators |
 //! | `opentelemetry` | no module; the consumer continues the trace in a message's `traceparent` header |

@@ -18,7 +18,7 @@ COPY = """
 HAS_WORK = "SELECT EXISTS (SELECT FROM outbox_events WHERE status = 'pending')"
 
 
-async def main(nats_url, postgres_url, count):
+async def main(nats_url: str, postgres_url: str, count: int) -> None:
     url = "postgresql+asyncpg://" + postgres_url.split("://")[1].split("?")[0]
     engine = create_async_engine(url, pool_size=count + 1)
     async with engine.begin() as conn:
