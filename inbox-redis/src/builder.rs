@@ -161,12 +161,13 @@ impl Builder {
         RedisInbox {
             schema: Arc::new(Schema::new(&keys.prefix)),
             shared: Arc::new(Shared {
-                pool: Arc::new(Pool::new(servers, keys.slot(), self.timeout)),
+                pool: Arc::new(Pool::new(servers, &keys, self.timeout)),
                 keys,
                 wait_for: self.wait_for.or(wait_of_url),
                 retention: self.retention,
                 group_retentions: RwLock::default(),
                 undos: Mutex::default(),
+                has_transactions: false.into(),
             }),
             last_estimates: Arc::default(),
             required_fsync: self.required_fsync,

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use inbox_core::{ErrorKind, Health, Result};
-use redis::{Cmd, InfoDict, Pipeline, cmd};
+use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
+use redis::{Cmd, InfoDict, Pipeline, RedisError, cmd};
 
 use crate::connection::{Connection, Purpose, pipeline};
 use crate::durability::WaitFor;
 use crate::error::{self, server_error};
 use crate::schema::{SAMPLE, Schema};
+use crate::script;
 use crate::shared::Shared;
 
 /// When the server writes a commit to its disk.
@@ -22,6 +23,9 @@ pub(crate) enum Fsync {
 pub(crate) async fn check(shared: &Shared, schema: &Schema, required: Fsync) -> Result<Health> {
     let mut health = Health::new();
     check_commands(shared, &mut health).await?;
+    if health.is_healthy() {
+        check_keys(shared, &mut health).await?;
+    }
     if health.is_healthy() {
         match check_schema(shared, schema, &mut health).await {
             Err(error) if !error.is_retryable() => {
@@ -61,7 +65,7 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
     const COMMANDS: &str = "WATCH KEY;MGET KEY;GET KEY;TIME;UNWATCH;MULTI;EXEC;\
         MULTI;SET KEY 0 NX PX 1;EVAL 0 1 KEY;HSET KEY f 0;HGET KEY f;HMGET KEY f;HINCRBY KEY f 0;ZADD KEY 0 m;\
         ZSCORE KEY m;ZCARD KEY;ZRANGE KEY 0 0;ZRANGEBYSCORE KEY 0 0;ZREM KEY m;EXISTS KEY;PERSIST KEY;\
-        PEXPIRE KEY 1;SADD KEY m;SREM KEY m;DEL KEY;DISCARD";
+        PEXPIRE KEY 1;SADD KEY m;SREM KEY m;SMEMBERS KEY;HSTRLEN KEY f;SCAN 0;DBSIZE;DEL KEY;DISCARD";
     let prefix = &shared.keys.prefix;
     let key = format!("{prefix}:check");
     let mut commands = Pipeline::new();
@@ -76,7 +80,17 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
     let replies = replies.map_err(|error| error::of_command("check the server", error))?;
     let results = COMMANDS.split(';').zip(&replies);
     let rejected = results.filter_map(|(command, reply)| Some((command.split(' ').next()?, server_error(reply)?)));
-    let (rejected, mut errors): (Vec<&str>, Vec<_>) = rejected.unzip();
+    let (optional, necessary): (Vec<_>, Vec<_>) = rejected.partition(|(name, _)| matches!(*name, "SCAN" | "DBSIZE"));
+    for (name, _) in optional {
+        let lost = if name == "SCAN" {
+            "migrated, extended or counted"
+        } else {
+            "counted"
+        };
+        let problem = format!("the server rejects {name}, so records cannot be {lost}");
+        health.warning(problem, "allow this user to run it");
+    }
+    let (rejected, mut errors): (Vec<&str>, Vec<_>) = necessary.into_iter().unzip();
     if let Some(error) = errors.pop() {
         let remedy = match error::kind_of(&error) {
             ErrorKind::Denied => format!("allow this user to run them on keys that start with `{prefix}`"),
@@ -87,12 +101,29 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
     Ok(())
 }
 
+/// Reports a kind of key that the user may not read or write.
+async fn check_keys(shared: &Shared, health: &mut Health) -> Result<()> {
+    let (keys, group) = (&shared.keys, ConsumerGroup::new("check")?);
+    let call = shared.script(&script::PERMISSIONS, &group);
+    let call = call.arg((&keys.schema, &keys.probe, keys.extended(&group)));
+    match shared.call(&call, "use the inbox's keys").await {
+        Err(error) if !error.is_retryable() => {
+            let cause = error
+                .downcast_ref::<RedisError>()
+                .map_or_else(|| error.to_string(), ToString::to_string);
+            let remedy = format!(
+                "allow this user to read and write all keys that start with `{}:`",
+                keys.prefix
+            );
+            health.fault(format!("the server rejects a key: {cause}"), remedy);
+            Ok(())
+        }
+        checked => checked,
+    }
+}
+
 async fn check_schema(shared: &Shared, schema: &Schema, health: &mut Health) -> Result<()> {
     let survey = schema.survey(shared, SAMPLE).await?;
-    if survey.is_denied {
-        let problem = "the server rejects SCAN, so records cannot be migrated, extended or counted";
-        health.warning(problem, "allow this user to run it");
-    }
     for prefix in survey.other_prefixes {
         health.warning(
             "there are records of schema version 1 with another hash tag, which this store does not see",

@@ -1,10 +1,11 @@
 //! Commits a transaction, and undoes the inbox's part of it if one of the handler's commands fails.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use inbox_core::{EarlyEnd, Error, ErrorKind, Key, Result};
-use redis::{Arg, Cmd, Pipeline, Value as Reply};
+use redis::{Arg, Cmd, Pipeline, RedisError, Value as Reply};
 
 use crate::error;
 use crate::script;
@@ -13,7 +14,7 @@ use crate::tx::{NewRecord, RedisTx, check_allowed};
 /// Sends `MULTI`, the handler's commands, the records and `EXEC` in one round trip.
 pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     if tx.records.is_empty() && tx.effects.is_empty() && tx.changes.is_empty() {
-        return Box::pin(tx.rollback()).await;
+        return Box::pin(tx.unwatch()).await;
     }
     let mut commands = std::mem::take(&mut tx.effects);
     commands.cmd_iter().try_for_each(check_allowed)?;
@@ -31,17 +32,18 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     };
     let results = match replies.pop().unwrap_or(Reply::Nil) {
         Reply::Array(results) => results,
+        exec if replies.iter().skip(1).any(has_run) => without_transaction(&mut tx, replies, &exec),
         exec => return Err(refused(&mut tx, &commands, effects, &replies, &exec)),
     };
     tx.connection.unbind();
-    if let Some(failure) = first_failure(&tx, &commands, effects, &results, "the other commands ran") {
-        let changes = &results[effects + tx.records.len()..];
-        return Err(Box::pin(undo(tx, changes, failure)).await);
+    let failure = failures(&tx, &commands, effects, &results, "Redis has run the other commands").next();
+    if let Some(failure) = failure {
+        return Err(Box::pin(partly_run(tx, effects, &results, failure)).await);
     }
     if results[effects..].iter().any(|reply| *reply != Reply::Okay) {
         let message = "a record exists although its key was watched, so the handler's changes may have been made \
                        twice; connect to Redis without a proxy that shares connections";
-        return Err(Error::new(ErrorKind::Store, message));
+        return Err(Error::new(ErrorKind::Store, message).with_possible_effects());
     }
     // In a round trip of its own, so that slow replicas cannot delay an undo.
     if let Some(wait_for) = tx.shared.wait_for {
@@ -67,14 +69,44 @@ fn outcome_unknown(why: &str, cause: impl std::error::Error + Send + Sync + 'sta
     Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause)
 }
 
-/// Explains why `EXEC` ran no command. `replies` are those to `MULTI` and to the queued commands.
+fn is_queued(reply: &Reply) -> bool {
+    matches!(reply, Reply::SimpleString(status) if status == "QUEUED")
+}
+
+fn has_run(reply: &Reply) -> bool {
+    !is_queued(reply) && !matches!(reply, Reply::ServerError(_))
+}
+
+/// Returns the results of commands that ran one by one, because the server or a proxy has refused or lost `MULTI`.
+fn without_transaction(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Vec<Reply> {
+    tracing::error!(
+        multi = ?replies.first(),
+        "Redis has run a commit without a transaction, so watched keys were not checked; check its effects, and allow \
+         this user to run MULTI"
+    );
+    tx.shared.has_transactions.store(false, Ordering::Relaxed);
+    // It still watches keys.
+    tx.connection.retire();
+    let results = replies.into_iter().skip(1);
+    results
+        .map(|reply| if is_queued(&reply) { exec.clone() } else { reply })
+        .collect()
+}
+
+/// Explains why `EXEC` returned no results. `replies` are those to `MULTI` and to the queued commands.
 fn refused(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Reply], exec: &Reply) -> Error {
-    let error = tx.connection.error_in(exec);
+    let error = match tx.connection.error_in(exec) {
+        // A proxy may have lost its own connection after it sent the commit.
+        Some(error) if error::is_unknown(&error) => return outcome_unknown("the commit got an unknown answer", error),
+        error => error,
+    };
     let is_aborted = error.as_ref().is_some_and(|error| error.code() == Some("EXECABORT"));
     if is_aborted || *exec == Reply::Nil {
         tx.connection.unbind();
     }
-    if let Some(failure) = first_failure(tx, commands, effects, &replies[1..], "no command ran") {
+    // If the inbox's own commands are denied too, the handler is not to blame.
+    let failures = failures(tx, commands, effects, &replies[1..], "no command ran");
+    if let Some(failure) = failures.min_by_key(|failure| failure.kind() != ErrorKind::Denied) {
         return failure;
     }
     match error {
@@ -96,11 +128,33 @@ fn refused(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Rep
     }
 }
 
-/// Makes the messages of a transaction new or pending again after one of the handler's commands has failed.
+/// Undoes the inbox's part of a commit in which a command has failed, and returns the commit's error.
+async fn partly_run(tx: RedisTx, effects: usize, results: &[Reply], failure: Error) -> Error {
+    let changes = &results[effects + tx.records.len()..];
+    let message = match undo(tx, changes).await {
+        Ok(()) => failure.to_string(),
+        Err(error) => format!("{failure}; the inbox could not undo its own changes: {error}"),
+    };
+    if effects == 0 {
+        return Error::new(failure.kind(), message).with_source(failure);
+    }
+    // An automatic retry would repeat the commands that ran.
+    let kind = if failure.is_retryable() {
+        ErrorKind::Store
+    } else {
+        failure.kind()
+    };
+    Error::new(kind, message)
+        .with_early_end(EarlyEnd::PartlyRolledBack)
+        .with_possible_effects()
+        .with_source(failure)
+}
+
+/// Makes the messages of a transaction new or pending again.
 ///
 /// If this also fails, this store tries it again before its next call for the message. Until then, other processes
 /// treat the message as a duplicate.
-async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply], failure: Error) -> Error {
+async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply]) -> Result<()> {
     let shared = tx.shared.clone();
     let changes = tx.changes.drain(..).zip(replies_to_changes);
     let made = changes.filter(|(_, reply)| **reply == Reply::Okay);
@@ -114,41 +168,42 @@ async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply], failure: Error) -> 
     shared.undos.lock().extend(undos);
     // This frees the connection, so that the undo needs no new one.
     drop(tx);
-    match shared.undo(&keys).await {
-        Ok(()) => failure.with_early_end(EarlyEnd::PartlyRolledBack),
-        Err(error) => {
-            let message = format!("{failure}; the inbox could not undo its own changes: {error}");
-            Error::new(error.kind(), message)
-                .with_early_end(EarlyEnd::PartlyRolledBack)
-                .with_source(failure)
-        }
-    }
+    shared.undo(&keys).await
 }
 
-/// Returns the error of the first command that failed. The first `effects` commands are those of the handler.
-fn first_failure(
+/// Returns the errors of the commands that failed. The first `effects` commands are those of the handler.
+fn failures(
     tx: &RedisTx,
     commands: &Pipeline,
     effects: usize,
     replies: &[Reply],
     consequence: &str,
-) -> Option<Error> {
-    let mut replies = commands.cmd_iter().zip(replies).enumerate();
-    let (index, command, error) =
-        replies.find_map(|(index, (command, reply))| Some((index, command, tx.connection.error_in(reply)?)))?;
+) -> impl Iterator<Item = Error> {
+    let replies = commands.cmd_iter().zip(replies).enumerate();
+    replies.filter_map(move |(index, (command, reply))| {
+        Some(failure(
+            command,
+            index < effects,
+            tx.connection.error_in(reply)?,
+            consequence,
+        ))
+    })
+}
+
+fn failure(command: &Cmd, is_effect: bool, error: RedisError, consequence: &str) -> Error {
     let kind = match error::kind_of(&error) {
-        kind if index >= effects || kind.is_retryable() => kind,
+        kind if !is_effect || kind.is_retryable() => kind,
         _ => ErrorKind::Handler,
     };
-    // The command's name and key.
+    // The command's name and key. In place of a key, a script has its long text.
     let words = command.args_iter().take(2).map(|argument| match argument {
-        Arg::Simple(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        Arg::Simple(bytes) if !bytes.contains(&b'\n') => String::from_utf8_lossy(bytes).into_owned(),
         _ => String::new(),
     });
     let command = words.collect::<Vec<_>>().join(" ");
-    let mut message = format!("`{command}` failed: {error}; {consequence}");
+    let mut message = format!("`{}` failed: {error}; {consequence}", command.trim_end());
     if error.code() == Some("CROSSSLOT") {
         message = format!("{message}; {}", error::SAME_HASH_TAG);
     }
-    Some(Error::new(kind, message).with_source(error))
+    Error::new(kind, message).with_source(error)
 }

@@ -44,6 +44,20 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
     }
 }
 
+/// Returns whether the code of an error does not tell its cause. It may come from a proxy, or concern one command.
+pub(crate) fn is_unknown(error: &RedisError) -> bool {
+    kind_of(error) == ErrorKind::Store && !matches!(error.code(), Some("NOSCRIPT" | "EXECABORT"))
+}
+
+/// Turns an [unknown](is_unknown) error into one of the connection, for callers who know that no command is to blame.
+pub(crate) fn of_connection(error: RedisError) -> RedisError {
+    if !is_unknown(&error) {
+        return error;
+    }
+    let what = "the server or a proxy refuses the connection";
+    (redis::ErrorKind::Io, what, error.to_string()).into()
+}
+
 /// Converts a driver error. `what` completes the message "could not ..".
 pub(crate) fn of_command(what: &str, error: RedisError) -> Error {
     let kind = kind_of(&error);

@@ -42,6 +42,11 @@ impl Keys {
         format!("{}:answer:{}:{}", self.prefix, key.id(), key.group())
     }
 
+    /// Returns the key that says for how long the group's records were last extended.
+    pub(crate) fn extended(&self, group: &ConsumerGroup) -> String {
+        format!("{}:extended:{group}", self.prefix)
+    }
+
     /// Returns the message and group of a record's key, or `None` if this is another key.
     pub(crate) fn parse_record(&self, key: &str) -> Option<Key> {
         let (id, group) = key.strip_prefix(&self.prefix)?.strip_prefix(':')?.split_once(':')?;

@@ -46,8 +46,8 @@
 //! HGETALL inbox:pending:ID:billing                a message, with its last error
 //! ```
 //!
-//! All times are in microseconds since 1970. To change messages, use [`Inbox::retry`](inbox_core::Inbox::retry) and
-//! [`Inbox::discard`](inbox_core::Inbox::discard).
+//! All times are in microseconds since 1970. To change messages, use
+//! [`retry_checked`](inbox_core::Inbox::retry_checked) and [`Inbox::discard`](inbox_core::Inbox::discard).
 //!
 //! # Sentinel and Redis Cluster
 //!

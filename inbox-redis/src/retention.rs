@@ -36,7 +36,7 @@ async fn extend(shared: &Shared, group: &ConsumerGroup) -> Result<()> {
     const EXTEND: &str = "extend the retention of existing records";
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let retention = shared.retention_millis(group);
-    let note = format!("{}:extended:{group}", shared.keys.prefix);
+    let note = shared.keys.extended(group);
     let extended: Option<u64> = shared.run(cmd("GET").arg(&note), EXTEND).await?;
     if extended >= Some(retention) {
         return Ok(());

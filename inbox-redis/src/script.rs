@@ -31,6 +31,7 @@ pub(crate) static FORGET: Script = script!("lua/forget.lua");
 pub(crate) static IS_TAKEN: Script = script!("lua/is_taken.lua");
 pub(crate) static MIGRATE: Script = script!("lua/migrate.lua");
 pub(crate) static PARK: Script = script!("lua/park.lua");
+pub(crate) static PERMISSIONS: Script = script!("lua/permissions.lua");
 pub(crate) static RELEASE: Script = script!("lua/release.lua");
 pub(crate) static RENEW: Script = script!("lua/renew.lua");
 pub(crate) static REPAIR: Script = script!("lua/repair.lua");

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, Key, MessageId, Result};
 use parking_lot::{Mutex, RwLock};
 use redis::{Cmd, FromRedisValue, cmd};
 
-use crate::connection::{Connection, Pool, Purpose};
+use crate::connection::{Connection, Pool, Purpose, pipeline};
 use crate::durability::WaitFor;
 use crate::keys::Keys;
 use crate::script::{Call, Script};
@@ -23,6 +24,8 @@ pub(crate) struct Shared {
     pub(crate) group_retentions: RwLock<HashMap<ConsumerGroup, Duration>>,
     /// What must still be undone because one of the handler's commands failed in a commit.
     pub(crate) undos: Mutex<HashMap<Key, Call>>,
+    /// Whether the server is known to accept `MULTI`. If it does not, it runs the commands of a commit one by one.
+    pub(crate) has_transactions: AtomicBool,
 }
 
 impl Shared {
@@ -59,6 +62,15 @@ impl Shared {
     /// Returns a write that leaves nothing behind.
     pub(crate) fn probe(&self) -> Cmd {
         cmd("SET").arg(&self.keys.probe).arg("").arg("PX").arg(1).take()
+    }
+
+    /// Runs an empty transaction, to find out whether the store [has them](Self::has_transactions).
+    pub(crate) async fn try_transaction(&self) -> Result<()> {
+        let mut connection = Connection::open(&self.pool, Purpose::Transaction).await?;
+        let empty = pipeline([cmd("MULTI"), cmd("EXEC")]);
+        let result: Result<()> = connection.send(&empty, "run a transaction").await;
+        self.has_transactions.store(result.is_ok(), Ordering::Relaxed);
+        result.inspect(|()| connection.unbind())
     }
 
     /// Waits until everything that a connection has read or written is as durable as a commit.

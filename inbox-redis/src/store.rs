@@ -4,6 +4,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use inbox_core::{
@@ -88,6 +89,9 @@ impl RedisInbox {
 impl Transactions for RedisInbox {
     async fn begin(&self) -> Result<RedisTx> {
         let permit = self.permit().await?;
+        if !self.shared.has_transactions.load(Ordering::Relaxed) {
+            Box::pin(self.shared.try_transaction()).await?;
+        }
         let connection = Connection::open(&self.shared.pool, Purpose::Transaction).await?;
         Ok(RedisTx::new(connection, Some(permit), Arc::clone(&self.shared)))
     }
@@ -96,6 +100,7 @@ impl Transactions for RedisInbox {
     /// version 2 needs no migration.
     async fn ready(&self) -> Result<()> {
         self.schema.require_usable(&self.shared).await?;
+        self.shared.try_transaction().await?;
         let mut connection = self.shared.connection().await?;
         let () = connection.run(&self.shared.probe(), "write").await?;
         self.shared.confirm(&mut connection).await

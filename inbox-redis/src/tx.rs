@@ -39,9 +39,9 @@ use crate::shared::Shared;
 ///
 /// If Redis rejects a command when it is queued, for example because an argument is missing, no command runs. But if a
 /// command fails when it runs, such as `RPUSH` on a string, the changes of the other commands stay. In a batch, this
-/// includes changes for other messages. The commit then returns [`ErrorKind::Handler`], and the messages are new or
-/// pending again, so that they are processed again. Only if the process ends at this very moment, the records stay, and
-/// the messages count as processed.
+/// includes changes for other messages. The commit then returns [`ErrorKind::Handler`] with
+/// [`Error::may_have_effects`], and the messages are new or pending again. Only if the process ends at this very
+/// moment, the records stay, and the messages count as processed.
 pub struct RedisTx {
     pub(crate) connection: Connection,
     pub(crate) shared: Arc<Shared>,
@@ -123,8 +123,15 @@ impl RedisTx {
             .await
     }
 
-    /// Stops watching keys, so that another transaction can use the connection.
+    /// Also reports a temporary failure of the last command, because the handler's error type may hide it.
     pub(crate) async fn rollback(mut self) -> Result<()> {
+        let outage = self.connection.outage.take();
+        let unwatched = self.unwatch().await;
+        outage.map_or(unwatched, Err)
+    }
+
+    /// Stops watching keys, so that another transaction can use the connection.
+    pub(crate) async fn unwatch(mut self) -> Result<()> {
         if self.connection.is_bound() {
             let () = self.connection.run(&cmd("UNWATCH"), "roll back").await?;
             self.connection.unbind();

@@ -6,11 +6,11 @@ mod pool;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::Result;
+use inbox_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
 use redis::cluster_routing::Slot;
 use redis::{
-    Cmd, FromRedisValue, Pipeline, RedisError, RedisResult, ServerErrorKind, Value as Reply, from_redis_value,
+    Cmd, FromRedisValue, Pipeline, RedisError, RedisResult, ServerErrorKind, Value as Reply, cmd, from_redis_value,
 };
 
 pub(crate) use self::pool::Pool;
@@ -29,6 +29,8 @@ pub(crate) struct Connection {
     state: State,
     purpose: Purpose,
     pool: Arc<Pool>,
+    /// The error of the last [`send`](Self::send), if it was temporary.
+    pub(crate) outage: Option<Error>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,8 +48,8 @@ pub(crate) enum Purpose {
     /// Commands that watch no keys.
     Commands,
     Transaction,
-    /// A transaction on the application's own socket, which never enters the pool.
-    Borrowed,
+    /// A transaction whose socket never enters the pool, such as the application's own.
+    Once,
 }
 
 impl Connection {
@@ -65,6 +67,7 @@ impl Connection {
             state: State::Free,
             purpose,
             pool: Arc::clone(pool),
+            outage: None,
         })
     }
 
@@ -72,8 +75,9 @@ impl Connection {
         Self {
             socket: Some(Socket::new(driver)),
             state: State::Bound,
-            purpose: Purpose::Borrowed,
+            purpose: Purpose::Once,
             pool: Arc::clone(pool),
+            outage: None,
         }
     }
 
@@ -85,6 +89,11 @@ impl Connection {
     /// Notes that the socket watches no keys any more.
     pub(crate) const fn unbind(&mut self) {
         self.state = State::Free;
+    }
+
+    /// Keeps the socket from entering the pool.
+    pub(crate) const fn retire(&mut self) {
+        self.purpose = Purpose::Once;
     }
 
     /// Closes the socket, and the idle ones, which lead to the same server.
@@ -117,11 +126,13 @@ impl Connection {
     /// Sends commands and returns their replies. The commands may be sent more than once, so this must be safe.
     pub(crate) async fn send<T: FromRedisValue>(&mut self, commands: &Pipeline, what: &str) -> Result<T> {
         let failed = |error| error::of_command(what, error);
-        let replies = self.try_send(commands).await.map_err(failed)?;
-        if let Some(error) = replies.iter().find_map(|reply| self.error_in(reply)) {
-            return Err(failed(error));
-        }
-        from_redis_value(Reply::Array(replies)).map_err(|error| failed(error.into()))
+        let replies = self.try_send(commands).await.and_then(|replies| {
+            let error = replies.iter().find_map(|reply| self.error_in(reply));
+            error.map_or(Ok(replies), Err)
+        });
+        let replies = replies.map_err(failed);
+        self.outage = replies.as_ref().err().filter(|error| error.is_retryable()).cloned();
+        from_redis_value(Reply::Array(replies?)).map_err(|error| failed(error.into()))
     }
 
     /// Like [`send`](Self::send), but the replies can include errors of single commands.
@@ -130,7 +141,13 @@ impl Connection {
         let mut is_new_socket = false;
         let mut first_redirect = None;
         loop {
-            let replies = self.exchange(commands, Duration::ZERO).await;
+            let mut replies = self.exchange(commands, Duration::ZERO).await;
+            if let Some(error) = replies.as_deref().ok().and_then(unknown_error)
+                && Box::pin(self.refuses_everything()).await
+            {
+                self.leave_server();
+                replies = Err(error::of_connection(error));
+            }
             match replies.as_deref().map(|replies| self.refusal(replies)) {
                 // An idle socket may have broken long ago.
                 Err(error) if is_free && !is_new_socket && error.is_io_error() => {}
@@ -148,6 +165,14 @@ impl Connection {
                 is_new_socket = true;
             }
         }
+    }
+
+    /// Tells the error of a proxy from that of a command, because both can have any code. Proxies answer `PING`
+    /// themselves.
+    async fn refuses_everything(&mut self) -> bool {
+        let harmless = pipeline([cmd("GET").arg(&self.pool.absent_key).take()]);
+        let replies = self.exchange(&harmless, Duration::ZERO).await;
+        replies.map_or(true, |replies| unknown_error(&replies).is_some())
     }
 
     /// Sends commands exactly once. The server may block for `extra_time` before the usual timeout starts.
@@ -193,12 +218,16 @@ impl Drop for Connection {
         let is_reusable = match self.purpose {
             Purpose::Commands => self.state != State::Interrupted,
             Purpose::Transaction => self.state == State::Free,
-            Purpose::Borrowed => false,
+            Purpose::Once => false,
         };
         if is_reusable {
             self.pool.idle.lock().extend(self.socket.take());
         }
     }
+}
+
+fn unknown_error(replies: &[Reply]) -> Option<RedisError> {
+    replies.iter().filter_map(server_error).find(error::is_unknown)
 }
 
 pub(crate) fn pipeline(commands: impl IntoIterator<Item = Cmd>) -> Pipeline {

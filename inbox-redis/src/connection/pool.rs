@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::cluster_routing::Slot;
 use redis::{Pipeline, RedisResult, Value as Reply};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::locator::Locator;
-use crate::error::timed_out;
+use crate::error::{self, timed_out};
+use crate::keys::Keys;
 use crate::servers::Servers;
 
 /// The pause before a new connection if the last one led to a server that is not the primary.
@@ -22,16 +22,19 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct Pool {
     pub(super) locator: Locator,
     pub(crate) timeout: Duration,
+    /// A key of the store that never exists.
+    pub(super) absent_key: String,
     /// These watch no keys.
     pub(super) idle: Mutex<Vec<Socket>>,
     connect_after: Mutex<Instant>,
 }
 
 impl Pool {
-    pub(crate) fn new(servers: &Servers, slot: Slot, timeout: Duration) -> Self {
+    pub(crate) fn new(servers: &Servers, keys: &Keys, timeout: Duration) -> Self {
         Self {
-            locator: Locator::new(servers, slot, timeout),
+            locator: Locator::new(servers, keys.slot(), timeout),
             timeout,
+            absent_key: keys.absent.clone(),
             idle: Mutex::default(),
             connect_after: Mutex::new(Instant::now()),
         }
@@ -48,7 +51,8 @@ impl Pool {
             sleep_until(after).await;
         }
         // This future is large and rare. Without the box, every transaction would copy it.
-        Box::pin(self.locator.connect()).await.map(Socket::new)
+        let driver = Box::pin(self.locator.connect()).await;
+        driver.map(Socket::new).map_err(error::of_connection)
     }
 
     pub(super) fn pause(&self) {
@@ -77,6 +81,10 @@ impl Socket {
         self.timer.as_mut().reset(Instant::now() + timeout.min(YEAR));
         poll_fn(|context| match replies.as_mut().poll(context) {
             Poll::Pending => self.timer.as_mut().poll(context).map(|()| Err(timed_out())),
+            // For example, a load balancer answers in HTTP.
+            Poll::Ready(Err(error)) if error.kind() == redis::ErrorKind::Parse => {
+                Poll::Ready(Err(error::of_connection(error)))
+            }
             ready @ Poll::Ready(_) => ready,
         })
         .await

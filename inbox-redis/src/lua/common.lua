@@ -1,12 +1,46 @@
 -- The beginning of each script. The first arguments are the key prefix, the group and the retention.
-local call, time = redis.call, redis.call('TIME')
+local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 local prefix, group, retention, id = unpack(ARGV, 1, 4)
 
 local function key(name) return prefix .. ':' .. name .. ':' .. group end
 local function hash(id) return key('pending:' .. id) end
-local function get(id, field) return call('HGET', hash(id), field) end
 local function order(ordering_key) return 'order:' .. #ordering_key .. ':' .. ordering_key end
+
+-- Redis does not undo the first writes of a script if it refuses a later command. So `require_permissions` fails
+-- unless the user may do all that scripts do. Some servers that imitate Redis cannot tell.
+local is_permitted = not redis.acl_check_cmd
+local function need(command, name, ...)
+  if redis.acl_check_cmd and not redis.acl_check_cmd(command, name, ...) then
+    error({err = 'NOPERM this user may not run ' .. command .. ' on the key ' .. name})
+  end
+end
+local function require_permissions()
+  if is_permitted then return end
+  local any = '00000000-0000-4000-8000-000000000000'
+  local record, answer, fields, all = key(any), key('answer:' .. any), hash(any), key('created')
+  need('GET', record) need('SET', record, 0) need('EXISTS', record) need('PERSIST', record) need('PEXPIRE', record, 0)
+  need('DEL', answer) need('SADD', prefix .. ':groups', 0) need('SREM', prefix .. ':groups', 0)
+  need('HGET', fields, 0) need('HMGET', fields, 0) need('HSET', fields, 0, 0) need('HINCRBY', fields, 0, 0)
+  need('ZADD', all, 0, 0) need('ZREM', all, 0) need('ZCARD', all) need('ZSCORE', all, 0)
+  need('ZRANGE', all, 0, 0) need('ZRANGEBYSCORE', all, 0, 0) need('ZREM', key(order('k')), 0)
+  for _, state in ipairs({'waiting', 'running', 'leased', 'dead', 'discarded'}) do
+    need('ZREM', key(state), 0) need('ZREM', key('created-' .. state), 0)
+  end
+  is_permitted = true
+end
+
+local READS = {GET = 1, EXISTS = 1, PTTL = 1, HGET = 1, HMGET = 1, HSTRLEN = 1, ZCARD = 1, ZSCORE = 1, ZRANGE = 1,
+               ZRANGEBYSCORE = 1}
+local function call(command, ...)
+  -- The server's own refusal would name neither the command nor the key.
+  if not is_permitted then
+    if READS[command] then need(command, ...) else require_permissions() end
+  end
+  return redis.call(command, ...)
+end
+
+local function get(id, field) return call('HGET', hash(id), field) end
 
 -- Returns the time when a message is due, or when its lease ends.
 local function available_at(id) return math.abs(call('ZSCORE', key(get(id, 'state')), id)) end

@@ -2,6 +2,9 @@
 local limit, per_key, duration = tonumber(ARGV[4]), tonumber(ARGV[5]), ARGV[6]
 local taken = {}
 
+-- Also if nothing is due, so that a consumer reports a missing permission before a message needs it.
+require_permissions()
+
 local function take(id, old_state)
   lease(id, 'running', duration)
   local fields = read(id)

@@ -5,23 +5,23 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use inbox_core::{BoxError, Delivery, Error, ErrorKind, Inbox, Outcome, Transactions};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
+use inbox_test_servers::Fault;
 
-use crate::proxy::{Fault, Proxy};
-use crate::{Database, id};
+use crate::{Database, id, proxy_before};
 
 /// The client loses its connection during the commit. The server receives the commit only after another consumer has
 /// claimed the message.
 #[tokio::test]
 async fn commit_that_arrives_late_changes_nothing() {
     let database = Database::new().await;
-    let proxy = Proxy::start(&database.url).await;
-    let slow = database.inbox_with(RedisInbox::builder(), &proxy.url).await;
+    let (proxy, url) = proxy_before(&database.url);
+    let slow = database.inbox_with(RedisInbox::builder(), &url).await;
     for committed in [true, false] {
         let message = format!("message {committed}");
         let mut late = slow.store().begin().await.unwrap();
         assert!(slow.try_claim(&mut late, id(&message)).await.unwrap().is_new());
         late.pipe().incr(database.effect(&message), 1);
-        proxy.inject(Fault::Delay);
+        proxy.disturb(Fault::Delay);
         let error = slow.store().commit(late).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
 
@@ -37,9 +37,9 @@ async fn commit_that_arrives_late_changes_nothing() {
         other.pipe().incr(database.effect(&message), 1);
         if committed {
             database.inbox.store().commit(other).await.unwrap();
-            proxy.deliver().await;
+            proxy.deliver();
         } else {
-            proxy.deliver().await;
+            proxy.deliver();
             let error = database.inbox.store().commit(other).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
         }
@@ -54,11 +54,11 @@ async fn commit_that_arrives_late_changes_nothing() {
 #[tokio::test]
 async fn commit_with_a_lost_reply_is_found_by_the_next_attempt() {
     let database = Database::new().await;
-    let proxy = Proxy::start(&database.url).await;
-    let inbox = database.inbox_with(RedisInbox::builder(), &proxy.url).await;
+    let (proxy, url) = proxy_before(&database.url);
+    let inbox = database.inbox_with(RedisInbox::builder(), &url).await;
     let outcome = inbox.process(id("a"), async |tx| {
         tx.pipe().incr(database.effect("a"), 1);
-        proxy.inject(Fault::LoseReply);
+        proxy.disturb(Fault::LoseAnswer);
         Ok::<_, BoxError>(())
     });
     assert!(matches!(outcome.await, Ok(Outcome::Duplicate(_))));

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use inbox_core::{ErrorKind, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
 use inbox_redis::RedisInbox;
-use inbox_test_servers::Redis;
+use inbox_test_servers::{Fault, Redis};
 use tokio::net::TcpListener;
 
-use crate::proxy::{Fault, Proxy};
-use crate::{Database, id};
+use crate::{Database, address, id, proxy_before};
 
 /// Shorter than the default timeout, but long enough for a reply on a busy machine.
 const IMPATIENT: Duration = Duration::from_secs(2);
@@ -27,15 +26,15 @@ async fn open_connections(store: &RedisInbox, count: usize) {
 #[tokio::test]
 async fn broken_idle_connections_are_replaced_in_one_attempt() {
     let database = Database::new().await;
-    let proxy = Proxy::start(&database.url).await;
+    let (proxy, url) = proxy_before(&database.url);
     let inbox = database
-        .inbox_with(RedisInbox::builder().timeout(IMPATIENT), &proxy.url)
+        .inbox_with(RedisInbox::builder().timeout(IMPATIENT), &url)
         .await;
     let inbox = inbox.with_retry(RetryPolicy::never());
     // A firewall may silently drop the packets of a connection. A server that restarts closes its connections.
-    for (message, fault) in [("a", Fault::Silence), ("b", Fault::LoseReply)] {
+    for (message, fault) in [("a", Fault::Silence), ("b", Fault::LoseAnswer)] {
         open_connections(inbox.store(), 16).await;
-        proxy.inject(fault);
+        proxy.disturb(fault);
         let outcome = database.process(&inbox, message).await;
         assert!(matches!(outcome, Ok(Outcome::Processed(()))), "{outcome:?}");
     }
@@ -44,12 +43,12 @@ async fn broken_idle_connections_are_replaced_in_one_attempt() {
 #[tokio::test]
 async fn check_fails_in_time_if_the_server_does_not_answer() {
     let database = Database::new().await;
-    let proxy = Proxy::start(&database.url).await;
+    let (proxy, url) = proxy_before(&database.url);
     let builder = RedisInbox::builder().timeout(IMPATIENT);
-    let inbox = database.inbox_with(builder, &proxy.url).await;
+    let inbox = database.inbox_with(builder, &url).await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    proxy.redirect(&silent.local_addr().unwrap().to_string());
-    proxy.inject(Fault::Silence);
+    proxy.redirect(silent.local_addr().unwrap().port());
+    proxy.disturb(Fault::Silence);
     let error = inbox.store().check().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }
@@ -58,8 +57,8 @@ async fn check_fails_in_time_if_the_server_does_not_answer() {
 async fn connections_to_an_old_primary_are_replaced_after_a_failover() {
     let old = Redis::start(&[]);
     let database = Database::new().await;
-    let proxy = Proxy::start(&old.url()).await;
-    let inbox = database.inbox_with(RedisInbox::builder(), &proxy.url).await;
+    let (proxy, url) = proxy_before(&old.url());
+    let inbox = database.inbox_with(RedisInbox::builder(), &url).await;
     open_connections(inbox.store(), 16).await;
     // Replicas reject writes. The primary of this one does not exist.
     Database::on(&old.url()).await.run_words("REPLICAOF 127.0.0.1 1").await;
@@ -69,7 +68,7 @@ async fn connections_to_an_old_primary_are_replaced_after_a_failover() {
         "{health}"
     );
 
-    proxy.redirect(&database.url);
+    proxy.redirect(address(&database.url).1);
     let outcome = database.process(&inbox, "a").await;
     assert!(matches!(outcome, Ok(Outcome::Processed(()))), "{outcome:?}");
     assert_eq!(database.count_effects("a").await, 1);

@@ -7,18 +7,23 @@ mod conformance;
 mod connection;
 mod consumer;
 mod enqueue;
+mod gauge;
 mod outages;
 mod pending;
-mod proxy;
+mod permissions;
+mod proxies;
+mod released;
 mod schema;
 mod shards;
 mod upkeep;
 
+use std::time::{Duration, Instant};
+
 use inbox_core::{BoxError, Inbox, MessageId, Outcome, Result};
 use inbox_redis::redis::aio::MultiplexedConnection;
-use inbox_redis::redis::{AsyncConnectionConfig, Client, Cmd, FromRedisValue, Value, cmd};
+use inbox_redis::redis::{AsyncConnectionConfig, Client, Cmd, ConnectionAddr, FromRedisValue, Value, cmd};
 use inbox_redis::{Builder, RedisInbox};
-use inbox_test_servers::{redis_url, unique_name};
+use inbox_test_servers::{Proxy, redis_url, unique_name};
 
 /// A key prefix that only one test uses, and an inbox with this prefix.
 struct Database {
@@ -88,6 +93,31 @@ impl Database {
             Ok::<_, BoxError>(())
         };
         inbox.process(id(message), handler).await
+    }
+}
+
+/// Returns the host and the port of a URL.
+fn address(url: &str) -> (String, u16) {
+    match Client::open(url).unwrap().get_connection_info().addr() {
+        ConnectionAddr::Tcp(host, port) => (host.clone(), *port),
+        other => panic!("a proxy cannot reach {other}"),
+    }
+}
+
+/// Returns a proxy before a server, and its URL.
+fn proxy_before(url: &str) -> (Proxy, String) {
+    let (host, port) = address(url);
+    let proxy = Proxy::before(&host, port);
+    let url = format!("redis://127.0.0.1:{}", proxy.port());
+    (proxy, url)
+}
+
+/// Waits until a condition holds.
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let start = Instant::now();
+    while !holds().await {
+        assert!(start.elapsed() < Duration::from_secs(120), "waited in vain for {what}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 

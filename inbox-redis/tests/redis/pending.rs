@@ -82,7 +82,7 @@ async fn record_of_a_pending_message_does_not_expire() {
     }
     assert!(database.inbox.discard(id("a")).await.unwrap());
     assert!(has_expiry("a").await);
-    assert!(database.inbox.retry(id("a")).await.unwrap());
+    assert!(database.inbox.retry_checked(id("a")).await.unwrap());
     assert!(!has_expiry("a").await);
     assert!(database.inbox.discard(id("a")).await.unwrap());
 

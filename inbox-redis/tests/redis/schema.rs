@@ -63,10 +63,10 @@ async fn process_due(inbox: &Inbox<RedisInbox>) -> Vec<MessageId> {
 
 async fn assert_retried_once(inbox: &Inbox<RedisInbox>, name: &str) {
     assert!(is_duplicate(inbox, id(name)).await, "{name}");
-    assert!(inbox.retry(id(name)).await.unwrap(), "{name}");
+    assert!(inbox.retry_checked(id(name)).await.unwrap(), "{name}");
     assert_eq!(process_due(inbox).await, [id(name)]);
     inbox.setup().await.unwrap();
-    assert!(!inbox.retry(id(name)).await.unwrap(), "{name}");
+    assert!(!inbox.retry_checked(id(name)).await.unwrap(), "{name}");
     assert!(is_duplicate(inbox, id(name)).await, "{name}");
 }
 
@@ -116,7 +116,7 @@ async fn setup_moves_records_and_dead_letters_of_version_1() {
                 Some(Fingerprint::of(name))
             );
             assert!(seconds_left(name).await.abs_diff(3 * 86_400) < 600);
-            assert!(!inbox.retry(id(name)).await.unwrap(), "{name}");
+            assert!(!inbox.retry_checked(id(name)).await.unwrap(), "{name}");
         }
         let names = ["dead", "expired", "on trial", "putting back"];
         let dead = inbox.list_pending(PendingState::Dead, None, 10).await.unwrap();
@@ -162,7 +162,7 @@ async fn old_dead_letter_that_version_2_has_processed_cannot_be_retried() {
     let record = inbox.store().key(inbox.group(), id("dead"));
     server.run(&format!("SET {record} 2026-01-01T00:00:00.000000Z EX 1000"));
     inbox.setup().await.unwrap();
-    assert!(!inbox.retry(id("dead")).await.unwrap());
+    assert!(!inbox.retry_checked(id("dead")).await.unwrap());
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn message_that_version_1_has_processed_and_version_2_has_parked_cannot_be
     let () = database.run(&set).await;
     let inbox = open(&server, "inbox", GROUP).await;
     inbox.setup().await.unwrap();
-    assert!(!inbox.retry(id("dead")).await.unwrap());
+    assert!(!inbox.retry_checked(id("dead")).await.unwrap());
     assert!(is_duplicate(&inbox, id("dead")).await);
 }
 
@@ -243,7 +243,7 @@ async fn version_2_opens_whole() {
     );
     assert_eq!(process_due(&inbox).await, [id("running")]);
     for name in ["second", "first"] {
-        assert!(inbox.retry(id(name)).await.unwrap());
+        assert!(inbox.retry_checked(id(name)).await.unwrap());
     }
     assert_eq!(process_due(&inbox).await, [id("first"), id("second")]);
     for name in ["dead", "discarded"] {

@@ -98,7 +98,7 @@ async fn operators_see_all_shards_as_one_store() {
         listed.extend(all.list_pending(None, listed.last(), 2).await.unwrap());
     }
     assert!(listed.iter().map(|pending| pending.message.id).eq(names.map(id)));
-    assert!(all.retry(id("a")).await.unwrap() && all.discard(id("b")).await.unwrap());
+    assert!(all.retry_checked(id("a")).await.unwrap() && all.discard(id("b")).await.unwrap());
     let counts = all.count_pending().await.unwrap();
     assert_eq!([counts.waiting, counts.discarded, counts.dead], [1, 1, 5]);
     assert_eq!(all.store().begin().await.unwrap_err().kind(), ErrorKind::Unsupported);

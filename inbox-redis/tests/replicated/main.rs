@@ -5,9 +5,6 @@
 mod cluster;
 mod conformance;
 mod load;
-#[allow(dead_code, reason = "these tests only redirect it")]
-#[path = "../redis/proxy.rs"]
-mod proxy;
 mod sentinel;
 mod waiting;
 

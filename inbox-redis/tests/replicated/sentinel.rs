@@ -1,11 +1,10 @@
 //! Failovers by Sentinel.
 
 use inbox_core::Upkeep;
-use inbox_test_servers::RedisSentinel;
+use inbox_test_servers::{Proxy, RedisSentinel};
 
 use crate::connect;
 use crate::load::Load;
-use crate::proxy::Proxy;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_of_the_primary_loses_and_repeats_nothing() {
@@ -22,9 +21,9 @@ async fn crash_of_the_primary_loses_and_repeats_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn planned_failover_loses_nothing_also_behind_a_proxy() {
     let servers = RedisSentinel::start();
-    let proxy = Proxy::start(&servers.node(servers.primary()).url()).await;
+    let proxy = Proxy::before("127.0.0.1", servers.node(servers.primary()).port());
     let mut loads = Vec::new();
-    for url in [&proxy.url, &servers.url()] {
+    for url in [&format!("redis://127.0.0.1:{}", proxy.port()), &servers.url()] {
         let health = connect(url, 1).await.check().await.unwrap();
         assert!(health.to_string().contains("a failover can lose"), "{health}");
         let store = connect(&format!("{url}?replicas=1"), 1).await;
@@ -32,7 +31,7 @@ async fn planned_failover_loses_nothing_also_behind_a_proxy() {
         loads.push(Load::start(&store).await);
     }
     servers.fail_over();
-    proxy.redirect(&servers.node(servers.primary()).url());
+    proxy.redirect(servers.node(servers.primary()).port());
     servers.wait_until_healthy();
     for load in loads {
         load.finish().await;
