@@ -237,7 +237,7 @@ async fn store_that_has_worked_is_waited_for_unless_its_tables_are_gone() {
         let failure = async {
             sleep(Duration::from_millis(1_500)).await;
             setup.store().fail_with(kind);
-            sleep(Duration::from_secs(600)).await;
+            sleep(Duration::from_secs(60)).await;
             setup.store().fail_with(None);
         };
         let (result, ()) = tokio::join!(setup.consumer().run(slow), failure);
