@@ -29,8 +29,9 @@ const ORDERED_PREFETCH: u16 = 500;
 /// It subscribes only when the consumer asks for messages. So restarts during an outage of the database do not count as
 /// deliveries.
 ///
-/// With [ordering keys](inbox_consumer::Consumer::in_order_of), it subscribes only if the queue has no other consumer,
-/// and otherwise stands by. For that, the user needs permission to configure the queue `NAME.inbox-lock`.
+/// With [ordering keys](inbox_consumer::Consumer::in_order_of), it subscribes only if the queue has no other consumer.
+/// It stands by for another ordered one; any other is an outage. For that, the user needs permission to configure the
+/// queue `NAME.inbox-lock`.
 #[derive(Debug)]
 pub struct RabbitMq {
     endpoint: Endpoint,
@@ -111,7 +112,8 @@ impl RabbitMq {
             _ => Box::new(Standby::connect(&self.endpoint, &self.queue).await?),
         };
         let is_ordered = self.is_ordered.load(Ordering::Relaxed);
-        if is_ordered && !take_turn(&standby.channel, &self.queue).await? {
+        let doubts = !was_standing_by || standby.doubts_consumer(&self.queue);
+        if is_ordered && !take_turn(&standby.channel, &self.queue, doubts).await? {
             if !was_standing_by {
                 tracing::info!(queue = self.queue.name, "another consumer is active; standing by");
             }

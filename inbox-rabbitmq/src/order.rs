@@ -7,17 +7,23 @@
 //! queue nor added to it. So the lock is an empty exclusive queue, which the server deletes with its connection.
 
 use std::mem;
+use std::time::Duration;
 
 use inbox_core::Result;
 use lapin::Channel;
 use lapin::message::Delivery;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::FieldTable;
+use tokio::time::sleep;
 
-use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short};
+use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short, unavailable};
 use crate::properties::delivery_count;
 use crate::queue::{Kind, Queue};
 use crate::version::Version;
+
+/// How long the new holder of the lock waits for the previous one's subscription to end.
+const HANDOVER_LOOKS: usize = 50;
+const HANDOVER_PAUSE: Duration = Duration::from_millis(50);
 
 /// The highest priority that is normal for a quorum queue with two of them.
 const NORMAL_PRIORITY: u8 = 4;
@@ -112,11 +118,26 @@ impl Overtaking {
     }
 }
 
-/// Returns whether this connection may subscribe now. If it loses a race for the lock, the server closes the channel.
-pub(crate) async fn take_turn(channel: &Channel, queue: &Queue) -> Result<bool> {
-    // The first look keeps refusals out of the server's log. The second one makes sure that the queue has taken back the
-    // messages of the lock's previous holder.
-    Ok(is_unused(channel, queue).await? && lock(channel, queue).await? && is_unused(channel, queue).await?)
+/// Returns whether this connection may subscribe now. If another one has the lock, the server logs that and closes the
+/// channel. So it asks for the lock of a queue with a consumer only if `doubts` that this consumer has it.
+///
+/// Fails if the consumer does not have the lock. That may be another application, so subscribing could break the order.
+pub(crate) async fn take_turn(channel: &Channel, queue: &Queue, doubts: bool) -> Result<bool> {
+    if !((doubts || is_unused(channel, queue).await?) && lock(channel, queue).await?) {
+        return Ok(false);
+    }
+    // The queue must have taken back the messages of the lock's previous holder.
+    for _ in 0..HANDOVER_LOOKS {
+        if is_unused(channel, queue).await? {
+            return Ok(true);
+        }
+        sleep(HANDOVER_PAUSE).await;
+    }
+    Err(unavailable(format!(
+        "the queue {} has a consumer that does not take turns; stop it, or start the node that it was connected to, \
+         because RabbitMQ 3 can count it while that node is down",
+        queue.name
+    )))
 }
 
 async fn is_unused(channel: &Channel, queue: &Queue) -> Result<bool> {

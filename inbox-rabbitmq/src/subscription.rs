@@ -11,7 +11,7 @@ use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::protocol::constants::REPLY_SUCCESS;
 use lapin::types::FieldTable;
 use lapin::{Channel, ChannelStatus};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::deliveries::{Deliveries, Receipt};
 use crate::endpoint::{Endpoint, Link};
@@ -20,6 +20,7 @@ use crate::losses::Losses;
 use crate::message::convert;
 use crate::order::Overtaking;
 use crate::queue::{Kind, Queue};
+use crate::version::Version;
 
 /// How long a fetch waits for its first message.
 const WAIT: Duration = Duration::from_millis(100);
@@ -31,11 +32,15 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// How often to look whether the server has ended the subscription.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
+/// How long a standby believes a count of consumers that may be wrong. Each check replaces its connection.
+const TRUST: Duration = Duration::from_secs(30);
+
 /// A connection that has declared the queue, and gets no messages yet.
 #[derive(Debug)]
 pub(crate) struct Standby {
     link: Link,
     pub(crate) channel: Channel,
+    since: Instant,
 }
 
 impl Standby {
@@ -43,7 +48,18 @@ impl Standby {
         let link = endpoint.connect(&format!("inbox consumer of {}", queue.name)).await?;
         let channel = link.channel().await?;
         queue.declare_on(&channel).await?;
-        Ok(Self { link, channel })
+        Ok(Self {
+            link,
+            channel,
+            since: Instant::now(),
+        })
+    }
+
+    /// Returns whether it is time to make sure that the consumer which the queue counts still exists.
+    pub(crate) fn doubts_consumer(&self, queue: &Queue) -> bool {
+        let version = self.link.observed.version();
+        let may_miscount = queue.kind != Kind::Classic && version < Some(Version::COUNTS_LIVE_CONSUMERS);
+        may_miscount && self.since.elapsed() >= TRUST
     }
 
     pub(crate) async fn subscribe(self, queue: &Queue, prefetch: u16, is_ordered: bool) -> Result<Subscription> {

@@ -11,6 +11,8 @@ pub(crate) struct Version(u32, u32);
 impl Version {
     /// Earlier clusters route as if a classic queue did not exist while its node is down.
     pub(crate) const KEEPS_ROUTES: Self = Self(3, 11);
+    /// Earlier quorum queues may count a consumer for as long as its node is down.
+    pub(crate) const COUNTS_LIVE_CONSUMERS: Self = Self(4, 0);
     /// Quorum queues have two priorities, without any setting.
     pub(crate) const TWO_PRIORITIES: Self = Self(4, 0);
     /// Quorum queues have many priorities.

@@ -122,8 +122,15 @@ impl Sender {
             let action = format!("publish to the exchange {:?}", self.exchange.as_str());
             return Err(cannot(&action, error.clone()));
         }
-        self.idle.lock().push(channel);
-        Ok(results(&answers.into_iter().flatten().collect::<Vec<_>>(), self.routes))
+        let answers: Vec<_> = answers.into_iter().flatten().collect();
+        // A channel remembers the leader of a quorum queue, which may be the reason for a refusal.
+        if !answers
+            .iter()
+            .any(|answer| matches!(answer, Answer::Confirmed { is_ack: false, .. }))
+        {
+            self.idle.lock().push(channel);
+        }
+        Ok(results(&answers, self.routes))
     }
 
     async fn channel(&self) -> Result<Channel> {

@@ -8,7 +8,7 @@ use inbox_rabbitmq::{Queue, RabbitMq};
 use inbox_test_servers::unique_name;
 
 use crate::logs::Logs;
-use crate::support::{Orders, eventually, fetch};
+use crate::support::{KINDS, Orders, eventually, fetch};
 
 const WARNING: &str = "messages can be lost";
 
@@ -48,7 +48,7 @@ async fn declaration_names_each_argument_that_deletes_messages() {
 
 #[tokio::test]
 async fn consumer_names_each_property_that_deletes_messages() {
-    let (classic, quorum): (fn(String) -> Queue, fn(String) -> Queue) = (Queue::classic, Queue::quorum);
+    let [classic, quorum] = KINDS;
     for (kind, properties, setting) in [
         (classic, persistent(), None),
         (classic, BasicProperties::default(), Some("delivery_mode")),

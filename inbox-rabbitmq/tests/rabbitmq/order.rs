@@ -11,7 +11,7 @@ use inbox_rabbitmq::{Queue, RabbitMq};
 use tokio::time::{sleep, timeout};
 
 use crate::logs::Logs;
-use crate::support::{KINDS, Orders, PATIENCE, ack, eventually, fetch, number, numbers};
+use crate::support::{KINDS, Orders, PATIENCE, ack, assert_says, eventually, fetch, number, numbers};
 
 #[tokio::test]
 async fn one_of_several_simultaneous_consumers_gets_everything_and_the_next_takes_over() {
@@ -179,4 +179,18 @@ async fn priorities_are_reported_exactly_if_the_queue_obeys_them() {
         assert_eq!(fetched.iter().any(|fetched| fetched.is_out_of_order), is_mixed);
         assert_eq!(logs.count("different priorities"), usize::from(is_mixed));
     }
+}
+
+#[tokio::test]
+async fn consumer_without_ordering_keys_is_an_outage_for_one_with_them() {
+    let orders = Orders::new(Queue::classic).await;
+    let (other, ordered) = (orders.broker().await, orders.broker().await);
+    ordered.keep_order();
+    orders.send_numbers(0..1).await;
+    fetch(&other, 1).await;
+    let error = ordered.fetch(1).await.unwrap_err();
+    assert!(error.is_retryable());
+    assert_says(&error, "does not take turns");
+    other.close().await.unwrap();
+    assert_eq!(numbers(&fetch(&ordered, 1).await), [0]);
 }

@@ -201,13 +201,9 @@ async fn missing_permission_stops_the_start_with_its_cause_or_is_an_outage() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let (_recording, metrics) = (metrics::set_default_local_recorder(&recorder), recorder.handle());
     let rows = rows(Row::revoke).await;
-    let runs = join_all(rows.iter().map(async |row| {
-        row.send(0).await;
-        let run = row.start();
-        row.notices(&run, &metrics).await;
-        run
-    }));
-    let runs = runs.await;
+    join_all(rows.iter().map(|row| row.send(0))).await;
+    let runs: Vec<_> = rows.iter().map(Row::start).collect();
+    join_all(rows.iter().zip(&runs).map(|(row, run)| row.notices(run, &metrics))).await;
     administer(rows.iter().map(Row::grant)).await;
     for (row, run) in rows.iter().zip(runs) {
         if row.role == Role::Consumer || run.is_finished() {

@@ -25,7 +25,8 @@ async fn eventually<T>(call: impl AsyncFn() -> Result<Option<T>>) -> T {
             match call().await {
                 Ok(Some(found)) => return found,
                 Ok(None) => {}
-                Err(error) => assert!(error.is_retryable(), "{error:#}"),
+                Err(error) if error.is_retryable() => eprintln!("waiting: {error:#}"),
+                Err(error) => panic!("{error:#}"),
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -77,7 +78,12 @@ async fn node_that_is_down_causes_no_dead_letter_and_no_silent_loss() {
 
     cluster.kill(LOST_NODE);
     eventually(async || publish(&publisher, "quorum").await.map(Some)).await;
-    receive(&brokers[1], "quorum").await;
+    // An old queue may still count the consumer of the lost node.
+    eventually(async || match brokers[1].fetch(1).await {
+        Err(error) if is_old && error.details().contains("does not take turns") => Ok(Some(())),
+        fetched => Ok(fetched?.pop().map(drop)),
+    })
+    .await;
     for _ in 0..3 {
         let by_name = RabbitMqPublisher::new(alive.clone());
         for result in [publish(&publisher, "classic").await, publish(&by_name, "classic").await] {
@@ -92,4 +98,6 @@ async fn node_that_is_down_causes_no_dead_letter_and_no_silent_loss() {
     cluster.start_again(LOST_NODE);
     eventually(async || publish(&publisher, "classic").await.map(Some)).await;
     receive(&brokers[0], "classic").await;
+    eventually(async || publish(&publisher, "quorum").await.map(Some)).await;
+    receive(&brokers[1], "quorum").await;
 }
