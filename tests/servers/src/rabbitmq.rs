@@ -14,7 +14,7 @@ use crate::programs::find;
 use crate::shell::{Folder, Shell, free_port};
 
 /// Erlang listens only on the loopback interface, and its idle threads sleep instead of spinning.
-const ERLANG_FLAGS: &str = "-noinput -start_epmd false -kernel inet_dist_use_interface {127,0,0,1} \
+const ERLANG_FLAGS: &str = "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1} \
                             +S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none";
 
 /// Returns the URL of a server that all tests of this process share: the one in `INBOX_TEST_RABBITMQ_URL`, or a private
@@ -203,6 +203,8 @@ fn environment(name: &str, folder: &Path, epmd_port: u16) -> Vec<String> {
         "ERL_EPMD_ADDRESS=127.0.0.1".into(),
         // With this, the script replaces itself with Erlang, so that a signal reaches the node.
         "RABBITMQ_ALLOW_INPUT=1".into(),
+        // Not in `ERL_FLAGS`: to join a cluster, RabbitMQ 4 starts another Erlang and writes to its input.
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-noinput".into(),
         format!("RABBITMQ_NODENAME={name}"),
         "RABBITMQ_LOGS=-".into(),
         format!("RABBITMQ_DIST_PORT={}", free_port()),
