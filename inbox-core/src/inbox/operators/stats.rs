@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use crate::{
-    ConsumerGroup, Inbox, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, RecordCounts,
-    Result, Upkeep,
+    ConsumerGroup, Inbox, Message, MessageId, Pending, PendingCounts, PendingFilter, PendingMessage, PendingState,
+    RecordCounts, Result, Upkeep,
 };
 
 /// The number of messages to read at once.
@@ -54,12 +54,13 @@ impl<S: Upkeep + Pending> Inbox<S> {
     /// Counts the records and pending messages of the inbox's group, and what was done or has failed in each of the last
     /// `minutes`, at most 60.
     ///
-    /// This reads the messages that became pending in these minutes. It assumes that this machine's clock agrees with the
-    /// store's.
+    /// This reads the messages that became pending in these minutes, and if there are 1,000 or more, all pending
+    /// messages. It assumes that this machine's clock agrees with the store's.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Upkeep::count_records`], [`Pending::count_pending`] and [`Pending::list_pending`].
+    /// Returns the errors of [`Upkeep::count_records`], [`Pending::count_pending`], [`Pending::list_pending`] and
+    /// [`Pending::scan_pending`].
     pub async fn group_stats(&self, minutes: u8) -> Result<GroupStats> {
         let now = SystemTime::now();
         let mut stats = GroupStats {
@@ -95,21 +96,26 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(stats)
     }
 
-    /// Visits the pending messages that have a record, and were created after `start`.
+    /// Visits the pending messages that have a record, and were created since `start`.
     async fn each_pending_since(&self, start: SystemTime, mut visit: impl FnMut(&PendingMessage)) -> Result<()> {
+        let mut visit = |pending: &PendingMessage| {
+            if pending.state != PendingState::Leased {
+                visit(pending);
+            }
+        };
         let any = Message::new(MessageId::new("any")?, []);
         let mut after = PendingMessage::new(self.group().clone(), any, PendingState::Dead);
         after.created_at = start;
-        loop {
-            let mut page = self.list_pending(None::<PendingState>, Some(&after), PAGE).await?;
-            for pending in page.iter().filter(|pending| pending.state != PendingState::Leased) {
-                visit(pending);
-            }
-            let is_full = page.len() == PAGE as usize;
-            match page.pop() {
-                Some(last) if is_full => after = last,
-                _ => return Ok(()),
-            }
+        let page = self.list_pending(None::<PendingState>, Some(&after), PAGE).await?;
+        if page.len() < PAGE as usize {
+            page.iter().for_each(visit);
+            return Ok(());
         }
+        // Some stores sort the whole group for each page of a list, but a scan reads it once.
+        let mut scan = self.scan(&PendingFilter::new().since(start));
+        while let Some(pending) = scan.next().await? {
+            visit(&pending);
+        }
+        Ok(())
     }
 }
