@@ -10,7 +10,7 @@ use inbox_core::{
     Acquired, ConsumerGroup, ErrorKind, Inbox, Key, MessageId, Pending, Result, Transactions, for_consumers,
 };
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::outage::{BrokerHealth, StoreHealth, ends_run};
@@ -64,21 +64,25 @@ impl<S: Transactions> Election<S> {
         let inbox = self.inbox.clone();
         let Some(store) = inbox.store().pending() else { return };
         let (mut has_worked, mut outage) = (false, None);
+        let mut active_since = Instant::now();
         while !stop.is_cancelled() {
-            if self.token.is_some() && broker.outage() > self.lease {
+            if self.token.is_some() && broker.outage().min(active_since.elapsed()) > self.lease {
                 tracing::warn!(group = %inbox.group(), "the broker does not answer; making way for another consumer");
                 drop(role.send_replace(Ok(Role::StandingBy)));
                 self.resign(store).await;
                 stop.run_until_cancelled(sleep(3 * POLL_INTERVAL)).await;
                 continue;
             }
-            if self.token.is_none() {
-                broker.reset();
-            }
             match for_consumers::answer(&inbox, self.acquire_or_renew(store)).await {
                 Ok(token) => {
                     has_worked = true;
                     drop(outage.take());
+                    match (self.token, token) {
+                        // The broker's outage is now the concern of the active consumer.
+                        (_, None) => broker.reset(),
+                        (None, Some(_)) => active_since = Instant::now(),
+                        (Some(_), Some(_)) => {}
+                    }
                     self.token = token;
                     let now = if token.is_some() {
                         Role::Active

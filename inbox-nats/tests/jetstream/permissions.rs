@@ -208,8 +208,7 @@ async fn consumer_and_relay_wait_for_a_missing_permission() {
         }
         let what = format!("the outage of {}, which lacks {:?}", row.name, row.revoked);
         until(&what, || row.gauge.is_up()).await;
-        // An ordered consumer makes way for another one, and then does not ask the broker.
-        for _sample in (0..15).filter(|_| !row.is_ordered()) {
+        for _sample in 0..15 {
             tokio::time::sleep(Duration::from_millis(200)).await;
             assert!(row.gauge.is_up(), "{what} has ended");
         }
