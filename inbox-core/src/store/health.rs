@@ -128,6 +128,9 @@ pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
         ));
     }
     let pending = PendingMessage::new(group, Message::new(id, ""), PendingState::Waiting);
-    store.park(tx, &pending, Duration::ZERO).await?;
+    if !store.park(tx, &pending, Duration::ZERO).await? {
+        let problem = "the table of pending messages drops a new row; remove its triggers";
+        return Err(Error::new(ErrorKind::Schema, problem));
+    }
     store.settle(tx, &pending.key(), 0).await.map(drop)
 }
