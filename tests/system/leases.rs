@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File};
-use std::hash::{BuildHasher, RandomState};
 use std::io::{Read, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -232,5 +231,5 @@ impl Log {
 }
 
 fn random(below: usize) -> usize {
-    usize::try_from(RandomState::new().hash_one(()) % below as u64).unwrap()
+    usize::try_from(inbox::uuid::Uuid::new_v4().as_u64_pair().1 % below as u64).unwrap()
 }

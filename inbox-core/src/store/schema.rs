@@ -8,16 +8,16 @@ use crate::{Error, ErrorKind, Result};
 ///
 /// | version | written by | contents |
 /// | --- | --- | --- |
-/// | 1 | commit 3efc18c | records, and a separate table of dead letters |
-/// | 2 | commit 0a1ab31 | records with answers, and pending messages |
+/// | 1 | version 0.1.0 | records, and a separate table of dead letters |
+/// | 2 | version 0.1.1 | records with answers, and pending messages |
 /// | 3 | this library | also the version itself, and an index of the messages that can run next |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SchemaVersion(u32);
 
 impl SchemaVersion {
-    /// The format of commit 3efc18c.
+    /// The format of version 0.1.0.
     pub const V1: Self = Self(1);
-    /// The format of commit 0a1ab31.
+    /// The format of version 0.1.1.
     pub const V2: Self = Self(2);
     /// The format that this library writes.
     pub const CURRENT: Self = Self(3);

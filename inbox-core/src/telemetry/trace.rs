@@ -8,7 +8,7 @@ use crate::{ConsumerGroup, Headers, Message};
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
 
-pub(crate) const fn is_trace_header(name: &str) -> bool {
+pub(crate) fn is_trace_header(name: &str) -> bool {
     name.eq_ignore_ascii_case(TRACEPARENT) || name.eq_ignore_ascii_case(TRACESTATE)
 }
 

@@ -236,7 +236,7 @@ impl<S: Transactions> Inbox<S> {
                     Remains::MayHaveEffects { has_record: false } => failure.failed = new,
                     // As in `process`, the caller learns of the handler's commit even if everything is stored.
                     Remains::MayHaveEffects { has_record: true } | Remains::Processed | Remains::NotRun => {
-                        failure.recorded = new
+                        failure.recorded = new;
                     }
                 }
                 return Err(failure);
