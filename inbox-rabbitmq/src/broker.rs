@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::deliveries::Receipt;
 use crate::endpoint::Endpoint;
 use crate::error::{after_start, within_time};
-use crate::order::take_turn;
+use crate::order::{LockWatch, Turn, take_turn};
 use crate::queue::Queue;
 use crate::subscription::{Standby, Subscription};
 
@@ -40,6 +40,7 @@ pub struct RabbitMq {
     prefetch: Option<u16>,
     is_ordered: AtomicBool,
     state: Mutex<State>,
+    lock_watch: Mutex<LockWatch>,
 }
 
 #[derive(Debug, Default)]
@@ -73,6 +74,7 @@ impl RabbitMq {
             prefetch: None,
             is_ordered: AtomicBool::new(false),
             state: Mutex::default(),
+            lock_watch: Mutex::default(),
         })
     }
 
@@ -113,7 +115,13 @@ impl RabbitMq {
         };
         let is_ordered = self.is_ordered.load(Ordering::Relaxed);
         let doubts = !was_standing_by || standby.doubts_consumer(&self.queue);
-        if is_ordered && !take_turn(&standby.channel, &self.queue, doubts).await? {
+        let turn = if is_ordered {
+            take_turn(&standby.channel, &self.queue, doubts).await?
+        } else {
+            Turn::Ours
+        };
+        self.lock_watch.lock().await.look_at(turn, &self.queue)?;
+        if turn != Turn::Ours {
             if !was_standing_by {
                 tracing::info!(queue = self.queue.name, "another consumer is active; standing by");
             }

@@ -14,7 +14,7 @@ use lapin::Channel;
 use lapin::message::Delivery;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::FieldTable;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short, unavailable};
 use crate::properties::delivery_count;
@@ -24,6 +24,7 @@ use crate::version::Version;
 /// How long the new holder of the lock waits for the previous one's subscription to end.
 const HANDOVER_LOOKS: usize = 50;
 const HANDOVER_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_HANDOVER: Duration = Duration::from_secs(10);
 
 /// The highest priority that is normal for a quorum queue with two of them.
 const NORMAL_PRIORITY: u8 = 4;
@@ -118,18 +119,29 @@ impl Overtaking {
     }
 }
 
-/// Returns whether this connection may subscribe now. If another one has the lock, the server logs that and closes the
-/// channel. So it asks for the lock of a queue with a consumer only if `doubts` that this consumer has it.
+/// Who may subscribe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Turn {
+    Ours,
+    Theirs,
+    /// Another connection has the lock, but the queue has no consumer. That lasts only a moment, unless the connection
+    /// is that of a node which is down.
+    Unused,
+}
+
+/// Finds out who may subscribe now. If another connection has the lock, the server logs that and closes the channel. So it
+/// asks for the lock of a queue with a consumer only if `doubts` that this consumer has it.
 ///
 /// Fails if the consumer does not have the lock. That may be another application, so subscribing could break the order.
-pub(crate) async fn take_turn(channel: &Channel, queue: &Queue, doubts: bool) -> Result<bool> {
-    if !((doubts || is_unused(channel, queue).await?) && lock(channel, queue).await?) {
-        return Ok(false);
+pub(crate) async fn take_turn(channel: &Channel, queue: &Queue, doubts: bool) -> Result<Turn> {
+    let was_unused = is_unused(channel, queue).await?;
+    if !((doubts || was_unused) && lock(channel, queue).await?) {
+        return Ok(if was_unused { Turn::Unused } else { Turn::Theirs });
     }
     // The queue must have taken back the messages of the lock's previous holder.
     for _ in 0..HANDOVER_LOOKS {
         if is_unused(channel, queue).await? {
-            return Ok(true);
+            return Ok(Turn::Ours);
         }
         sleep(HANDOVER_PAUSE).await;
     }
@@ -138,6 +150,30 @@ pub(crate) async fn take_turn(channel: &Channel, queue: &Queue, doubts: bool) ->
          because RabbitMQ 3 can count it while that node is down",
         queue.name
     )))
+}
+
+/// Notices a lock whose holder does not subscribe.
+#[derive(Debug, Default)]
+pub(crate) struct LockWatch {
+    unused_since: Option<Instant>,
+}
+
+impl LockWatch {
+    /// Fails once the turn has been unused for longer than a handover takes.
+    pub(crate) fn look_at(&mut self, turn: Turn, queue: &Queue) -> Result<()> {
+        self.unused_since = (turn == Turn::Unused).then(|| self.unused_since.unwrap_or_else(Instant::now));
+        if self
+            .unused_since
+            .is_some_and(|since| since.elapsed() > LONGEST_HANDOVER)
+        {
+            return Err(unavailable(format!(
+                "the queue {name} has no consumer, but another connection holds {name}.inbox-lock; if a node of the \
+                 cluster is down, start it, and otherwise close that connection",
+                name = queue.name
+            )));
+        }
+        Ok(())
+    }
 }
 
 async fn is_unused(channel: &Channel, queue: &Queue) -> Result<bool> {

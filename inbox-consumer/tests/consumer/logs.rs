@@ -22,15 +22,15 @@ type Fields = BTreeMap<&'static str, String>;
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<(Level, Fields)>>>);
 
-/// Runs a test, and returns its warnings that contain `text`, each with all its fields.
-pub(crate) async fn warnings(text: &str, test: impl Future<Output = ()>) -> Vec<String> {
+/// Runs a test, and returns its warnings that contain `words`, each with all its fields.
+pub(crate) async fn warnings(words: &str, test: impl Future<Output = ()>) -> Vec<String> {
     let log = Log::default();
     let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
     test.await;
     let log = log.0.lock().unwrap();
     let lines = log
         .iter()
-        .filter(|(level, fields)| *level == Level::WARN && fields["message"].contains(text));
+        .filter(|(level, fields)| *level == Level::WARN && fields["message"].contains(words));
     lines.map(|(_, fields)| format!("{fields:?}")).collect()
 }
 

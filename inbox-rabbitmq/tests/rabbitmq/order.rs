@@ -7,6 +7,8 @@ use futures_util::future::{join_all, try_join_all};
 use inbox_consumer::{Broker, Consumer};
 use inbox_core::{BoxError, Inbox, MemoryInbox};
 use inbox_rabbitmq::lapin::BasicProperties;
+use inbox_rabbitmq::lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
+use inbox_rabbitmq::lapin::types::FieldTable;
 use inbox_rabbitmq::{Queue, RabbitMq};
 use tokio::time::{sleep, timeout};
 
@@ -193,4 +195,33 @@ async fn consumer_without_ordering_keys_is_an_outage_for_one_with_them() {
     assert_says(&error, "does not take turns");
     other.close().await.unwrap();
     assert_eq!(numbers(&fetch(&ordered, 1).await), [0]);
+}
+
+/// A cluster of RabbitMQ 4.2 keeps the lock of a node that is down.
+#[tokio::test]
+async fn lock_without_a_consumer_is_an_outage() {
+    let orders = Orders::new(Queue::quorum).await;
+    orders.send_numbers(0..1).await;
+    let lock = format!("{}.inbox-lock", orders.name);
+    let exclusive = QueueDeclareOptions {
+        exclusive: true,
+        ..QueueDeclareOptions::default()
+    };
+    let held = orders
+        .channel
+        .queue_declare(lock.as_str().into(), exclusive, FieldTable::default());
+    held.await.unwrap();
+
+    let broker = orders.broker().await;
+    broker.keep_order();
+    let is_about_lock = |error: &inbox_core::Error| error.details().contains("another connection holds");
+    let error = eventually(async || broker.fetch(1).await.err().filter(is_about_lock)).await;
+    assert!(error.is_retryable());
+    assert!(broker.fetch(1).await.is_err(), "the outage lasts");
+
+    let released = orders
+        .channel
+        .queue_delete(lock.as_str().into(), QueueDeleteOptions::default());
+    released.await.unwrap();
+    assert_eq!(numbers(&fetch(&broker, 1).await), [0]);
 }

@@ -81,6 +81,8 @@ async fn node_that_is_down_causes_no_dead_letter_and_no_silent_loss() {
     // An old queue may still count the consumer of the lost node.
     eventually(async || match brokers[1].fetch(1).await {
         Err(error) if is_old && error.details().contains("does not take turns") => Ok(Some(())),
+        // A new server may keep its lock.
+        Err(error) if !is_old && error.details().contains("another connection holds") => Ok(Some(())),
         fetched => Ok(fetched?.pop().map(drop)),
     })
     .await;
