@@ -84,14 +84,8 @@ async fn consumers_of_one_group_warn_if_their_sources_differ() {
 async fn pool_below_the_concurrency_is_logged() {
     for (workers, expected) in [(10, 0), (16, 1)] {
         let run = async {
-            drop(
-                Setup::new()
-                    .consumer()
-                    .concurrency(workers)
-                    .until(sleep(MINUTE))
-                    .run(handle)
-                    .await,
-            )
+            let consumer = Setup::new().consumer().concurrency(workers);
+            consumer.until(sleep(MINUTE)).run(handle).await.unwrap();
         };
         assert_eq!(warnings("pool is smaller", run).await.len(), expected);
     }
