@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod conformance;
-mod gauge;
 mod leaf_nodes;
 mod limits;
 mod logs;

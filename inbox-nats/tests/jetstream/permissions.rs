@@ -10,11 +10,10 @@ use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::jetstream::{self, Context, stream};
 use inbox_nats::async_nats::{self, ConnectOptions, HeaderMap};
 use inbox_nats::{JetStream, JetStreamPublisher};
-use inbox_test_servers::Nats;
+use inbox_test_servers::{Nats, OutageGauge};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use crate::gauge::OutageGauge;
 use crate::logs::Logs;
 use crate::{Server, Store, until, write};
 

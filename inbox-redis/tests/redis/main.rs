@@ -7,7 +7,6 @@ mod conformance;
 mod connection;
 mod consumer;
 mod enqueue;
-mod gauge;
 mod outages;
 mod pending;
 mod permissions;

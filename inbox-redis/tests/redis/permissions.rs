@@ -10,9 +10,8 @@ use inbox_core::{
 };
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
-use inbox_test_servers::Redis;
+use inbox_test_servers::{OutageGauge, Redis};
 
-use crate::gauge::OutageGauge;
 use crate::{Database, id, until};
 
 /// What a consumer needs.

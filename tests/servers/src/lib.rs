@@ -15,6 +15,7 @@
 
 mod browser;
 mod galera;
+mod gauge;
 mod kafka;
 mod kafka_request;
 mod logs;
@@ -34,6 +35,7 @@ mod shell;
 
 pub use browser::Browser;
 pub use galera::Galera;
+pub use gauge::OutageGauge;
 pub use kafka::{Kafka, shared_kafka};
 pub use kafka_request::{KafkaOperation, KafkaPermission, KafkaRequest};
 pub use logs::collect_logs;

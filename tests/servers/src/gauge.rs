@@ -6,17 +6,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-#[derive(Clone, Default)]
-pub(crate) struct OutageGauge(Arc<AtomicU64>);
+/// The sum of the gauges `inbox.outages` of one future.
+#[derive(Debug, Clone, Default)]
+pub struct OutageGauge(Arc<AtomicU64>);
 
 impl OutageGauge {
     /// Records the outages that a future reports.
-    pub(crate) fn record<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+    pub fn record<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         let mut future = Box::pin(future);
         poll_fn(move |context| metrics::with_local_recorder(&self, || future.as_mut().poll(context)))
     }
 
-    pub(crate) fn is_up(&self) -> bool {
+    /// Returns whether the future reports an outage now.
+    pub fn is_up(&self) -> bool {
         f64::from_bits(self.0.load(Ordering::Relaxed)) > 0.0
     }
 }
