@@ -76,7 +76,7 @@ impl<S: Transactions> Election<S> {
             match for_consumers::answer(&inbox, self.acquire_or_renew(store)).await {
                 Ok(token) => {
                     has_worked = true;
-                    drop(outage.take());
+                    outage.take();
                     match (self.token, token) {
                         // The broker's outage is now the concern of the active consumer.
                         (_, None) => broker.reset(),
