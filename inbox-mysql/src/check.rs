@@ -7,19 +7,28 @@ use crate::script::parse;
 use crate::server::Variables;
 use crate::setup::tables_of_other_engines;
 use crate::store::{MySqlInbox, repeat_after_conflict};
+use crate::tx::MySqlTx;
 use crate::{error, trial, unfinished};
 
 /// A day, in milliseconds. A shorter wait for a replica may end before somebody has repaired it.
 const SHORTEST_REPLICA_TIMEOUT: u64 = 86_400_000;
 
 /// Counts the connections of replicas. MySQL has no variable for it, and shows them only with the privilege PROCESS.
-const REPLICAS: &str = "SELECT COUNT(*) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'";
+async fn count_replicas(tx: &mut MySqlTx) -> Result<usize> {
+    // MySQL 9 fails to read `information_schema.processlist` while any statement has a binary argument.
+    let connections = tx.script(vec!["SHOW PROCESSLIST".to_owned()]).await?.rows;
+    let commands: Vec<&str> = connections.iter().map(|row| parse(row, 4)).collect::<Result<_>>()?;
+    Ok(commands
+        .iter()
+        .filter(|command| command.starts_with("Binlog Dump"))
+        .count())
+}
 
 pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
     let mut tx = store.begin().await?;
     let settings = Variables::settings(&mut tx.conn).await.map_err(error::of_statement)?;
     let status = Variables::status(&mut tx.conn).await.map_err(error::of_statement)?;
-    let replicas: u64 = parse(&tx.script(vec![REPLICAS.to_owned()]).await?.rows[0], 0)?;
+    let replicas = count_replicas(&mut tx).await?;
     let others = tables_of_other_engines(&mut tx).await?;
     let features = tx.session.features;
     store.rollback(tx).await?;

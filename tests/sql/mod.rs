@@ -39,8 +39,15 @@ impl Database {
     }
 
     pub(crate) async fn number(&self, sql: &str) -> i64 {
-        let row = raw_sql(AssertSqlSafe(sql)).fetch_one(&self.pool).await.unwrap();
-        row.try_get_unchecked(0).unwrap()
+        // MySQL 9 fails to read this list while another test's statement has a binary argument.
+        let is_list = sql.contains("information_schema.processlist");
+        let deadline = Instant::now() + Duration::from_mins(1);
+        loop {
+            match raw_sql(AssertSqlSafe(sql)).fetch_one(&self.pool).await {
+                Err(_) if is_list && Instant::now() < deadline => tokio::task::yield_now().await,
+                row => return row.unwrap().try_get_unchecked(0).unwrap(),
+            }
+        }
     }
 
     /// Returns the number of records and the number of effects.

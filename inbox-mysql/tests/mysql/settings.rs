@@ -103,3 +103,18 @@ async fn empty_texts_stay_empty_in_every_mode() {
         assert_eq!(inbox.list_pending(None, None, 10).await.unwrap().len(), 3);
     }
 }
+
+#[tokio::test]
+async fn check_works_beside_a_statement_with_a_binary_argument() {
+    let database = Database::new(2).await;
+    let inbox = database.inbox().await;
+    database.run("CREATE TABLE blobs (content BLOB)").await;
+    let insert = inbox_mysql::sqlx::query("INSERT INTO blobs SELECT ? FROM DUAL WHERE SLEEP(1) = 0");
+    let insert = insert.bind(&[0x85_u8, 0xf4, 0x50][..]).execute(&database.pool);
+    let checks = async {
+        while database.number("SELECT COUNT(*) FROM blobs").await == 0 {
+            assert!(inbox.check().await.unwrap().is_healthy());
+        }
+    };
+    tokio::join!(insert, checks).0.unwrap();
+}
