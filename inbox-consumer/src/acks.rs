@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::Span;
 
@@ -56,8 +56,17 @@ pub(crate) struct Acknowledger<B: Broker> {
 struct State<R> {
     last_number: u64,
     open: BTreeMap<DeliveryNumber, R>,
+    /// Messages that were read again. The broker has their acks already, so these go to whoever has read them.
+    rereads: BTreeMap<DeliveryNumber, oneshot::Sender<()>>,
     acks: Vec<(Committed<R>, Span)>,
     nacks: Vec<(R, Duration, Span)>,
+}
+
+impl<R> State<R> {
+    const fn next_number(&mut self) -> DeliveryNumber {
+        self.last_number += 1;
+        DeliveryNumber(self.last_number)
+    }
 }
 
 impl<B: Broker> Acknowledger<B> {
@@ -65,6 +74,7 @@ impl<B: Broker> Acknowledger<B> {
         let state = State {
             last_number: 0,
             open: BTreeMap::new(),
+            rereads: BTreeMap::new(),
             acks: Vec::new(),
             nacks: Vec::new(),
         };
@@ -82,18 +92,25 @@ impl<B: Broker> Acknowledger<B> {
     /// Keeps the receipt of a delivery until its reply.
     pub(crate) fn open(&self, receipt: B::Receipt) -> DeliveryNumber {
         let mut state = self.state.lock();
-        state.last_number += 1;
-        let number = DeliveryNumber(state.last_number);
+        let number = state.next_number();
         state.open.insert(number, receipt);
+        number
+    }
+
+    /// Tells `acked` of the message's ack. Drops it after any other reply.
+    pub(crate) fn open_reread(&self, acked: oneshot::Sender<()>) -> DeliveryNumber {
+        let mut state = self.state.lock();
+        let number = state.next_number();
+        state.rereads.insert(number, acked);
         number
     }
 
     pub(crate) fn is_current(&self, number: DeliveryNumber) -> bool {
         let state = self.state.lock();
-        state
-            .open
-            .get(&number)
-            .is_some_and(|receipt| self.broker.is_current(receipt))
+        match state.open.get(&number) {
+            Some(receipt) => self.broker.is_current(receipt),
+            None => state.rereads.contains_key(&number),
+        }
     }
 
     pub(crate) fn has_room(&self) -> bool {
@@ -113,7 +130,12 @@ impl<B: Broker> Acknowledger<B> {
             match (state.open.remove(&number), reply) {
                 (Some(receipt), Reply::Ack) => state.acks.push((Committed::new(receipt), span)),
                 (Some(receipt), Reply::Nack(delay)) => state.nacks.push((receipt, delay, span)),
-                (None, _) | (_, Reply::None) => {}
+                (Some(_), Reply::None) => {}
+                (None, _) => {
+                    if let (Some(acked), Reply::Ack) = (state.rereads.remove(&number), reply) {
+                        let _ = acked.send(());
+                    }
+                }
             }
         }
         if state.acks.len() + state.nacks.len() > 0 {

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use inbox_core::{BoxError, Error, Inbox, Message, Result, Transactions, Upkeep};
 
 use crate::broker::Broker;
+use crate::checkpoints::Checkpointing;
 use crate::counts::{ConsumerCounts, LiveCounts};
 use crate::handler::application::{AnyError, BatchClosure, Closures, Parallel, Single};
 use crate::handler::{BatchHandler, Handler};
@@ -56,6 +57,7 @@ use crate::run::Run;
 /// | it has no [attempts](Self::attempts) left, or the handler returns [`Error::poison`](inbox_core::Error::poison) | it becomes a dead letter: see [`Inbox::list_pending`], [`Inbox::retry_checked`] and [`Inbox::discard`] |
 /// | the broker has delivered it more than twice | it may have crashed its process. The store takes it over and counts its attempts, and it runs alone |
 /// | the store is unavailable | the consumer waits and fetches nothing. This counts as an attempt only if it interrupts the same message five times |
+/// | the database has lost its commit, or the broker replays it | see [`checkpoints`](Self::checkpoints) |
 /// | the tables or the subscription are gone | [`run`](Self::run) returns the error |
 ///
 /// This requires a store that keeps [pending messages](inbox_core::Pending). With any other store, the broker
@@ -198,14 +200,14 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn in_order_of(mut self, key: impl Fn(&Message) -> String + Send + Sync + 'static) -> Self {
-        self.options.ordering_key = Some(Selector(Box::new(move |message| Some(key(message)))));
+        self.options.ordering_key = Some(Selector(Arc::new(move |message| Some(key(message)))));
         self
     }
 
     /// Like [`in_order_of`](Self::in_order_of), with the [key](Message::key) that a Kafka producer or an outbox gave each
     /// message. Messages without a key have no order.
     pub fn in_order_of_keys(mut self) -> Self {
-        self.options.ordering_key = Some(Selector(Box::new(Message::ordering_key)));
+        self.options.ordering_key = Some(Selector(Arc::new(Message::ordering_key)));
         self
     }
 
@@ -246,20 +248,37 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         shard: impl Fn(&Message) -> usize + Send + Sync + 'static,
     ) -> Self {
         self.inboxes = inboxes;
-        self.options.shard = Some(Selector(Box::new(shard)));
+        self.options.shard = Some(Selector(Arc::new(shard)));
         self
     }
 
-    /// Deletes the group's records that are older than `retention`, every few minutes in the background. By default,
-    /// the consumer deletes nothing. A store whose records expire, such as Redis, keeps them at least this long.
+    /// Sets what the consumer does with checkpoints. They are on by default, if both the broker and the store have them.
     ///
-    /// **Keep records for longer than the broker can redeliver a message**, including replays and dead letters; see
-    /// [`Purge::older_than`](field@inbox_core::Purge::older_than). [`run`](Self::run) returns an error if `retention` is
+    /// About once a second, the consumer notes in the store how far the group has got in the broker's log. With that:
+    ///
+    /// - If the database **loses commits**, in a restore or a failover, the consumer reads the missing messages again, and
+    ///   processes them before newer ones. If it cannot, it logs how many they are, and from which time.
+    /// - If the broker **replays** finished messages, the consumer skips them, even if their records are purged. See
+    ///   [`Inbox::reset_checkpoints`] to process them again on purpose.
+    ///
+    /// Without the table or a permission for checkpoints, it warns once and works without them.
+    pub fn checkpoints(mut self, checkpointing: Checkpointing) -> Self {
+        self.options.checkpointing = checkpointing;
+        self
+    }
+
+    /// Deletes the group's records that are older than `retention`, in the background: at the start, and then at least every
+    /// ten minutes. By default, the consumer deletes nothing. A store whose records expire, such as Redis, keeps them at
+    /// least this long.
+    ///
+    /// **Keep records for longer than a message can arrive again.** With [checkpoints](Self::checkpoints), that is a
+    /// producer's second copy. Without them, it is also every replay. [`run`](Self::run) returns an error if `retention` is
     /// zero. All consumers of a group can do this at the same time; see [`Inbox::purge_every`].
     pub fn retention(mut self, retention: Duration) -> Self
     where
         S: Upkeep,
     {
+        self.options.retention = Some(retention);
         self.retention = Some(Retention::new(retention));
         self
     }
@@ -321,7 +340,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// unless the server answers that the tables ([`Schema`](inbox_core::ErrorKind::Schema)) or the subscription
     /// ([`Broker`](inbox_core::ErrorKind::Broker)) are gone or unsuitable.
     ///
-    /// Returns [`InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the group is that of an [`Outbox`](crate::Outbox).
+    /// Returns [`InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the group is that of an [`Outbox`](crate::Outbox), and
+    /// [`Store`](inbox_core::ErrorKind::Store) after lost commits with [`Checkpointing::StopAtLoss`].
     pub async fn run<H, E>(self, handler: H) -> Result<ConsumerCounts>
     where
         H: AsyncFnOnce(&mut S::Tx, &Message) -> Result<(), E> + Clone,

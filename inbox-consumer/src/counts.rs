@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use inbox_core::for_consumers::meter;
-use inbox_core::{Error, InFlight, Outcome, Processed};
+use inbox_core::{ConsumerGroup, Error, InFlight, Outcome, Processed};
 use tracing::Span;
 
 use crate::job::Job;
@@ -30,6 +30,12 @@ pub struct ConsumerCounts {
     pub out_of_order: u64,
     /// Times that the store refused to take a message over, for example because of its size. The broker keeps it.
     pub not_stored: u64,
+    /// Those of the `duplicates` that a [checkpoint](crate::Consumer::checkpoints) has skipped in a replay.
+    pub skipped: u64,
+    /// Messages that were read again, because the database had lost their commits.
+    pub reread: u64,
+    /// Acknowledged positions of a log whose commits may be lost, and that could not be read again.
+    pub unchecked: u64,
 }
 
 /// Reads the counts of a [`Consumer`](crate::Consumer) while it runs.
@@ -50,6 +56,22 @@ impl LiveCounts {
     pub(crate) fn duplicate<T>(&self, job: &Job<T>) {
         self.add(|counts| counts.duplicates += 1);
         meter::message::<()>(&job.pending.group, Ok(&Outcome::Duplicate(Processed::new(None, None))));
+    }
+
+    pub(crate) fn skipped<T>(&self, job: &Job<T>) {
+        self.add(|counts| counts.skipped += 1);
+        meter::skipped(&job.pending.group, 1);
+        self.duplicate(job);
+    }
+
+    pub(crate) fn reread(&self, group: &ConsumerGroup, messages: u64) {
+        self.add(|counts| counts.reread += messages);
+        meter::reread(group, messages);
+    }
+
+    pub(crate) fn unchecked(&self, group: &ConsumerGroup, positions: u64) {
+        self.add(|counts| counts.unchecked += positions);
+        meter::unchecked(group, positions);
     }
 
     pub(crate) fn in_flight<T>(&self, job: &Job<T>) {

@@ -11,8 +11,10 @@ use inbox_core::{Error, Lease, Result, Take, Transactions, for_consumers};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::acks::Reply;
 use crate::broker::{Broker, DeliveryOrder, Fetched};
-use crate::job::Company;
+use crate::checkpoints::{Gate, News};
+use crate::job::{Company, Origin};
 use crate::options::Sources;
 use crate::parts::Parts;
 use crate::retention::AgeCheck;
@@ -30,6 +32,7 @@ pub(crate) struct Dispatcher<'p, B: Broker, S: Transactions, T> {
     order: DeliveryOrder,
     role: watch::Receiver<Result<Role>>,
     age_check: AgeCheck,
+    gate: Gate<T>,
     scheduler: Scheduler<T>,
     requests: FuturesUnordered<BoxFuture<'p, Result<Answer<B::Receipt>>>>,
     is_fetching: bool,
@@ -69,6 +72,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
         order: DeliveryOrder,
         role: watch::Receiver<Result<Role>>,
         age_check: AgeCheck,
+        gate: Gate<T>,
     ) -> Self {
         let wakeups = parts.shards.iter().map(|shard| for_consumers::wakeups(&shard.inbox));
         Self {
@@ -76,6 +80,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             order,
             role,
             age_check,
+            gate,
             scheduler: Scheduler::new(&parts.options),
             requests: FuturesUnordered::new(),
             is_fetching: false,
@@ -128,6 +133,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
                 Some(answer) = self.requests.next() => answer.map(|answer| self.receive(answer)),
                 Some(finished) = workers.next() => finished.map(|finished| self.finish(finished)),
                 () = &mut shutdown, if is_running => Ok(()),
+                Some((shard, news)) = self.gate.news(), if is_running => self.learn(shard, news),
                 () = &mut timer, if is_running => Ok(()),
                 () = self.parts.acks.drained(), if is_running => Ok(()),
                 () = self.parts.commits.begun(), if is_running => Ok(()),
@@ -163,7 +169,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             return;
         }
         let parts = self.parts;
-        if let Some(limit) = broker::limit(parts, &self.scheduler) {
+        if let Some(limit) = broker::limit(parts, &self.scheduler, &mut self.gate) {
             self.is_fetching = true;
             self.requests.push(Box::pin(async move {
                 broker::fetch(parts, limit).await.map(Answer::Fetched)
@@ -204,10 +210,19 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
         match answer {
             Answer::Fetched(deliveries) => {
                 self.is_fetching = false;
-                for fetched in deliveries {
-                    self.age_check.look_at(&fetched.message);
-                    self.scheduler.add(broker::job(self.parts, &self.order, fetched));
-                }
+                let parts = self.parts;
+                let has_checkpoints = self.gate.has_checkpoints();
+                let jobs = deliveries.into_iter().map(|mut fetched| {
+                    let position = fetched.position.take();
+                    if position.is_none() || !has_checkpoints {
+                        self.age_check.look_at(&fetched.message);
+                    }
+                    (
+                        position,
+                        broker::job(parts, &self.order, fetched, |receipt| parts.acks.open(receipt)),
+                    )
+                });
+                self.gate.admit(jobs, |job| self.scheduler.add(job));
             }
             Answer::Taken(take, mut taken, draining) => {
                 self.open_takes -= 1;
@@ -234,6 +249,35 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             }
             Answer::Released => {}
         }
+    }
+
+    /// Acts on news of a shard's checkpoints.
+    fn learn(&mut self, shard: usize, news: News) -> Result<()> {
+        let parts = self.parts;
+        match news {
+            News::Ready => self.gate.set_ready(shard),
+            News::Answers(answers) => {
+                let skipped = self.gate.answer(shard, &answers, |job| self.scheduler.add(job));
+                let acks = skipped.into_iter().filter_map(|job| {
+                    parts.counts.skipped(&job);
+                    let Origin::Broker(delivery) = job.origin else {
+                        return None;
+                    };
+                    Some((delivery, Reply::Ack, job.span))
+                });
+                parts.acks.reply(acks.collect());
+            }
+            News::Lost(messages) => {
+                for (mut fetched, acked) in messages {
+                    fetched.is_out_of_order &= parts.options.ordering_key.is_some();
+                    self.scheduler.add(broker::job(parts, &self.order, fetched, |_| {
+                        parts.acks.open_reread(acked)
+                    }));
+                }
+            }
+            News::Stop(error) => return Err(error),
+        }
+        Ok(())
     }
 
     fn add_taken(&mut self, taken: Taken) {

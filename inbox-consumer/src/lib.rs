@@ -24,11 +24,13 @@
 //! | handlers that run on all cores | [`Handler`], [`BatchHandler`] |
 //! | sending messages in a transaction | [`Outbox`], [`Relay`] |
 //! | unit tests | [`MemoryBroker`] |
-//! | authors of broker crates | [`Broker`], [`Fetched`], [`Committed`], [`IdSource`], [`Publisher`] |
+//! | authors of broker crates | [`broker`], [`IdSource`], [`Publisher`] |
 
-// Messages move one way: `source` → `scheduler` → `worker` → `acks`. `run` connects these parts.
+// Messages move one way: `source` → the gate of `checkpoints` → `scheduler` → `worker` → `acks`. `run` connects
+// these parts.
 mod acks;
-mod broker;
+pub mod broker;
+mod checkpoints;
 mod commits;
 mod consumer;
 mod counts;
@@ -55,7 +57,9 @@ mod standby;
 mod start;
 mod worker;
 
+#[doc(no_inline)]
 pub use broker::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
+pub use checkpoints::Checkpointing;
 pub use consumer::{Consumer, Prepared};
 pub use counts::{ConsumerCounts, LiveCounts};
 pub use handler::{BatchHandler, Handler};

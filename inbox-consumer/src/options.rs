@@ -1,9 +1,12 @@
 //! The settings of a consumer, and the limits that follow from them.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{Message, RetryPolicy};
+
+use crate::checkpoints::Checkpointing;
 
 /// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
 pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -25,6 +28,9 @@ pub(crate) struct Options {
     pub(crate) lease: Duration,
     pub(crate) step: Step,
     pub(crate) compares_payloads: bool,
+    pub(crate) checkpointing: Checkpointing,
+    /// How long this consumer's purge keeps records.
+    pub(crate) retention: Option<Duration>,
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
     pub(crate) shard: Option<Selector<usize>>,
 }
@@ -55,7 +61,8 @@ impl Step {
 }
 
 /// A function of the application that derives a value from a message.
-pub(crate) struct Selector<T>(pub(crate) Box<dyn Fn(&Message) -> T + Send + Sync>);
+#[derive(Clone)]
+pub(crate) struct Selector<T>(pub(crate) Arc<dyn Fn(&Message) -> T + Send + Sync>);
 
 impl<T> fmt::Debug for Selector<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -78,6 +85,8 @@ impl Default for Options {
             lease: Duration::from_secs(30),
             step: Step::None,
             compares_payloads: false,
+            checkpointing: Checkpointing::On,
+            retention: None,
             ordering_key: None,
             shard: None,
         }

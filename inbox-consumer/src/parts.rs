@@ -1,8 +1,10 @@
 //! [`Parts`]: what the sources and the workers of a running consumer share.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::acks::Acknowledger;
@@ -34,6 +36,34 @@ pub(crate) struct Shard<S> {
     pub(crate) inbox: Inbox<S>,
     pub(crate) leases: Arc<Leases<S>>,
     pub(crate) health: Arc<StoreHealth>,
+    start: watch::Sender<Option<Start>>,
+}
+
+/// What a shard was like before the consumer used it.
+#[derive(Clone, Copy)]
+pub(crate) struct Start {
+    /// The age of the group's newest record, if the consumer purges and the store knows it.
+    pub(crate) idle: Option<Duration>,
+}
+
+impl<S> Shard<S> {
+    /// Makes the shard available.
+    pub(crate) fn set_started(&self, start: Start) {
+        self.health.started();
+        self.start.send_replace(Some(start));
+    }
+
+    /// Waits until the store has passed the checks at the start.
+    pub(crate) fn started(&self) -> impl Future<Output = Start> + use<S> {
+        let mut start = self.start.subscribe();
+        async move {
+            let started = start.wait_for(Option::is_some).await.ok().and_then(|start| *start);
+            match started {
+                Some(start) => start,
+                None => std::future::pending().await,
+            }
+        }
+    }
 }
 
 impl<B: Broker, S: Transactions> Parts<B, S> {
@@ -49,6 +79,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
         let shard = |inbox: Inbox<S>| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
+            start: watch::Sender::new(None),
             inbox,
         };
         Ok(Self {

@@ -2,17 +2,22 @@
 
 use std::time::{Duration, SystemTime};
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use inbox_core::{Inbox, Message, Purge, Result, Upkeep};
+use inbox_core::for_consumers::purge_from_start;
+use inbox_core::{Inbox, Message, Purge, RecordAges, Result, Upkeep};
 
-/// How often the consumer deletes old records.
+use crate::parts::Shard;
+
+/// The longest time between two purges.
 const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// Holds functions, because only a consumer with a retention requires that its store implements [`Upkeep`].
 pub(crate) struct Retention<S> {
     duration: Duration,
     keep: fn(&Inbox<S>, Duration) -> BoxFuture<'_, Result<()>>,
-    purge: fn(&Inbox<S>, Purge) -> Result<BoxFuture<'static, ()>>,
+    ages: fn(&Inbox<S>) -> BoxFuture<'_, Result<RecordAges>>,
+    purge: fn(&Shard<S>, Duration) -> Result<BoxFuture<'static, ()>>,
 }
 
 impl<S> Retention<S> {
@@ -23,7 +28,12 @@ impl<S> Retention<S> {
         Self {
             duration,
             keep: |inbox, duration| inbox.store().keep_records_for(inbox.group(), duration),
-            purge: |inbox, purge| Ok(Box::pin(inbox.purge_every(PURGE_INTERVAL, purge)?)),
+            ages: |inbox| inbox.store().record_ages(inbox.group()),
+            purge: |shard, duration| {
+                let (interval, purge) = (PURGE_INTERVAL.min(duration / 4), Purge::older_than(duration));
+                let idle = shard.started().map(|start| start.idle);
+                Ok(Box::pin(purge_from_start(&shard.inbox, interval, purge, idle)?))
+            },
         }
     }
 
@@ -36,14 +46,18 @@ impl<S> Retention<S> {
         (self.keep)(inbox, self.duration).await
     }
 
+    pub(crate) async fn ages(&self, inbox: &Inbox<S>) -> Result<RecordAges> {
+        (self.ages)(inbox).await
+    }
+
     /// Returns a future that deletes old records until it is dropped, or an error if the retention is zero.
-    pub(crate) fn purging(&self, inbox: &Inbox<S>) -> Result<BoxFuture<'static, ()>> {
-        (self.purge)(inbox, Purge::older_than(self.duration))
+    pub(crate) fn purging(&self, shard: &Shard<S>) -> Result<BoxFuture<'static, ()>> {
+        (self.purge)(shard, self.duration)
     }
 }
 
-/// Warns once if the broker keeps messages for longer than the consumer keeps records. Such a message still runs, because
-/// it looks the same as one from a long backlog.
+/// Without checkpoints, warns once if the broker keeps messages for longer than the consumer keeps records. Such a message
+/// still runs, because it looks the same as one from a long backlog.
 #[derive(Default)]
 pub(crate) struct AgeCheck(Option<Duration>);
 

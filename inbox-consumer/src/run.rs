@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::broker::{Broker, DeliveryOrder};
+use crate::checkpoints::Keepers;
 use crate::counts::ConsumerCounts;
 use crate::dispatch::Dispatcher;
 use crate::handler::BatchHandler;
@@ -73,6 +74,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         } = self;
         let _reading = start::check(&parts)?;
         let mut background = Background::start(&parts, retention.as_ref())?;
+        let mut keepers = Keepers::default();
         let error = OnceLock::new();
         let stop = |cause| {
             // Errors during the shutdown only say that the consumer has stopped waiting for the store.
@@ -98,10 +100,11 @@ impl<B: Broker, S: Transactions> Run<B, S> {
                 None => DeliveryOrder::Unknown,
             };
             let role = background.elect(&parts, &order)?;
+            let gate = keepers.start(&parts, &role);
             // Let the tasks start, because other threads cannot take over the one that was spawned last.
             tokio::task::yield_now().await;
             let age_check = retention.as_ref().map(Retention::age_check).unwrap_or_default();
-            let dispatcher = Dispatcher::new(&parts, order, role, age_check);
+            let dispatcher = Dispatcher::new(&parts, order, role, age_check, gate);
             join(other_shards, dispatcher.run(start_worker, &stop)).await;
             parts.acks.flush().await;
             Ok(())
@@ -119,7 +122,11 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         }
 
         // All handlers are dropped now. Return the unfinished messages to the broker and the store.
-        let _ = timeout(tenth, join(parts.acks.close(), background.release_leases())).await;
+        let close = async {
+            parts.acks.close().await;
+            keepers.close().await;
+        };
+        let _ = timeout(tenth, join(close, background.release_leases())).await;
         error.into_inner().map_or_else(|| Ok(parts.counts.get()), Err)
     }
 }
@@ -152,7 +159,7 @@ impl Background {
         this.tasks.spawn(meter::keep_recording_shards(inboxes.collect()));
         for shard in &parts.shards {
             if let Some(retention) = retention {
-                this.tasks.spawn(retention.purging(&shard.inbox)?);
+                this.tasks.spawn(retention.purging(shard)?);
             }
             let renewing = Arc::clone(&shard.leases).keep_renewing(this.stop.clone());
             this.lease_holders.push(tokio::spawn(renewing));

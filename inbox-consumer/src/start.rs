@@ -6,7 +6,7 @@ use inbox_core::{Error, ErrorKind, Result, Transactions};
 use crate::broker::Broker;
 use crate::options::{Sources, Step};
 use crate::outbox::mark;
-use crate::parts::{Parts, Shard};
+use crate::parts::{Parts, Shard, Start};
 use crate::retention::Retention;
 
 /// Refuses settings that cannot work, and warns of doubtful ones. Keep the result while the consumer runs.
@@ -53,6 +53,12 @@ pub(crate) async fn shard<S: Transactions>(
     } else {
         health.ask(|| mark::refuse_group(inbox)).await?;
     }
-    health.started();
+    let idle = match retention {
+        Some(retention) => for_consumers::answer(inbox, retention.ages(inbox)).await.ok(),
+        None => None,
+    };
+    shard.set_started(Start {
+        idle: idle.map(|ages| ages.newest),
+    });
     Ok(())
 }

@@ -48,12 +48,13 @@
 //! | effects outside the database | [`Inbox::process_leased`], [`Lease`] |
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
 //! | work for later | [`Inbox::enqueue`], [`NewMessage`] |
-//! | tools for operators | [`PendingFilter`], [`Selection`], [`Inbox::apply`], [`Inbox::repair`], [`input`] |
+//! | tools for operators | [`operators`], [`Inbox::repair`], [`Inbox::checkpoints`], [`input`] |
 //! | unit tests | [`MemoryInbox`] |
-//! | authors of stores | [`InboxStore`], [`Transactions`], [`ClaimIn`], [`Upkeep`], [`Pending`] |
+//! | authors of stores | [`store`] |
 //! | authors of consumers | [`for_consumers`] |
 //! | errors | [`Error`], [`ErrorKind`] |
 
+mod checkpoint;
 mod deprecated;
 mod early_end;
 mod error;
@@ -61,9 +62,10 @@ mod inbox;
 pub mod input;
 mod memory;
 mod message;
+pub mod operators;
 mod outcome;
 mod retry;
-mod store;
+pub mod store;
 mod telemetry;
 
 pub use async_trait::async_trait;
@@ -76,9 +78,6 @@ pub use error::{BoxError, Error, ErrorKind, Result};
 pub use inbox::Inbox;
 pub use inbox::answer::Answer;
 pub use inbox::for_consumers;
-pub use inbox::operators::{
-    BlockedKey, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Scan, Selection, Snapshot,
-};
 pub use inbox::process::batch::{BatchOptions, BatchResult, FailedAt};
 pub use inbox::process::handler_error::boxed;
 pub use memory::{MemoryInbox, MemoryTx};
@@ -87,20 +86,25 @@ pub use message::headers::Headers;
 pub use message::id::MessageId;
 pub use message::key::{ConsumerGroup, Key, check_name};
 pub use message::{Lease, Message};
+#[doc(no_inline)]
+pub use operators::{
+    BlockedKey, Checkpoint, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Revision, Scan,
+    Selection, Snapshot,
+};
 pub use outcome::Outcome;
 pub use retry::RetryPolicy;
-pub use store::blocking::blocking;
 pub use store::claim::{Claim, InFlight, Processed, WaitPolicy};
-pub use store::enqueue::{EnqueueIn, Enqueued, NewMessage};
-pub use store::health::{Finding, Health, Severity, try_tables};
-pub use store::ordering_key::stored_ordering_key;
+pub use store::enqueue::{Enqueued, NewMessage};
+pub use store::health::{Finding, Health, Severity};
 pub use store::pending::message::{PendingCounts, PendingMessage, PendingState};
-pub use store::pending::operators::{KeyQueue, PendingChange, Revision, ScanPage, Scanned};
-pub use store::pending::{Acquired, Pending, Take};
 pub use store::schema::{SchemaVersion, SetupProgress};
-pub use store::ticks::{duration_to_micros, duration_to_ticks, from_ticks, to_ticks};
-pub use store::upkeep::{Purge, Purged, Record, RecordCounts, Upkeep};
-pub use store::{ClaimIn, InboxStore, Transactions};
+pub use store::upkeep::{Purge, Purged, Record, RecordCounts};
+#[doc(no_inline)]
+pub use store::{
+    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, ClaimIn, EnqueueIn, InboxStore, KeyQueue, Pending,
+    PendingChange, PurgeCursor, RecordAges, ScanPage, Scanned, Take, Transactions, Upkeep, blocking,
+    duration_to_micros, duration_to_ticks, from_ticks, stored_ordering_key, to_ticks, try_tables,
+};
 pub use telemetry::counts::Counts;
 #[doc(hidden)]
 pub use telemetry::meter;

@@ -33,7 +33,9 @@ impl<L: Ledger> Billing<'_, L> {
             L::invoice(tx, &args.group, &event).await?;
             if let Some(subject) = &args.emit {
                 let outbox = &self.outboxes[(self.shard_of)(&event.order.customer_id)];
-                let invoiced = outbox.follow_up(message, subject, serde_json::to_vec(&event.order)?);
+                let invoiced = outbox
+                    .follow_up_as(message, "invoice", serde_json::to_vec(&event.order)?)
+                    .subject(subject);
                 outbox
                     .send(tx, invoiced.header(SUBJECT_HEADER, subject.as_str()))
                     .await?;

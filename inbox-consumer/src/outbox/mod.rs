@@ -41,7 +41,7 @@ const LONGEST_ID: usize = 255;
 /// #   .until(async move { drained.drained().await })
 ///     .run(async |tx, order| {
 ///         tx.apply(|invoices| *invoices += 1);
-///         outbox.send(tx, outbox.follow_up(order, "invoices.created", "invoice-17")).await?;
+///         outbox.send(tx, outbox.follow_up_as(order, "invoice", "invoice-17").subject("invoices.created")).await?;
 ///         Ok::<_, BoxError>(())
 ///     });
 /// let relay = outbox.relay(invoices.clone())
@@ -76,21 +76,44 @@ impl<S: Transactions> Outbox<S> {
         &self.inbox
     }
 
-    /// Creates a message that results from `cause`, and continues its trace.
+    /// Creates a message that results from `cause`, and continues its trace. Give it a [subject](NewMessage::subject).
     ///
-    /// The id is derived from the outbox's group, the id of `cause`, the subject and the payload. So [`send`](Self::send) refuses a
-    /// second follow-up that differs only in headers, key or delay. To choose the id yourself, call [`NewMessage::new`].
-    pub fn follow_up(&self, cause: &Message, subject: impl Into<String>, payload: impl Into<Vec<u8>>) -> NewMessage {
-        let (subject, payload) = (subject.into(), payload.into());
+    /// The id is derived from the outbox's group, the id of `cause`, and `name`. So if `cause` runs again after a restore,
+    /// receivers recognize the message, even if its payload has another timestamp. **Give each follow-up of one cause its own
+    /// name**, such as `invoice` or `item-3`.
+    pub fn follow_up_as(&self, cause: &Message, name: &str, payload: impl Into<Vec<u8>>) -> NewMessage {
+        self.caused(cause, [format!("name:{name}").into_bytes()], payload.into())
+    }
+
+    fn caused<const N: usize>(&self, cause: &Message, labelled: [Vec<u8>; N], payload: Vec<u8>) -> NewMessage {
         // The labels keep each part from being blank.
-        let id = MessageId::from_parts([
-            format!("{}/{}", self.inbox.group().as_str(), cause.id).into_bytes(),
-            format!("subject:{subject}").into_bytes(),
-            [b"payload:", &payload[..]].concat(),
-        ]);
+        let origin = format!("{}/{}", self.inbox.group().as_str(), cause.id).into_bytes();
+        let id = MessageId::from_parts([origin].into_iter().chain(labelled));
         let mut message = Message::new(id.unwrap_or_else(|_| unreachable!("no part is blank")), payload);
         message.continue_trace(Some(cause));
-        NewMessage::from(message).subject(subject).with_derived_id()
+        message.into()
+    }
+
+    /// Like [`follow_up_as`](Self::follow_up_as), but the id is derived from the subject and the payload instead of a name. So
+    /// [`send`](Self::send) refuses a second follow-up that differs only in headers, key or delay.
+    #[deprecated(
+        note = "use `follow_up_as`; after a restore, a payload that differs would reach receivers under a new id"
+    )]
+    pub fn follow_up(&self, cause: &Message, subject: impl Into<String>, payload: impl Into<Vec<u8>>) -> NewMessage {
+        if cause.is_reread() {
+            tracing::warn!(
+                group = %self.inbox.group(),
+                cause = cause.original_id,
+                "this message runs again after lost commits; if its follow-up has another payload than before, receivers \
+                 process both. Use `follow_up_as`"
+            );
+        }
+        let (subject, payload) = (subject.into(), payload.into());
+        let labelled = [
+            format!("subject:{subject}").into_bytes(),
+            [b"payload:", &payload[..]].concat(),
+        ];
+        self.caused(cause, labelled, payload).subject(subject).with_derived_id()
     }
 
     /// Stores a message in `tx`, which is a transaction of the store, or of your driver for PostgreSQL or MySQL.
@@ -150,6 +173,7 @@ impl<S: Transactions> Outbox<S> {
             message.headers.remove(Message::KEY_HEADER);
             message.headers.push(Message::KEY_HEADER, key.as_str());
         }
+        message.headers.remove(Message::REREAD_HEADER);
         message.continue_trace(None);
         mark::add(message, self.inbox.group());
         Ok(outgoing)

@@ -53,7 +53,7 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    pub(super) fn of<T>(job: &Job<T>) -> Self {
+    pub(crate) fn of<T>(job: &Job<T>) -> Self {
         Self {
             messages: 1,
             bytes: job.bytes,

@@ -7,8 +7,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::shard_of;
 use crate::broker::{Broker, DeliveryOrder, FetchLimit, Fetched};
+use crate::checkpoints::Gate;
 use crate::handler::guard::without_panic;
-use crate::job::{Company, Job, Origin, Parking, Task};
+use crate::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
 use crate::parts::Parts;
 use crate::scheduler::{Scheduler, Source};
 
@@ -25,17 +26,22 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) fn limit<B: Broker, S: Transactions, T>(
     parts: &Parts<B, S>,
     scheduler: &Scheduler<T>,
+    gate: &mut Gate<T>,
 ) -> Option<FetchLimit> {
     let options = &parts.options;
-    let room = scheduler.room_without(Source::Broker, parts.commits.messages().min(options.early_fetch()));
+    let mut room = scheduler.room_without(Source::Broker, parts.commits.messages().min(options.early_fetch()));
+    room -= gate.held();
     let enough = match scheduler.idle_workers() {
         0 => options.batch.max(options.prefetch() / 2).min(options.prefetch()).max(1),
         _ => 1,
     };
     let is_wanted = room.messages >= enough && room.bytes > options.prefetch_bytes / 8;
-    let limit = FetchLimit::new(room.messages.min(options.batch.max(options.prefetch())), room.bytes);
-    let has_store = parts.shards.iter().any(|shard| shard.health.is_available());
-    (is_wanted && has_store && parts.acks.has_room()).then_some(limit)
+    let available = || (0..parts.shards.len()).filter(|shard| parts.shards[*shard].health.is_available());
+    let has_store = available().next().is_some() && available().all(|shard| gate.is_ready(shard));
+    (is_wanted && has_store && parts.acks.has_room()).then(|| {
+        let messages = room.messages.min(options.batch.max(options.prefetch()));
+        FetchLimit::new(messages.max(gate.take_replay()), room.bytes)
+    })
 }
 
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
@@ -60,10 +66,12 @@ pub(crate) async fn fetch<B: Broker, S: Transactions>(
     Ok(Vec::new())
 }
 
-pub(crate) fn job<B: Broker, S: Transactions, T>(
+/// Turns a message into a job. `open` gives its receipt to the acknowledger.
+pub(crate) fn job<B: Broker, S: Transactions, T, R>(
     parts: &Parts<B, S>,
     order: &DeliveryOrder,
-    fetched: Fetched<B::Receipt>,
+    fetched: Fetched<R>,
+    open: impl FnOnce(R) -> DeliveryNumber,
 ) -> Job<T> {
     let options = &parts.options;
     let mut message = fetched.message;
@@ -74,7 +82,7 @@ pub(crate) fn job<B: Broker, S: Transactions, T>(
         .as_ref()
         .map(|key| without_panic(|| key.0(&message)))
         .transpose();
-    let shard = shard_of(parts, &message);
+    let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = key.as_ref().err().or(shard.as_ref().err()).cloned().or(fetched.invalid);
 
     let shard = shard.unwrap_or_default();
@@ -84,7 +92,7 @@ pub(crate) fn job<B: Broker, S: Transactions, T>(
         PendingState::Waiting,
     );
     pending.ordering_key = key.unwrap_or_default().flatten();
-    let mut job = Job::new(pending, Origin::Broker(parts.acks.open(fetched.receipt)), options.batch);
+    let mut job = Job::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
     job.shard = shard;
 
     let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;
@@ -96,9 +104,10 @@ pub(crate) fn job<B: Broker, S: Transactions, T>(
         None => {}
     }
     if fetched.is_out_of_order {
-        parts
-            .counts
-            .out_of_order(&job, "the broker did not deliver an earlier message");
+        parts.counts.out_of_order(
+            &job,
+            "the broker did not deliver an earlier message, or the database has lost this one",
+        );
     } else if job.key().is_some() && *order == DeliveryOrder::Unknown && (is_suspect || fetched.deliveries > 1) {
         parts.counts.out_of_order(
             &job,

@@ -4,22 +4,21 @@ pub(crate) mod broker;
 pub(crate) mod polling;
 pub(crate) mod store;
 
-use inbox_core::{Error, ErrorKind, Message, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Message, Result};
 
-use crate::broker::Broker;
 use crate::handler::guard::without_panic;
-use crate::parts::Parts;
+use crate::options::Selector;
 
-/// Returns the position of a message's inbox.
-fn shard_of<B: Broker, S: Transactions>(parts: &Parts<B, S>, message: &Message) -> Result<usize> {
-    let Some(select) = &parts.options.shard else {
+/// Returns the position of a message's inbox, of which there are `shards`.
+pub(crate) fn shard_of(select: Option<&Selector<usize>>, shards: usize, message: &Message) -> Result<usize> {
+    let Some(select) = select else {
         return Ok(0);
     };
     let shard = without_panic(|| select.0(message))?;
-    if shard >= parts.shards.len() {
+    if shard >= shards {
         let text = format!(
             "its shard is {shard}, but the last inbox has the position {}",
-            parts.shards.len() - 1
+            shards - 1
         );
         return Err(Error::new(ErrorKind::InvalidInput, text));
     }

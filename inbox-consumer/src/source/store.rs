@@ -142,7 +142,7 @@ pub(crate) fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usi
         return job;
     }
     // In the wrong shard, a redelivery would not find the message's record.
-    match shard_of(parts, job.message()) {
+    match shard_of(parts.options.shard.as_ref(), parts.shards.len(), job.message()) {
         Ok(right) if right == shard => {}
         Ok(right) => {
             let text = format!("it is stored in shard {shard} but belongs to shard {right}; publish it again");

@@ -112,7 +112,13 @@ async fn only_committed_follow_ups_are_published_with_their_key_and_trace() {
     let run = setup.consumer().attempts(2).run(async |tx, order| {
         for item in ["pen", "ink"] {
             outbox
-                .send(tx, outbox.follow_up(order, "items", item).ordering_key("customer"))
+                .send(
+                    tx,
+                    outbox
+                        .follow_up_as(order, item, item)
+                        .subject("items")
+                        .ordering_key("customer"),
+                )
                 .await?;
         }
         handle(tx, order).await

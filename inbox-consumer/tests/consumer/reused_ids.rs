@@ -78,6 +78,7 @@ async fn reminder_that_enqueues_its_own_id_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
+#[allow(deprecated, reason = "programs still use it")]
 async fn follow_ups_that_differ_only_in_key_headers_or_delay_are_refused() {
     let setup = Setup::new();
     let outbox = Outbox::new(&setup.inbox).unwrap();

@@ -1,6 +1,7 @@
 //! [`Inbox`], the type that applications use.
 
 pub(crate) mod answer;
+mod checkpoints;
 mod claim;
 mod conflicts;
 mod enqueue;
@@ -10,6 +11,7 @@ pub(crate) mod operators;
 mod probe;
 pub(crate) mod process;
 mod purge;
+mod purging;
 mod relatives;
 mod upkeep;
 mod wakeups;

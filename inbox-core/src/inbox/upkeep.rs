@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::checkpoints::warn_if_denied;
 use crate::{Error, ErrorKind, Health, Inbox, MessageId, Record, Result, Upkeep};
 
 impl<S: Upkeep> Inbox<S> {
@@ -24,7 +25,14 @@ impl<S: Upkeep> Inbox<S> {
     /// Returns [`ErrorKind::Unavailable`] if the store does not answer, and the errors of [`Upkeep::check`].
     pub async fn check(&self) -> Result<Health> {
         const LIMIT: Duration = Duration::from_millis(1_900);
-        let health = tokio::time::timeout(LIMIT, self.store.check()).await;
+        let check = async {
+            let mut health = self.store.check().await?;
+            if health.is_healthy() {
+                self.check_consumers(&mut health).await?;
+            }
+            Ok(health)
+        };
+        let health = tokio::time::timeout(LIMIT, check).await;
         health.unwrap_or_else(|_| {
             let message = format!("the store did not answer within {LIMIT:?}; check that the database is running");
             Err(Error::new(ErrorKind::Unavailable, message))
@@ -41,12 +49,16 @@ impl<S: Upkeep> Inbox<S> {
     }
 
     /// Deletes this group's record of a message, so that the next delivery is processed again. Returns `false` if there
-    /// was no record.
+    /// was no record. Even then, no [checkpoint](crate::Checkpoint) skips the next delivery.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Upkeep::forget`].
+    /// Returns the errors of [`Upkeep::forget`] and [`Checkpoints`](crate::Checkpoints). Repeat the call after an error, or
+    /// if you have dropped its future.
     pub async fn forget(&self, id: MessageId) -> Result<bool> {
-        self.store.forget(&self.key(id)).await
+        // In this order, because consumers remove the mark of a message that has a record.
+        let is_deleted = self.store.forget(&self.key(id)).await?;
+        warn_if_denied(self.mark_forgotten(id).await)?;
+        Ok(is_deleted)
     }
 }

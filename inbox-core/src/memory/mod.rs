@@ -1,5 +1,6 @@
 //! [`MemoryInbox`], a store in memory for unit tests.
 
+mod checkpoints;
 mod pending;
 
 use std::collections::hash_map::Entry;
@@ -14,8 +15,8 @@ use tokio::time::Instant;
 
 use self::pending::Row;
 use crate::{
-    Claim, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Health, InFlight, InboxStore, Key, Pending,
-    Processed, Purge, Purged, Record, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
+    Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Health, InFlight, InboxStore, Key,
+    Pending, Processed, Purge, Purged, Record, RecordAges, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
 };
 
 /// A store in memory for unit tests. It supports transactions, rollbacks, and claims that wait for each other.
@@ -55,6 +56,7 @@ struct State<W> {
     records: HashMap<Key, Processed>,
     answers: HashMap<Key, Vec<u8>>,
     pending: BTreeMap<Key, Row>,
+    checkpoints: HashMap<ConsumerGroup, BTreeMap<String, String>>,
     /// The last fencing token, and the last position in an order of messages.
     last_token: i64,
     last_position: u64,
@@ -97,6 +99,7 @@ impl<W: Send + 'static> MemoryInbox<W> {
                     records: HashMap::new(),
                     answers: HashMap::new(),
                     pending: BTreeMap::new(),
+                    checkpoints: HashMap::new(),
                     last_token: 0,
                     last_position: 0,
                     in_flight: HashMap::new(),
@@ -292,6 +295,10 @@ impl<W: Send + 'static> InboxStore for MemoryInbox<W> {
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         Ok(self.shared.lock().answers.get(key).cloned())
     }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
+    }
 }
 
 #[async_trait]
@@ -407,6 +414,15 @@ impl<W: Send + 'static> Upkeep for MemoryInbox<W> {
         let records = state.records.iter().filter(|(key, _)| key.group() == group);
         let old = records.filter(|(key, processed)| processed.at.is_some_and(|at| at < cutoff) && !is_kept(key));
         Ok(old.count() as u64)
+    }
+
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        let state = self.shared.lock();
+        let age = |(_, processed): (&Key, &Processed)| state.now().duration_since(processed.at?).ok();
+        let records = state.records.iter().filter(|(key, _)| key.group() == group);
+        let purgeable = records.clone().filter(|(key, _)| !state.pending.contains_key(key));
+        let (oldest, newest) = (purgeable.filter_map(age).max(), records.filter_map(age).min());
+        Ok(RecordAges::new(oldest.unwrap_or_default(), newest.unwrap_or_default()))
     }
 
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {

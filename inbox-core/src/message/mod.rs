@@ -47,6 +47,9 @@ impl Message {
     /// The reserved header that marks a [tombstone](Self::is_tombstone). Its value does not matter.
     pub const TOMBSTONE_HEADER: &'static str = "Inbox-Tombstone";
 
+    /// The reserved header that marks a message that was [read again](Self::is_reread). Its value does not matter.
+    pub const REREAD_HEADER: &'static str = "Inbox-Reread";
+
     /// Creates a message with this id and payload. Its `original_id` is the text of `id`, and everything else is empty.
     pub fn new(id: MessageId, payload: impl Into<Vec<u8>>) -> Self {
         Self {
@@ -78,6 +81,12 @@ impl Message {
     /// Returns `true` for a Kafka message without a value, which deletes its key. Its `payload` is empty.
     pub fn is_tombstone(&self) -> bool {
         self.headers.get_bytes(Self::TOMBSTONE_HEADER).is_some()
+    }
+
+    /// Returns `true` if the message was acknowledged before, but the database has lost that commit, for example in a
+    /// restore. Effects outside the database may have happened already.
+    pub fn is_reread(&self) -> bool {
+        self.headers.get_bytes(Self::REREAD_HEADER).is_some()
     }
 
     /// Returns the number of bytes in the payload and the headers.

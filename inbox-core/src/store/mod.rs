@@ -1,6 +1,22 @@
-//! The traits that every store implements: [`InboxStore`], [`Transactions`] and [`ClaimIn`].
+//! For authors of stores: the traits to implement, and their types. Applications use [`Inbox`](crate::Inbox) instead.
+//!
+//! A store needs eight methods. Everything else is optional:
+//!
+//! | for | implement |
+//! | --- | --- |
+//! | **required** | [`InboxStore::try_claim`]; [`begin`](Transactions::begin), [`commit`](Transactions::commit) and [`rollback`](Transactions::rollback); [`setup`](Upkeep::setup), [`find`](Upkeep::find), [`forget`](Upkeep::forget) and [`purge`](Upkeep::purge) |
+//! | a remote server | [`classify`](Transactions::classify), [`ready`](Transactions::ready), [`longest_wait`](Transactions::longest_wait), [`pool_size`](Transactions::pool_size) |
+//! | the caller's own transactions | [`ClaimIn`], [`EnqueueIn`] |
+//! | stored answers | [`write_answer`](InboxStore::write_answer), [`find_answer`](InboxStore::find_answer) |
+//! | retries, dead letters, leases, order and the outbox | [`Pending`], returned by [`Transactions::pending`] |
+//! | restores and replays | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |
+//! | records that expire | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) |
+//! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
+//! | **operators** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
+//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`enqueue`](Transactions::enqueue) |
 
 pub(crate) mod blocking;
+pub(crate) mod checkpoints;
 pub(crate) mod claim;
 pub(crate) mod enqueue;
 pub(crate) mod health;
@@ -15,7 +31,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, Pending, PendingMessage, Result};
+pub use self::blocking::blocking;
+pub use self::checkpoints::{CheckpointRows, CheckpointSwap, Checkpoints};
+pub use self::enqueue::EnqueueIn;
+pub use self::health::try_tables;
+pub use self::ordering_key::stored_ordering_key;
+pub use self::pending::operators::{KeyQueue, PendingChange, ScanPage, Scanned, change_one};
+pub use self::pending::{Acquired, Pending, Take};
+pub use self::ticks::{duration_to_micros, duration_to_ticks, from_ticks, to_ticks};
+pub use self::upkeep::{PurgeCursor, RecordAges, Upkeep};
+use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, PendingMessage, Result};
 
 /// A store that keeps a record of each processed message. Implement this trait to use the inbox with another database.
 ///
@@ -141,6 +166,13 @@ pub trait InboxStore: Send + Sync + 'static {
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let _ = key;
         Err(no_answers())
+    }
+
+    /// Returns `self` if the store also keeps [checkpoints](Checkpoints).
+    ///
+    /// Otherwise, consumers do not notice lost commits, and records must outlive every replay.
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        None
     }
 }
 

@@ -104,6 +104,9 @@ pub trait Upkeep: InboxStore {
     /// [discarded](crate::PendingState::Discarded) that long ago. In this case, deletes the message before its record,
     /// or both together. Also deletes leases that ended that long ago.
     ///
+    /// A step should cost the same however many records it has to keep. So a store may look at a limited number of them, and
+    /// return a [cursor](Purged::cursor) from which the next step continues.
+    ///
     /// # Errors
     ///
     /// Returns driver errors.
@@ -121,6 +124,23 @@ pub trait Upkeep: InboxStore {
         Err(Error::new(
             ErrorKind::Unsupported,
             "this store cannot count old records",
+        ))
+    }
+
+    /// Returns the ages of the group's oldest and newest record, by the store's clock. Implementations should be fast,
+    /// however many records there are.
+    ///
+    /// With this method, a consumer purges from its start, and reports the age of the oldest record. The default
+    /// implementation returns [`ErrorKind::Unsupported`].
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        let _ = group;
+        Err(Error::new(
+            ErrorKind::Unsupported,
+            "this store cannot tell the ages of its records",
         ))
     }
 
@@ -172,6 +192,23 @@ impl Record {
             processed_at: processed.at,
             fingerprint: processed.fingerprint,
         }
+    }
+}
+
+/// The result of [`Upkeep::record_ages`]. Both ages are zero if there are no records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct RecordAges {
+    /// The age of the oldest record that has no [pending message](Pending), which would keep it from a purge.
+    pub oldest: Duration,
+    /// The age of the newest record.
+    pub newest: Duration,
+}
+
+impl RecordAges {
+    /// Creates a result.
+    pub const fn new(oldest: Duration, newest: Duration) -> Self {
+        Self { oldest, newest }
     }
 }
 
@@ -244,15 +281,26 @@ pub struct Purge {
     /// Delete records that are older than this, by the store's clock. A record's age counts from
     /// [`Record::processed_at`], or from when the message was [discarded](PendingState::Discarded).
     ///
-    /// **Keep records for longer than the broker can redeliver a message**, including replays and dead letters. If a
-    /// message's record is deleted, the next delivery is processed again.
+    /// **Keep records for longer than a message can arrive again.** If its record is deleted, the next delivery is processed
+    /// again. [Checkpoints](crate::Checkpoint) cover replays of a log, but not a producer's second copy.
     pub older_than: Duration,
     /// Delete only this group's records. If this is `None`, [`Inbox::purge_with`](crate::Inbox::purge_with) deletes the
     /// records of the inbox's own group, and [`Upkeep::purge`] those of all groups.
     pub group: Option<ConsumerGroup>,
     /// The maximum number of records to delete in one step. The default is 1,000.
     pub step: NonZeroU32,
+    /// The [cursor](Purged::cursor) that the previous step returned, or `None` in the first step.
+    pub cursor: Option<PurgeCursor>,
     pub(crate) everything: bool,
+}
+
+/// Where the next step of a purge continues. Only the store that has created it knows what the numbers mean.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PurgeCursor {
+    /// Such as the time of the last record that the step has looked at.
+    pub time: i64,
+    /// Such as its id.
+    pub position: u128,
 }
 
 impl Purge {
@@ -262,11 +310,13 @@ impl Purge {
             older_than,
             group: None,
             step: const { NonZeroU32::new(1_000).unwrap() },
+            cursor: None,
             everything: false,
         }
     }
 
-    /// Selects all records, whatever their age. Redelivered messages are then processed again.
+    /// Selects all records, whatever their age. [`Inbox::purge_with`](crate::Inbox::purge_with) also resets the group's
+    /// checkpoints. Redelivered messages are then processed again.
     pub const fn everything() -> Self {
         let mut purge = Self::older_than(Duration::ZERO);
         purge.everything = true;
@@ -316,12 +366,25 @@ pub struct Purged {
     pub removed: u64,
     /// Whether there may be more records to delete.
     pub more: bool,
+    /// Where the next step continues, if not at the oldest record.
+    pub cursor: Option<PurgeCursor>,
 }
 
 impl Purged {
     /// Creates a result.
     pub const fn new(removed: u64, more: bool) -> Self {
-        Self { removed, more }
+        Self {
+            removed,
+            more,
+            cursor: None,
+        }
+    }
+
+    /// Says where the next step continues.
+    #[must_use]
+    pub const fn continued_at(mut self, cursor: PurgeCursor) -> Self {
+        self.cursor = Some(cursor);
+        self
     }
 }
 

@@ -37,6 +37,11 @@ mod on {
     const OUTAGES: &str = "inbox.outages";
     const RELAYS: &str = "inbox.relays";
     const PURGED: &str = "inbox.purged_records";
+    const OLDEST_RECORD: &str = "inbox.oldest_record.age";
+    const RETENTION: &str = "inbox.retention";
+    const SKIPPED: &str = "inbox.checkpoint.skipped";
+    const REREAD: &str = "inbox.checkpoint.reread";
+    const UNCHECKED: &str = "inbox.checkpoint.unchecked";
 
     const GROUP: &str = "messaging.consumer.group.name";
     const OPERATION: &str = "messaging.operation.name";
@@ -118,6 +123,27 @@ mod on {
             "Above 0 while a consumer waits for its store or broker"
         );
         describe_gauge!(RELAYS, Unit::Count, "Relays that are running for an outbox");
+        describe_gauge!(
+            OLDEST_RECORD,
+            Unit::Seconds,
+            "Age of the oldest record that a purge may delete"
+        );
+        describe_gauge!(
+            RETENTION,
+            Unit::Seconds,
+            "Age at which the background purge deletes records"
+        );
+        describe_counter!(SKIPPED, Unit::Count, "Replayed messages that a checkpoint has skipped");
+        describe_counter!(
+            REREAD,
+            Unit::Count,
+            "Messages that were read again, because the database has lost them"
+        );
+        describe_counter!(
+            UNCHECKED,
+            Unit::Count,
+            "Acknowledged positions that may be lost, and were not read again"
+        );
         for server in ["store", "broker"] {
             // Not `set`, because another consumer of the group may be waiting.
             outages(group, server).increment(0);
@@ -138,6 +164,9 @@ mod on {
             NOT_STORED,
             ID_CONFLICTS,
             PURGED,
+            SKIPPED,
+            REREAD,
+            UNCHECKED,
         ] {
             counter!(rare, GROUP => name(group)).increment(0);
         }
@@ -190,6 +219,26 @@ mod on {
     /// Counts leases that ended while a consumer worked on their messages.
     pub fn lost_leases(group: &ConsumerGroup, count: usize) {
         counter!(LOST_LEASES, GROUP => name(group)).increment(count as u64);
+    }
+
+    /// Counts replayed messages that a checkpoint has skipped.
+    pub fn skipped(group: &ConsumerGroup, messages: u64) {
+        counter!(SKIPPED, GROUP => name(group)).increment(messages);
+    }
+
+    /// Counts messages that were read again, because the database has lost their commits.
+    pub fn reread(group: &ConsumerGroup, messages: u64) {
+        counter!(REREAD, GROUP => name(group)).increment(messages);
+    }
+
+    /// Counts acknowledged positions whose commits may be lost, and that were not read again.
+    pub fn unchecked(group: &ConsumerGroup, positions: u64) {
+        counter!(UNCHECKED, GROUP => name(group)).increment(positions);
+    }
+
+    pub(crate) fn oldest_record(group: &ConsumerGroup, age: Duration, retention: Duration) {
+        gauge!(OLDEST_RECORD, GROUP => name(group)).set(age);
+        gauge!(RETENTION, GROUP => name(group)).set(retention);
     }
 
     pub(crate) fn id_conflict(group: &ConsumerGroup) {
@@ -360,6 +409,7 @@ mod on {
 #[allow(missing_docs, reason = "the same items are documented in `on`")]
 mod off {
     use std::future::{Ready, ready};
+    use std::time::Duration;
 
     use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Outcome, Result};
 
@@ -376,6 +426,10 @@ mod off {
     pub fn out_of_order(_: &ConsumerGroup) {}
     pub fn not_stored(_: &ConsumerGroup) {}
     pub fn lost_leases(_: &ConsumerGroup, _: usize) {}
+    pub fn skipped(_: &ConsumerGroup, _: u64) {}
+    pub fn reread(_: &ConsumerGroup, _: u64) {}
+    pub fn unchecked(_: &ConsumerGroup, _: u64) {}
+    pub(crate) fn oldest_record(_: &ConsumerGroup, _: Duration, _: Duration) {}
     pub(crate) fn id_conflict(_: &ConsumerGroup) {}
     pub(crate) fn purged(_: &ConsumerGroup, _: u64) {}
 

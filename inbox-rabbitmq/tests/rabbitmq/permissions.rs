@@ -140,7 +140,9 @@ impl Row {
             return self.orders.send_numbers(number..number + 1).await;
         }
         let outbox = Outbox::new(&self.inbox).unwrap();
-        let message = outbox.follow_up(&self.orders.message(number), &self.orders.name, "");
+        let message = outbox
+            .follow_up_as(&self.orders.message(number), "copy", "")
+            .subject(&self.orders.name);
         let id = MessageId::new(number.to_string()).unwrap();
         let sent = self
             .inbox

@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 use std::env;
 use std::error::Error;
 
+/// These modules only group items, most of which are also at the root. cargo-semver-checks compares their paths.
+const AUDIENCES: [&str; 3] = ["inbox_core::store", "inbox_core::operators", "inbox_consumer::broker"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     let json = env::args_os().nth(1).ok_or("to update the lists, run scripts/api")?;
     let api = public_api::Builder::from_rustdoc_json(json)
@@ -12,7 +15,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .omit_auto_derived_impls(true)
         .build()?;
     let items: Vec<String> = api.items().map(ToString::to_string).collect();
-    let modules: Vec<&str> = items.iter().filter_map(|item| item.strip_prefix("pub mod ")).collect();
+    let modules = items.iter().filter_map(|item| item.strip_prefix("pub mod "));
+    let modules: Vec<&str> = modules.filter(|module| !AUDIENCES.contains(module)).collect();
     let lines: BTreeSet<String> = items
         .iter()
         .map(|item| without_private_modules(item, &modules))

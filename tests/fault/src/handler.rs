@@ -45,7 +45,9 @@ impl<S: Ledger> Handler<S> {
         }
         if let Some(shard) = usize::from(event.key).checked_rem(self.outboxes.len()) {
             event.invoice = fastrand::i64(1..);
-            let invoice = self.outboxes[shard].follow_up(message, Topic::Invoices.name(), event.to_string());
+            let invoice = self.outboxes[shard]
+                .follow_up_as(message, "invoice", event.to_string())
+                .subject(Topic::Invoices.name());
             tracing::info!(event.invoice, id = %invoice.message.id, "sending the invoice for {id}");
             self.outboxes[shard]
                 .send(tx, invoice.ordering_key(event.key.to_string()))

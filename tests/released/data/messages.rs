@@ -43,6 +43,7 @@ pub(crate) fn payload(name: &str) -> Vec<u8> {
     [b"\x00\xff", name.as_bytes()].concat()
 }
 
+#[allow(deprecated, reason = "released programs use it")]
 pub(crate) fn follow_up<S: Transactions>(outbox: &Outbox<S>, cause: &Message) -> NewMessage {
     let invoice = outbox.follow_up(cause, "invoices", cause.payload.clone());
     invoice.ordering_key(key(&cause.original_id))

@@ -1,5 +1,17 @@
-//! [`Broker`], the trait that connects a message broker, and its types [`Fetched`] and [`Committed`].
+//! For authors of brokers: the traits to implement, and their types. Applications use [`Consumer`](crate::Consumer) instead.
+//!
+//! | for | implement |
+//! | --- | --- |
+//! | **required** | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend) and [`ack_deadline`](Broker::ack_deadline) |
+//! | order and partitions | [`keep_order`](Broker::keep_order), [`is_current`](Broker::is_current), [`close`](Broker::close) |
+//! | restores and replays | [`Log`], returned by [`Broker::log`] |
+//! | the outbox | [`Publisher`](crate::Publisher) |
+//! | **operators** | [`source`](Broker::source) |
+//! | **only speed and memory** | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
 
+mod log;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -7,6 +19,8 @@ use futures_util::future::join_all;
 #[cfg(doc)]
 use inbox_core::ErrorKind;
 use inbox_core::{Error, Message, Result};
+
+pub use self::log::{Excerpt, Log, LogPosition, LogProgress};
 
 /// A message broker that delivers each message at least once.
 ///
@@ -92,8 +106,15 @@ pub trait Broker: Send + Sync + 'static {
     }
 
     /// Names what this client reads, such as its topics or its queue, in the same words for all clients that share the work.
-    /// Consumers of one inbox warn if their sources differ. The default implementation returns `None`, for unknown.
+    /// `check` warns if the sources of one group differ. The default implementation returns `None`, for unknown.
     fn source(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the broker's log, if its messages have positions and can be read again. The consumer then keeps
+    /// [checkpoints](crate::Consumer::checkpoints). It calls this once, before its first fetch. The default implementation
+    /// returns `None`.
+    fn log(&self) -> Option<Arc<dyn Log>> {
         None
     }
 
@@ -161,6 +182,8 @@ pub struct Fetched<R> {
     pub is_suspect: bool,
     /// Whether the broker could not [keep the order](Broker::keep_order) at this message. The consumer reports that.
     pub is_out_of_order: bool,
+    /// Where the message is in the broker's [log](Broker::log). `None` unless [`Log::progress`] reports its partition.
+    pub position: Option<LogPosition>,
 }
 
 impl<R> Fetched<R> {
@@ -173,6 +196,7 @@ impl<R> Fetched<R> {
             invalid: None,
             is_suspect: false,
             is_out_of_order: false,
+            position: None,
         }
     }
 }

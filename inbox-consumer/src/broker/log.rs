@@ -1,0 +1,125 @@
+//! [`Log`], the trait for brokers whose messages have positions, and its types.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+#[cfg(doc)]
+use inbox_core::ErrorKind;
+use inbox_core::Result;
+
+use super::{FetchLimit, Fetched};
+
+/// The view of a broker that [checkpoints](crate::Consumer::checkpoints) need. Return it from
+/// [`Broker::log`](super::Broker::log).
+///
+/// A log has partitions, in which messages have ascending positions. Not every position has a message. The consumer calls
+/// these methods beside fetches, from one task per shard, and may drop their futures.
+///
+/// Both methods return [`ErrorKind::Denied`] if the user lacks a permission, with its name. If they have never worked, the
+/// consumer then works without checkpoints. Other failures are [`ErrorKind::Unavailable`].
+#[async_trait]
+pub trait Log: Send + Sync + 'static {
+    /// Names who reads the log, such as a Kafka group, in the same words for all clients that share the work.
+    fn subscription(&self) -> String;
+
+    /// Returns how far the subscription is in each partition that this client reads, as of now or later.
+    ///
+    /// The consumer calls this about once a second, before its first fetch, and after
+    /// [`close`](super::Broker::close). A partition is reported from before its first delivery. After this client has lost
+    /// it, its last progress is reported as [over](LogProgress::is_over), until the client gets it again.
+    ///
+    /// Leave a partition out if the broker can pass messages that nobody has acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// See [`Log`].
+    async fn progress(&self) -> Result<Vec<LogProgress>>;
+
+    /// Reads messages that the subscription's filter selects, in order, without any effect on the subscription. They have the
+    /// same ids, times and contents as their deliveries.
+    ///
+    /// It reads the log **as it is now**, because the consumer asks for single messages to find out whether the log is still
+    /// the same. It does not wait for new messages, and returns at least one if `positions` has any.
+    ///
+    /// # Errors
+    ///
+    /// See [`Log`].
+    async fn read(&self, partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt>;
+}
+
+/// Where a delivery is in a [`Log`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogPosition {
+    /// The [name](LogProgress::partition) of its partition.
+    pub partition: Arc<str>,
+    /// Its position there.
+    pub position: u64,
+}
+
+/// How far a subscription is in one partition. Create it with [`new`](Self::new), and then set the other fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LogProgress {
+    /// The name of the partition, which is the same for all subscriptions, such as `orders/3`.
+    pub partition: Arc<str>,
+    /// The broker has confirmed the acknowledgements of all messages from [`since`](Self::since) to below this position.
+    pub floor: u64,
+    /// In this [tenure](Self::tenure), no fetch of any client has returned a message at or above this position. It is the
+    /// floor if all deliveries are acknowledged and confirmed.
+    pub delivered_until: u64,
+    /// The same for the other clients. It is `delivered_until` if they may have had any delivery.
+    pub shared_until: u64,
+    /// From this position on, only acknowledgements of consumers have moved the floor. So it is where the subscription has
+    /// begun, or where an operator or another program has last moved it. The same in all clients.
+    ///
+    /// `None` if that is unknown. [`tenure`](Self::tenure) must then be the same in all clients.
+    pub since: Option<u64>,
+    /// Changes whenever the floor may have jumped, or the log may have been replaced: for example, with each assignment of
+    /// the partition, or when the subscription is created again.
+    pub tenure: String,
+    /// Describes which messages the subscription gets. Empty for all.
+    pub filter: String,
+    /// Whether this client has lost the partition, or is closed.
+    pub is_over: bool,
+}
+
+impl LogProgress {
+    /// Creates the progress of a client that has had nothing from `floor` on, with an unknown start.
+    pub fn new(partition: impl Into<Arc<str>>, tenure: impl Into<String>, floor: u64) -> Self {
+        Self {
+            partition: partition.into(),
+            floor,
+            delivered_until: floor,
+            shared_until: floor,
+            since: None,
+            tenure: tenure.into(),
+            filter: String::new(),
+            is_over: false,
+        }
+    }
+}
+
+/// The result of [`Log::read`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Excerpt {
+    /// The messages, each with its position as its receipt.
+    pub messages: Vec<Fetched<u64>>,
+    /// There are no other messages from the first position that was asked for to below this one. It is above that first
+    /// position, and at most the end of those asked for.
+    pub end: u64,
+    /// How many of these positions the broker has deleted, as far as it knows.
+    pub deleted: u64,
+}
+
+impl Excerpt {
+    /// Creates an excerpt in which nothing is deleted.
+    pub const fn new(messages: Vec<Fetched<u64>>, end: u64) -> Self {
+        Self {
+            messages,
+            end,
+            deleted: 0,
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Checks a gap: positions that the broker counts as acknowledged, and that no checkpoint accounts for.
+//!
+//! After a crash, all their messages have records. After a restore or a failover, some have none.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::operators::Anchor;
+use inbox_core::{Checkpoint, Delivery, Error, ErrorKind, Fingerprint, Message};
+use tokio::sync::oneshot;
+
+use super::keeper::Setup;
+use super::servers::{Failure, Reader};
+use super::track::{Look, finish};
+use super::{Checkpointing, News, notes};
+use crate::broker::Fetched;
+
+/// A consumer that has written a checkpoint within this time may still account for the gap.
+const LIVE: Duration = Duration::from_secs(3);
+
+/// After this many unfinished tries, a lost message may be what crashes the process.
+const TRUSTED_REREADS: u32 = 2;
+
+/// The result of [`Gap::check_next`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// The checkpoint has moved on, or somebody else has changed it.
+    Moved,
+    /// Nothing can be done before the next round.
+    Later,
+}
+
+pub(super) struct Gap<'g, 't> {
+    pub(super) setup: &'g Setup,
+    pub(super) log: &'g Reader,
+    pub(super) table: &'g mut CheckpointTable<'t>,
+    pub(super) look: &'g Look<'g>,
+    /// The gap begins at its `next`.
+    pub(super) checkpoint: &'g mut Checkpoint,
+    pub(super) end: u64,
+}
+
+impl Gap<'_, '_> {
+    /// Checks the first few hundred messages of the gap.
+    pub(super) async fn check_next(mut self) -> Result<Step, Failure> {
+        let Checkpoint { next, reread_from, .. } = *self.checkpoint;
+        if let Some(known) = self.checkpoint.finished.around(next) {
+            self.checkpoint.next = known.end.min(self.end);
+            return Ok(Step::Moved);
+        }
+        // Each excerpt is on one side of this position.
+        let end = if next < reread_from {
+            self.end.min(reread_from)
+        } else {
+            self.end
+        };
+        let excerpt = self.log.read(&self.checkpoint.partition, next..end).await?;
+        let has_deleted = excerpt.deleted > 0 && next >= reread_from;
+        if has_deleted && self.checkpoint.is_open && self.look.now < self.checkpoint.written_at + LIVE {
+            return Ok(Step::Later);
+        }
+        let anchor = excerpt
+            .messages
+            .last()
+            .map(|last| Anchor::new(last.receipt, &last.message));
+        let lost = self.without_records(excerpt.messages).await?;
+        if let Some(first) = lost.first().map(|first| first.receipt) {
+            let obstacle = if next < reread_from {
+                Some("the subscription was moved, or its log or filter has changed, so they may be left out on purpose")
+            } else if !notes::records_are_whole(self.setup, self.table, self.checkpoint.complete_at).await? {
+                Some("records were deleted since, so messages without one may have been processed")
+            } else {
+                None
+            };
+            if let Some(reason) = obstacle {
+                finish(self.checkpoint, first, anchor);
+                self.report(end - first, reason);
+                self.checkpoint.next = end;
+                return Ok(Step::Moved);
+            }
+            if !self.process_again(lost).await? {
+                return Ok(Step::Later);
+            }
+        }
+        if has_deleted {
+            self.report(excerpt.deleted, "the broker has deleted them");
+        }
+        finish(self.checkpoint, excerpt.end, anchor);
+        Ok(Step::Moved)
+    }
+
+    async fn without_records(&self, mut messages: Vec<Fetched<u64>>) -> Result<Vec<Fetched<u64>>, Failure> {
+        let is_known = |position| self.checkpoint.finished.around(position).is_some();
+        messages.retain(|fetched| !is_known(fetched.receipt) && (self.setup.is_own)(&fetched.message));
+        let delivery = |Fetched { message, .. }: &Fetched<u64>| {
+            let delivery = Delivery::new(message.id);
+            let fingerprint = self.setup.compares_payloads.then(|| Fingerprint::of(&message.payload));
+            fingerprint.map_or(delivery, |fingerprint| delivery.with_fingerprint(fingerprint))
+        };
+        let deliveries: Vec<Delivery> = messages.iter().map(delivery).collect();
+        let mut missing = self.setup.store.missing(&deliveries).await?;
+        if !missing.is_empty() {
+            // A forgotten message waits for its next delivery.
+            let forgotten = self.table.forgotten().await?;
+            missing.retain(|delivery| !forgotten.contains(&delivery.id()));
+        }
+        let lost = messages
+            .into_iter()
+            .zip(deliveries)
+            .filter(|(_, delivery)| missing.contains(delivery));
+        Ok(lost.map(|(fetched, _)| fetched).collect())
+    }
+
+    /// Gives lost messages to the workers, and returns whether all were acknowledged.
+    async fn process_again(&mut self, mut lost: Vec<Fetched<u64>>) -> Result<bool, Failure> {
+        let (setup, count) = (self.setup, lost.len() as u64);
+        let Checkpoint { partition, next, .. } = self.checkpoint.clone();
+        let (group, since) = (setup.store.group(), self.since());
+        if setup.mode == Checkpointing::StopAtLoss {
+            let text = format!(
+                "the database has lost commits of the group {group}: up to {} messages of {partition} from position {next}, \
+                 delivered after {since}; run with `Checkpointing::On` to process them again, or reset the checkpoints to \
+                 leave them out",
+                self.end - next
+            );
+            return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
+        }
+        // This fails after a reset, and tells the other consumers not to trust what they have seen.
+        self.checkpoint.rereads = self.checkpoint.rereads.saturating_add(1);
+        self.checkpoint.renew_generation();
+        if self.look.progress.is_over || !self.table.write(self.checkpoint).await? {
+            return Ok(false);
+        }
+        setup.lanes.lock().open.remove(partition.as_str());
+        setup.counts.reread(group, count);
+        tracing::warn!(
+            %group, partition, position = next, messages = count, since,
+            "the database has lost commits, as in a restore or a failover; processing these messages again"
+        );
+        for fetched in &mut lost {
+            fetched.message.headers.push(Message::REREAD_HEADER, "true");
+            fetched.is_suspect = self.checkpoint.rereads > TRUSTED_REREADS;
+            fetched.is_out_of_order = self.look.passed_until > self.end;
+        }
+        let (senders, acks): (Vec<_>, Vec<_>) = lost.iter().map(|_| oneshot::channel()).unzip();
+        setup.tell(News::Lost(lost.into_iter().zip(senders).collect()));
+        Ok(join_all(acks).await.iter().all(Result::is_ok))
+    }
+
+    fn report(&self, positions: u64, reason: &str) {
+        let Checkpoint { partition, next, .. } = &*self.checkpoint;
+        let group = self.setup.store.group();
+        self.setup.counts.unchecked(group, positions);
+        tracing::error!(
+            %group, partition, position = next, messages = positions, since = self.since(), reason,
+            "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
+             their effects are missing, and their producers have to send them again"
+        );
+    }
+
+    fn since(&self) -> String {
+        humantime::format_rfc3339_seconds(self.checkpoint.complete_at).to_string()
+    }
+}

@@ -1,0 +1,373 @@
+//! [`Keeper`]: the task that keeps the checkpoints of one shard, and answers its gate.
+
+use std::collections::{HashMap, HashSet};
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::for_consumers::{CheckpointTable, meter};
+use inbox_core::{Checkpoint, Error, Message, Result};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::gate::Lanes;
+use super::partition::{Outcome, Partition};
+use super::servers::{Failure, Reader, Records};
+use super::{Answers, Checkpointing, News, Question, notes};
+use crate::counts::LiveCounts;
+use crate::outage::{StoreHealth, ends_run};
+use crate::standby::Role;
+
+/// The time between two rounds.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same if rounds are slow, for example with hundreds of partitions.
+const LONGEST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
+const NOTE_ATTEMPTS: usize = 5;
+
+/// Other consumers are not faster this many times in a row.
+const LONG_CONTENTION: u32 = 60;
+
+/// What does not change while a keeper runs.
+pub(super) struct Setup {
+    pub(super) store: Box<dyn Records>,
+    /// Without a log, the keeper only notes the source.
+    pub(super) log: Option<Reader>,
+    pub(super) source: Option<String>,
+    pub(super) shard: usize,
+    /// Returns whether a message belongs to this shard.
+    pub(super) is_own: Box<dyn Fn(&Message) -> bool + Send + Sync>,
+    pub(super) mode: Checkpointing,
+    pub(super) compares_payloads: bool,
+    pub(super) retention: Option<Duration>,
+    pub(super) health: Arc<StoreHealth>,
+    pub(super) counts: LiveCounts,
+    pub(super) lanes: Arc<Mutex<Lanes>>,
+    pub(super) news: mpsc::UnboundedSender<(usize, News)>,
+}
+
+impl Setup {
+    pub(super) fn tell(&self, news: News) {
+        // The consumer's loop may have ended.
+        let _ = self.news.send((self.shard, news));
+    }
+
+    async fn table(&self) -> Result<CheckpointTable<'_>> {
+        CheckpointTable::read(self.store.as_checkpoints(), self.store.group()).await
+    }
+}
+
+pub(super) struct Keeper {
+    setup: Arc<Setup>,
+    partitions: HashMap<Arc<str>, Partition>,
+    /// The gate waits for the answers to these.
+    questions: Vec<Question>,
+    notes_due: Instant,
+    has_worked: bool,
+    /// Since the last round that worked.
+    has_warned: bool,
+    /// Set while deliveries wait for a server.
+    outage: Option<meter::Outage>,
+    has_warned_of_replay: bool,
+    /// The number of rounds in a row in which a write has failed its comparison.
+    contention: u32,
+}
+
+/// When the next round begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Next {
+    AtOnce,
+    AfterPause,
+    Never,
+}
+
+impl Keeper {
+    pub(super) fn new(setup: Setup) -> Self {
+        Self {
+            setup: Arc::new(setup),
+            partitions: HashMap::new(),
+            questions: Vec::new(),
+            notes_due: Instant::now(),
+            has_worked: false,
+            has_warned: false,
+            outage: None,
+            has_warned_of_replay: false,
+            contention: 0,
+        }
+    }
+
+    /// Runs rounds until `closing`, and then a last one.
+    pub(super) async fn run(
+        mut self,
+        mut questions: mpsc::UnboundedReceiver<Vec<Question>>,
+        role: watch::Receiver<Result<Role>>,
+        closing: CancellationToken,
+    ) {
+        if closing
+            .run_until_cancelled(self.keep(&mut questions, role))
+            .await
+            .is_none()
+        {
+            return self.close().await;
+        }
+        self.setup.lanes.lock().is_off = true;
+        self.setup.tell(News::Ready);
+        if !self.questions.is_empty() {
+            self.answer(Answers::default());
+        }
+        while let Some(Some(_)) = closing.run_until_cancelled(questions.recv()).await {
+            self.answer(Answers::default());
+        }
+    }
+
+    /// Returns if there can be no checkpoints.
+    async fn keep(
+        &mut self,
+        questions: &mut mpsc::UnboundedReceiver<Vec<Question>>,
+        mut role: watch::Receiver<Result<Role>>,
+    ) {
+        let mut is_ready = false;
+        loop {
+            let began = Instant::now();
+            let is_active = matches!(*role.borrow_and_update(), Ok(Role::Active));
+            let next = if is_active || !self.questions.is_empty() {
+                match self.round().await {
+                    Ok(next) => next,
+                    Err(failure) => self.fail(failure).await,
+                }
+            } else {
+                self.partitions.values_mut().for_each(Partition::look_away);
+                self.setup.lanes.lock().open.clear();
+                Next::AfterPause
+            };
+            if is_active && next == Next::AfterPause && !mem::replace(&mut is_ready, true) {
+                self.setup.tell(News::Ready);
+            }
+            let pause = match next {
+                Next::Never => return,
+                Next::AtOnce => {
+                    tokio::task::yield_now().await;
+                    continue;
+                }
+                Next::AfterPause if self.setup.log.is_none() => notes::interval(None),
+                Next::AfterPause => (10 * began.elapsed()).clamp(INTERVAL, LONGEST_INTERVAL),
+            };
+            tokio::select! {
+                Some(asked) = questions.recv() => self.questions = asked,
+                Ok(()) = role.changed(), if !is_active => {}
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Brings each checkpoint up to date, or one step closer to that. Answers the gate if no gap remains.
+    async fn round(&mut self) -> Result<Next, Failure> {
+        let setup = Arc::clone(&self.setup);
+        if Instant::now() >= self.notes_due {
+            for _ in 0..NOTE_ATTEMPTS {
+                if notes::update(&setup, &mut setup.table().await?).await? {
+                    break;
+                }
+            }
+            self.notes_due = Instant::now() + notes::interval(setup.retention);
+        }
+        self.has_worked = true;
+        let Some(log) = &setup.log else {
+            return Ok(Next::AfterPause);
+        };
+
+        // In this order. A commit that was acknowledged before the last look is in the database of the first, or lost.
+        let mut table = setup.table().await?;
+        for (name, passed) in mem::take(&mut setup.lanes.lock().passed) {
+            self.partitions.entry(name).or_default().note_passed(passed);
+        }
+        let all = log.progress().await?;
+
+        let (mut settled, mut is_behind, mut is_contended) = (HashMap::new(), false, false);
+        for progress in &all {
+            let name = &progress.partition;
+            let asked = self
+                .questions
+                .iter()
+                .filter(|question| question.position.partition == *name);
+            let asked: Vec<u64> = asked.map(|question| question.position.position).collect();
+            let partition = self.partitions.entry(Arc::clone(name)).or_default();
+            match partition.update(&setup, log, &mut table, progress, &asked).await? {
+                Outcome::Behind => is_behind = true,
+                _ if progress.is_over => {}
+                Outcome::Settled(checkpoint) => drop(settled.insert(Arc::clone(name), *checkpoint)),
+                Outcome::Contended(checkpoint) => {
+                    is_contended = true;
+                    settled.insert(Arc::clone(name), *checkpoint);
+                }
+                Outcome::Over => {}
+            }
+        }
+        (self.has_warned, self.outage) = (false, None);
+        self.note_contention(is_contended);
+        if is_behind {
+            return Ok(Next::AtOnce);
+        }
+        let answers = self.decide(&table, &settled).await?;
+        setup.lanes.lock().open = settled;
+        if !self.questions.is_empty() {
+            self.answer(answers);
+        }
+        Ok(Next::AfterPause)
+    }
+
+    fn note_contention(&mut self, is_contended: bool) {
+        self.contention = if is_contended {
+            self.contention.saturating_add(1)
+        } else {
+            0
+        };
+        if self.contention == LONG_CONTENTION {
+            tracing::warn!(
+                group = %self.setup.store.group(),
+                "no checkpoint can be written, because the database changes each time; connect to one primary"
+            );
+        }
+    }
+
+    /// Decides which deliveries are skipped.
+    async fn decide(
+        &mut self,
+        table: &CheckpointTable<'_>,
+        settled: &HashMap<Arc<str>, Checkpoint>,
+    ) -> Result<Answers> {
+        let mut answers = Answers::default();
+        let mut forgotten: Option<HashSet<_>> = None;
+        for (place, Question { position, id }) in self.questions.iter().enumerate() {
+            let (partition, position) = (&position.partition, position.position);
+            // Otherwise, the partition has moved to another consumer, and the workers drop the delivery.
+            let Some(checkpoint) = settled.get(partition) else {
+                continue;
+            };
+            answers.following = 0;
+            let Some(range) = checkpoint
+                .finished
+                .around(position)
+                .filter(|_| checkpoint.covers(position))
+            else {
+                continue;
+            };
+            answers.following = range.end - position - 1;
+            if forgotten.is_none() {
+                forgotten = Some(table.forgotten().await?);
+            }
+            if forgotten.as_ref().is_some_and(|forgotten| forgotten.contains(id)) {
+                continue;
+            }
+            answers.skipped.push(place);
+            if !mem::replace(&mut self.has_warned_of_replay, true) {
+                tracing::warn!(
+                    group = %self.setup.store.group(), %partition, position,
+                    "the broker replays finished messages; skipping them. To process them again on purpose, purge their \
+                     records and run `inbox checkpoints reset`"
+                );
+            }
+        }
+        Ok(answers)
+    }
+
+    fn answer(&mut self, answers: Answers) {
+        self.questions.clear();
+        self.outage = None;
+        self.setup.tell(News::Answers(answers));
+    }
+
+    async fn fail(&mut self, failure: Failure) -> Next {
+        let error = match failure {
+            Failure::Loss(error) => {
+                self.setup.tell(News::Stop(error));
+                return std::future::pending().await;
+            }
+            Failure::Store(error) if ends_run(&error, self.has_worked) => return self.give_up(&error),
+            Failure::NoLog(error) => {
+                self.abandon_checkpoints().await;
+                return self.give_up(&error);
+            }
+            Failure::Store(error) => {
+                self.outage = (!self.questions.is_empty()).then(|| self.setup.health.report(&error));
+                error
+            }
+            Failure::Log(error) if self.questions.is_empty() => error,
+            Failure::Log(error) => {
+                if self.may_be_covered().await {
+                    self.outage = Some(meter::broker_outage(self.setup.store.group()));
+                } else {
+                    self.answer(Answers::default());
+                }
+                error
+            }
+        };
+        if self.setup.log.is_some() && !mem::replace(&mut self.has_warned, true) {
+            let (group, error) = (self.setup.store.group(), format!("{error:#}"));
+            tracing::warn!(%group, error, "cannot update the checkpoints; trying again");
+        }
+        Next::AfterPause
+    }
+
+    fn give_up(&mut self, error: &Error) -> Next {
+        self.outage = None;
+        if self.setup.log.is_some() {
+            tracing::warn!(
+                group = %self.setup.store.group(),
+                error = format!("{error:#}"),
+                "working without checkpoints until the next start: lost commits go unnoticed, and a replay repeats the \
+                 messages whose records are purged"
+            );
+        }
+        Next::Never
+    }
+
+    /// Returns `false` if no checkpoint has the position of any question, whichever log it is from.
+    async fn may_be_covered(&self) -> bool {
+        let Ok(checkpoints) = self.setup.table().await.and_then(|table| table.checkpoints()) else {
+            return true;
+        };
+        let covers = |checkpoint: &Checkpoint, Question { position, .. }: &Question| {
+            *checkpoint.partition == *position.partition && checkpoint.covers(position.position)
+        };
+        let is_covered = |question| checkpoints.iter().any(|checkpoint| covers(checkpoint, question));
+        self.questions.iter().any(is_covered)
+    }
+
+    /// Keeps purges from waiting for checkpoints that this consumer cannot continue.
+    async fn abandon_checkpoints(&self) {
+        let (Ok(mut table), Some(log)) = (self.setup.table().await, &self.setup.log) else {
+            return;
+        };
+        for mut checkpoint in table.checkpoints().unwrap_or_default() {
+            if checkpoint.subscription == log.subscription && self.partitions.contains_key(&*checkpoint.partition) {
+                checkpoint.is_open = false;
+                let _ = table.write(&checkpoint).await;
+            }
+        }
+    }
+
+    async fn close(&mut self) {
+        if !self.has_worked || !self.setup.health.is_available() {
+            return;
+        }
+        self.questions.clear();
+        self.notes_due = Instant::now() + notes::interval(None);
+        let closed = async {
+            while self.round().await? == Next::AtOnce {
+                tokio::task::yield_now().await;
+            }
+            Ok::<_, Failure>(notes::leave(&self.setup, &mut self.setup.table().await?).await?)
+        };
+        if let Err(failure) = closed.await {
+            tracing::debug!(
+                ?failure,
+                "cannot close the checkpoints; the next consumer checks the last messages"
+            );
+        }
+    }
+}

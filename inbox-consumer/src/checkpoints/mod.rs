@@ -1,0 +1,130 @@
+//! Checkpoints: the database knows how far the group has got in the broker's log.
+//!
+//! A position enters a checkpoint when the broker's floor has passed it, and one of two things holds:
+//!
+//! - It was delivered while this process watched the database, and saw no sign of lost commits ([`track`]).
+//! - Its message was read again, and has a record. If it has none, it is processed again first ([`gap`]).
+//!
+//! One [`keeper`] per shard does that, in a task of its own. The [`gate`] holds a delivery back if a checkpoint may cover
+//! it, until the keeper has looked at the log and the database **after** that delivery. In doubt, nothing is skipped and
+//! nothing runs again, and a warning says so.
+
+mod gap;
+mod gate;
+mod keeper;
+mod notes;
+mod partition;
+mod servers;
+mod track;
+
+use std::sync::Arc;
+
+use inbox_core::{Error, MessageId, Result, Transactions};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::gate::Gate;
+use self::keeper::Keeper;
+use self::servers::{Reader, Store};
+use crate::broker::{Broker, Fetched, LogPosition};
+use crate::parts::Parts;
+use crate::source::shard_of;
+use crate::standby::Role;
+
+/// What a consumer does with checkpoints. See [`Consumer::checkpoints`](crate::Consumer::checkpoints).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Checkpointing {
+    /// It skips replays, and processes the messages again whose commits the database has lost.
+    #[default]
+    On,
+    /// It skips replays, but ends with an error if the database has lost commits. For handlers whose effects outside the
+    /// database must not be repeated without a person's decision.
+    StopAtLoss,
+    /// It neither reads nor writes checkpoints.
+    Off,
+}
+
+/// A delivery that a checkpoint may cover.
+struct Question {
+    position: LogPosition,
+    id: MessageId,
+}
+
+/// What a keeper tells the consumer's loop, beside the position of its shard.
+pub(crate) enum News {
+    /// It has looked at the subscription, or tried to. Earlier deliveries would look like those of another process.
+    Ready,
+    Answers(Answers),
+    /// The database has lost these messages. Each sender learns of its message's ack, or is dropped.
+    Lost(Vec<(Fetched<u64>, oneshot::Sender<()>)>),
+    Stop(Error),
+}
+
+#[derive(Default)]
+pub(crate) struct Answers {
+    /// The places of the questions whose deliveries are skipped, in ascending order.
+    skipped: Vec<usize>,
+    /// How many more positions of the replay are known to follow.
+    following: u64,
+}
+
+/// The tasks of the keepers, which end with this value.
+#[derive(Default)]
+pub(crate) struct Keepers {
+    tasks: JoinSet<()>,
+    closing: CancellationToken,
+}
+
+impl Keepers {
+    /// Starts a keeper for each shard that can have one, and returns their gate.
+    pub(crate) fn start<B: Broker, S: Transactions, T>(
+        &mut self,
+        parts: &Parts<B, S>,
+        role: &watch::Receiver<Result<Role>>,
+    ) -> Gate<T> {
+        let options = &parts.options;
+        let is_on = options.checkpointing != Checkpointing::Off;
+        let log = is_on.then(|| parts.broker.log()).flatten();
+        let source = parts.broker.source().filter(|_| is_on);
+        let (news, received) = mpsc::unbounded_channel();
+        let mut gate = Gate::new(received);
+        for (index, shard) in parts.shards.iter().enumerate() {
+            if shard.inbox.store().checkpoints().is_none() || (log.is_none() && source.is_none()) {
+                gate.add_open_shard();
+                continue;
+            }
+            let (lanes, questions) = gate.add_shard();
+            let select = options.shard.clone();
+            let shards = parts.shards.len();
+            let keeper = Keeper::new(keeper::Setup {
+                store: Box::new(Store(shard.inbox.clone())),
+                log: log.clone().map(Reader::new),
+                source: source.clone(),
+                shard: index,
+                is_own: Box::new(move |message| shard_of(select.as_ref(), shards, message).unwrap_or(0) == index),
+                mode: options.checkpointing,
+                compares_payloads: options.compares_payloads,
+                retention: options.retention.or(shard.inbox.store().retention()),
+                health: Arc::clone(&shard.health),
+                counts: parts.counts.clone(),
+                lanes,
+                news: news.clone(),
+            });
+            let (started, role, closing) = (shard.started(), role.clone(), self.closing.clone());
+            self.tasks.spawn(async move {
+                if closing.run_until_cancelled(started).await.is_some() {
+                    keeper.run(questions, role, closing).await;
+                }
+            });
+        }
+        gate
+    }
+
+    /// Writes the last checkpoints. Call this after the broker is closed.
+    pub(crate) async fn close(&mut self) {
+        self.closing.cancel();
+        while self.tasks.join_next().await.is_some() {}
+    }
+}

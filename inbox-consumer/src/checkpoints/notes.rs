@@ -1,0 +1,106 @@
+//! Keeps a group's notes up to date: its canaries, what its consumers read, and the marks of forgotten messages.
+
+use std::collections::HashSet;
+use std::time::{Duration, SystemTime};
+
+use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
+use inbox_core::{Delivery, MessageId, Result};
+
+use super::keeper::Setup;
+
+/// These limits keep the row small.
+const LONGEST_SOURCE: usize = 300;
+const MOST_SOURCES: usize = 10;
+
+/// Returns how often the notes are updated. Several canaries must fit into the retention.
+pub(super) fn interval(retention: Option<Duration>) -> Duration {
+    let quarter = retention.map_or(Duration::MAX, |retention| retention / 4);
+    quarter.clamp(Duration::from_secs(1), GroupNotes::INTERVAL)
+}
+
+/// Returns `false` if another consumer was faster.
+pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Result<bool> {
+    let (now, mut notes) = (table.now(), table.notes()?);
+    let current: HashSet<String> = notes.current_sources(now).map(Into::into).collect();
+    notes.sources.retain(|source, _| current.contains(source));
+    if let Some(source) = source(setup).filter(|source| current.len() < MOST_SOURCES || current.contains(source)) {
+        notes.sources.insert(source, now);
+    }
+    if setup.log.is_some() {
+        bury_canaries(setup, &mut notes, now).await?;
+        let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
+        let spacing = interval(setup.retention).max(notes.canaries.first().map_or(Duration::ZERO, age) / 4);
+        if notes.canaries.last().is_none_or(|newest| age(newest) >= spacing) {
+            // Without the permission to write notes, each start would leave a record behind.
+            if !table.write_notes(&notes).await? {
+                return Ok(false);
+            }
+            let canary = Canary::new(now);
+            setup.store.record(canary.id()).await?;
+            notes.canaries.push(canary);
+        }
+        remove_used_marks(setup, table).await?;
+    }
+    table.write_notes(&notes).await
+}
+
+/// Notes that this consumer stops. Others with the same source add it again.
+pub(super) async fn leave(setup: &Setup, table: &mut CheckpointTable<'_>) -> Result<()> {
+    let mut notes = table.notes()?;
+    if source(setup).is_some_and(|source| notes.sources.remove(&source).is_some()) {
+        table.write_notes(&notes).await?;
+    }
+    remove_used_marks(setup, table).await
+}
+
+fn source(setup: &Setup) -> Option<String> {
+    Some(setup.source.as_ref()?.chars().take(LONGEST_SOURCE).collect())
+}
+
+/// Lets checkpoints skip a forgotten message again once it has a record.
+async fn remove_used_marks(setup: &Setup, table: &CheckpointTable<'_>) -> Result<()> {
+    let forgotten = table.forgotten().await?;
+    let missing = missing(setup, forgotten.iter().copied()).await?;
+    for id in forgotten
+        .into_iter()
+        .filter(|id| !missing.contains(&Delivery::new(*id)))
+    {
+        table.set_forgotten(id, false).await?;
+    }
+    Ok(())
+}
+
+async fn missing(setup: &Setup, ids: impl Iterator<Item = MessageId>) -> Result<HashSet<Delivery>> {
+    let deliveries: Vec<Delivery> = ids.map(Delivery::new).collect();
+    setup.store.missing(&deliveries).await
+}
+
+/// Keeps only the canaries after the newest that was deleted.
+async fn bury_canaries(setup: &Setup, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
+    let missing = missing(setup, notes.canaries.iter().map(Canary::id)).await?;
+    let is_dead = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
+    if let Some(last) = notes.canaries.iter().rposition(is_dead) {
+        notes.canaries.drain(..=last);
+        notes.canary_died_at = Some(now);
+    }
+    Ok(())
+}
+
+/// Returns whether a message that was delivered after `since`, and has no record, is certainly lost rather than purged.
+///
+/// It may have been the second copy of an earlier message. So if records were deleted since then, the oldest that remain
+/// must reach back further: by half of the retention, or by as long as has passed since.
+pub(super) async fn records_are_whole(setup: &Setup, table: &CheckpointTable<'_>, since: SystemTime) -> Result<bool> {
+    let (now, mut notes) = (table.now(), table.notes()?);
+    bury_canaries(setup, &mut notes, now).await?;
+    let Some(margin) = notes
+        .canaries
+        .first()
+        .and_then(|oldest| since.duration_since(oldest.at).ok())
+    else {
+        return Ok(false);
+    };
+    let passed = now.duration_since(since).unwrap_or_default();
+    let needed = setup.retention.map_or(passed, |retention| passed.min(retention / 2));
+    Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
+}

@@ -1,0 +1,207 @@
+//! [`Partition`]: the part of a keeper's round that concerns one partition.
+
+use std::time::Duration;
+
+use inbox_core::Checkpoint;
+use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::operators::Anchor;
+
+use super::gap::{Gap, Step};
+use super::keeper::Setup;
+use super::servers::{Failure, Reader};
+use super::track::{Change, Found, Look, Track};
+use crate::broker::LogProgress;
+
+/// How often the checkpoint of an idle partition is written, so that purges do not wait for it.
+const HEARTBEAT: Duration = Duration::from_secs(10);
+
+pub(super) enum Outcome {
+    /// Deliveries may pass, unless this checkpoint covers them.
+    Settled(Box<Checkpoint>),
+    /// The same, but somebody else has changed the stored checkpoint first.
+    Contended(Box<Checkpoint>),
+    /// There is more to do at once.
+    Behind,
+    /// This consumer has lost the partition.
+    Over,
+}
+
+#[derive(Default)]
+pub(super) struct Partition {
+    track: Option<Track>,
+    /// No delivery at or above this position has passed the gate.
+    passed_until: u64,
+    /// The highest that has passed since the track began.
+    passed: Option<Anchor>,
+    /// Whether this consumer has seen a checkpoint. If that disappears, somebody has reset it.
+    has_had_checkpoint: bool,
+}
+
+impl Partition {
+    pub(super) fn note_passed(&mut self, passed: Anchor) {
+        self.passed_until = self.passed_until.max(passed.position + 1);
+        self.passed = self
+            .passed
+            .into_iter()
+            .chain([passed])
+            .max_by_key(|anchor| anchor.position);
+    }
+
+    /// Notes that this consumer does not watch the database for a while.
+    pub(super) fn look_away(&mut self) {
+        self.track = None;
+    }
+
+    /// Moves the checkpoint on. `asked` are the positions of the deliveries that wait at the gate.
+    pub(super) async fn update(
+        &mut self,
+        setup: &Setup,
+        log: &Reader,
+        table: &mut CheckpointTable<'_>,
+        progress: &LogProgress,
+        asked: &[u64],
+    ) -> Result<Outcome, Failure> {
+        let timeline = table.timeline().to_owned();
+        let look = Look {
+            now: table.now(),
+            timeline: &timeline,
+            passed_until: self.passed_until,
+            passed: self.passed,
+            progress,
+        };
+        let stored = table.checkpoint(&log.subscription, &progress.partition)?;
+        let mut checkpoint = match &stored {
+            Some(stored) => stored.clone(),
+            None => self.first_checkpoint(log, table, &look)?,
+        };
+        self.track.take_if(|track| !track.continues(&look, &checkpoint));
+        if progress.is_over && self.track.is_none() {
+            return Ok(Outcome::Over);
+        }
+        self.track.iter_mut().for_each(|track| track.stored(&checkpoint));
+
+        let mut found = Found::Same;
+        if self.track.is_none() || asked.iter().any(|position| checkpoint.covers(*position)) {
+            found = find_anchor(log, &checkpoint).await?;
+        }
+        let Some(track) = self.track.as_mut().filter(|_| found == Found::Same) else {
+            return self.begin(setup, table, &look, checkpoint, found).await;
+        };
+
+        let identified = Box::new(checkpoint.clone());
+        let end = progress.floor.min(track.trusted_from);
+        if checkpoint.next < end {
+            let checkpoint = &mut checkpoint;
+            let gap = Gap {
+                setup,
+                log,
+                table,
+                look: &look,
+                checkpoint,
+                end,
+            };
+            if gap.check_next().await? == Step::Later {
+                return Ok(Outcome::Settled(identified));
+            }
+        }
+        track.advance(&look, &mut checkpoint);
+        if stored.is_none_or(|stored| is_worth_writing(&stored, &checkpoint)) {
+            checkpoint.written_at = look.now;
+            if !table.write(&checkpoint).await? {
+                return Ok(Outcome::Contended(identified));
+            }
+            track.stored(&checkpoint);
+        }
+        Ok(if checkpoint.next < end {
+            Outcome::Behind
+        } else if progress.is_over {
+            self.look_away();
+            Outcome::Over
+        } else {
+            Outcome::Settled(Box::new(checkpoint))
+        })
+    }
+
+    /// Begins a new track, and opens the checkpoint, so that purges spare its gap.
+    async fn begin(
+        &mut self,
+        setup: &Setup,
+        table: &mut CheckpointTable<'_>,
+        look: &Look<'_>,
+        mut checkpoint: Checkpoint,
+        found: Found,
+    ) -> Result<Outcome, Failure> {
+        (self.track, self.passed) = (None, None);
+        let (mut track, change) = Track::begin(look, &mut checkpoint, found);
+        track.advance(look, &mut checkpoint);
+        if !table.write(&checkpoint).await? {
+            return Ok(Outcome::Contended(Box::new(checkpoint)));
+        }
+        (self.track, self.has_had_checkpoint) = (Some(track), true);
+        if let Some(change) = change {
+            warn_of(change, setup, &checkpoint);
+        }
+        Ok(if checkpoint.next < look.progress.floor {
+            Outcome::Behind
+        } else {
+            Outcome::Settled(Box::new(checkpoint))
+        })
+    }
+
+    /// A subscription with a new name gets what others have finished in its partition.
+    fn first_checkpoint(
+        &self,
+        log: &Reader,
+        table: &CheckpointTable<'_>,
+        look: &Look<'_>,
+    ) -> Result<Checkpoint, Failure> {
+        let mut first = look.first_checkpoint(&log.subscription);
+        let others = table.checkpoints()?.into_iter();
+        let alike = others.filter(|other| other.partition == first.partition && other.filter == first.filter);
+        if let Some(latest) = alike
+            .max_by_key(|other| other.written_at)
+            .filter(|_| !self.has_had_checkpoint)
+        {
+            (first.finished, first.anchor) = (latest.finished, latest.anchor);
+        }
+        Ok(first)
+    }
+}
+
+async fn find_anchor(log: &Reader, checkpoint: &Checkpoint) -> Result<Found, Failure> {
+    let Some(anchor) = checkpoint.anchor else {
+        return Ok(Found::Same);
+    };
+    let excerpt = log
+        .read(&checkpoint.partition, anchor.position..anchor.position + 1)
+        .await?;
+    Ok(match excerpt.messages.first() {
+        Some(found) if Anchor::new(found.receipt, &found.message) == anchor => Found::Same,
+        Some(_) => Found::Another,
+        None => Found::Nothing,
+    })
+}
+
+fn is_worth_writing(stored: &Checkpoint, new: &Checkpoint) -> bool {
+    let mut same_but_later = stored.clone();
+    same_but_later.complete_at = new.complete_at;
+    same_but_later != *new || new.complete_at >= stored.complete_at + HEARTBEAT
+}
+
+fn warn_of(change: Change, setup: &Setup, checkpoint: &Checkpoint) {
+    let (group, partition) = (setup.store.group(), &checkpoint.partition);
+    match change {
+        Change::OtherLog => tracing::warn!(
+            %group, partition,
+            "the log was created again or truncated, or the ids are read differently; its checkpoint begins again"
+        ),
+        Change::OtherFilter => tracing::warn!(
+            %group, partition,
+            "the subscription's filter has changed; its checkpoint begins again, and only records skip older messages"
+        ),
+        Change::MovedForward(positions) => tracing::warn!(
+            %group, partition, positions,
+            "an operator or another program has moved the subscription forward; its checkpoint leaves these positions out"
+        ),
+    }
+}

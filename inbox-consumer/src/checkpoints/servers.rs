@@ -1,0 +1,165 @@
+//! The store and the log as a keeper uses them: without type parameters, with time limits, and with failures that say whose
+//! they are.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_core::for_consumers::{self, answer};
+use inbox_core::{
+    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, MessageId,
+    Result, Transactions,
+};
+use tokio::time::timeout;
+
+use crate::broker::{Excerpt, FetchLimit, Log, LogProgress};
+use crate::outage::ends_run;
+
+const LOG_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How much of a log is read at a time.
+const CHUNK: FetchLimit = FetchLimit::new(500, 8 << 20);
+
+/// Why a round has ended early.
+#[derive(Debug)]
+pub(super) enum Failure {
+    Store(Error),
+    /// The broker may work again later.
+    Log(Error),
+    /// The broker does not let this consumer use its log.
+    NoLog(Error),
+    /// Commits are lost, and the consumer was told to stop then.
+    Loss(Error),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
+/// The records and checkpoints of one group in one shard.
+#[async_trait]
+pub(super) trait Records: Checkpoints {
+    fn group(&self) -> &ConsumerGroup;
+
+    fn as_checkpoints(&self) -> &dyn Checkpoints;
+
+    /// Returns the deliveries that have no committed record, or one with another fingerprint.
+    async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>>;
+
+    /// Commits a record without any effect.
+    async fn record(&self, id: MessageId) -> Result<()>;
+}
+
+pub(super) struct Store<S>(pub(super) Inbox<S>);
+
+impl<S: Transactions> Store<S> {
+    fn rows(&self) -> Result<&dyn Checkpoints> {
+        let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
+        self.0.store().checkpoints().ok_or_else(unsupported)
+    }
+
+    /// Not through the inbox, which would count the claims as messages.
+    async fn claim(&self, deliveries: &[Delivery]) -> Result<(S::Tx, Vec<Claim>)> {
+        let Self(inbox) = self;
+        let mut tx = answer(inbox, inbox.store().begin()).await?;
+        let claims = answer(inbox, inbox.store().try_claim_batch(&mut tx, inbox.group(), deliveries)).await?;
+        Ok((tx, claims))
+    }
+}
+
+#[async_trait]
+impl<S: Transactions> Checkpoints for Store<S> {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        answer(&self.0, self.rows()?.read_checkpoints(group, prefix)).await
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        answer(&self.0, self.rows()?.swap_checkpoint(group, swap)).await
+    }
+}
+
+#[async_trait]
+impl<S: Transactions> Records for Store<S> {
+    fn group(&self) -> &ConsumerGroup {
+        self.0.group()
+    }
+
+    fn as_checkpoints(&self) -> &dyn Checkpoints {
+        self
+    }
+
+    async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>> {
+        // A claim that is rolled back is the one look at many records that every store has.
+        let mut claims: BTreeMap<MessageId, Option<Claim>> = deliveries.iter().map(|one| (one.id(), None)).collect();
+        let sorted: Vec<Delivery> = claims.keys().copied().map(Delivery::new).collect();
+        for chunk in sorted.chunks(CHUNK.messages) {
+            let (tx, answers) = self.claim(chunk).await?;
+            for_consumers::roll_back(&self.0, tx).await?;
+            claims.extend(chunk.iter().map(Delivery::id).zip(answers.into_iter().map(Some)));
+        }
+        let is_recorded = |delivery: &Delivery| match &claims[&delivery.id()] {
+            Some(Claim::Duplicate(record)) => record
+                .fingerprint
+                .zip(delivery.fingerprint())
+                .is_none_or(|(a, b)| a == b),
+            _ => false,
+        };
+        Ok(deliveries.iter().copied().filter(|one| !is_recorded(one)).collect())
+    }
+
+    async fn record(&self, id: MessageId) -> Result<()> {
+        let (tx, _) = self.claim(&[id.into()]).await?;
+        answer(&self.0, self.0.store().commit(tx)).await
+    }
+}
+
+pub(super) struct Reader {
+    log: Arc<dyn Log>,
+    pub(super) subscription: String,
+    has_reported: AtomicBool,
+    has_read: AtomicBool,
+}
+
+impl Reader {
+    pub(super) fn new(log: Arc<dyn Log>) -> Self {
+        Self {
+            subscription: log.subscription(),
+            log,
+            has_reported: AtomicBool::new(false),
+            has_read: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) async fn progress(&self) -> Result<Vec<LogProgress>, Failure> {
+        ask(self.log.progress(), &self.has_reported).await
+    }
+
+    pub(super) async fn read(&self, partition: &str, positions: Range<u64>) -> Result<Excerpt, Failure> {
+        let excerpt = ask(self.log.read(partition, positions.clone(), CHUNK), &self.has_read).await?;
+        if excerpt.end <= positions.start || excerpt.end > positions.end {
+            let text = format!(
+                "the broker ended its excerpt of {positions:?} at {}; it has a bug",
+                excerpt.end
+            );
+            return Err(Failure::NoLog(Error::new(ErrorKind::Unsupported, text)));
+        }
+        Ok(excerpt)
+    }
+}
+
+async fn ask<T>(request: impl Future<Output = Result<T>>, has_worked: &AtomicBool) -> Result<T, Failure> {
+    let silent = |_| Err(Error::new(ErrorKind::Unavailable, "the broker did not answer"));
+    match timeout(LOG_TIMEOUT, request).await.unwrap_or_else(silent) {
+        Ok(answer) => {
+            has_worked.store(true, Ordering::Relaxed);
+            Ok(answer)
+        }
+        Err(error) if ends_run(&error, has_worked.load(Ordering::Relaxed)) => Err(Failure::NoLog(error)),
+        Err(error) => Err(Failure::Log(error)),
+    }
+}

@@ -1,0 +1,178 @@
+//! [`Track`]: what this process has seen of one partition, and what follows from that for its checkpoint. No I/O.
+
+use std::time::SystemTime;
+
+use inbox_core::Checkpoint;
+use inbox_core::operators::{Anchor, Ranges};
+
+use crate::broker::LogProgress;
+
+/// One look at a partition: at the database first, then at this process's deliveries, and then at the broker.
+pub(super) struct Look<'l> {
+    pub(super) now: SystemTime,
+    pub(super) timeline: &'l str,
+    /// This process has never passed a delivery at or above this position to its workers.
+    pub(super) passed_until: u64,
+    /// The highest that it has passed in this series of looks.
+    pub(super) passed: Option<Anchor>,
+    pub(super) progress: &'l LogProgress,
+}
+
+impl Look<'_> {
+    /// Returns the position from which only this process may have had deliveries.
+    fn frontier(&self) -> u64 {
+        self.progress.floor.max(self.progress.shared_until)
+    }
+
+    /// Returns the position from which no worker has had a delivery before this look.
+    pub(super) fn reach(&self) -> u64 {
+        self.frontier()
+            .max(self.passed_until.min(self.progress.delivered_until))
+    }
+
+    /// Creates a checkpoint that says nothing about earlier deliveries.
+    pub(super) fn first_checkpoint(&self, subscription: &str) -> Checkpoint {
+        let progress = self.progress;
+        let mut checkpoint = Checkpoint::new(subscription, &*progress.partition, self.reach(), self.now);
+        checkpoint.since = progress.since;
+        checkpoint.tenure.clone_from(&progress.tenure);
+        checkpoint.filter.clone_from(&progress.filter);
+        checkpoint
+    }
+}
+
+/// What the log has at the position of a checkpoint's anchor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Found {
+    /// The same message, or the checkpoint has no anchor.
+    Same,
+    Another,
+    Nothing,
+}
+
+/// Something that an operator should know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    OtherLog,
+    OtherFilter,
+    /// The subscription has passed this many positions without a consumer that keeps checkpoints.
+    MovedForward(u64),
+}
+
+/// An unbroken series of looks: at the same subscription, the same log, and a database that has lost nothing.
+#[derive(Debug)]
+pub(super) struct Track {
+    tenure: String,
+    timeline: String,
+    generation: String,
+    frontier: u64,
+    next: u64,
+    /// The messages from here on were delivered during this series, so their acks prove their commits.
+    pub(super) trusted_from: u64,
+    /// Nothing from this position on was delivered before this time.
+    mark: (u64, SystemTime),
+}
+
+impl Track {
+    /// Begins a series, and brings the checkpoint into line with what has happened to the log and the subscription.
+    pub(super) fn begin(look: &Look<'_>, checkpoint: &mut Checkpoint, found: Found) -> (Self, Option<Change>) {
+        let (progress, frontier) = (look.progress, look.frontier());
+        let anchor_was_reached = checkpoint.anchor.is_none_or(|anchor| anchor.position < frontier);
+        let mut change = match found {
+            _ if checkpoint.filter != progress.filter => Some(Change::OtherFilter),
+            Found::Another => Some(Change::OtherLog),
+            Found::Nothing if !anchor_was_reached => Some(Change::OtherLog),
+            // With nothing, the broker's retention has deleted the message.
+            Found::Nothing | Found::Same => None,
+        };
+        if change.is_some() || found != Found::Same {
+            (checkpoint.finished, checkpoint.anchor) = (Ranges::default(), None);
+            checkpoint.renew_generation();
+        }
+
+        let stopped_at = checkpoint.next.min(frontier);
+        let has_moved = match progress.since {
+            Some(_) => checkpoint.since != progress.since,
+            None => checkpoint.since.is_some() || checkpoint.tenure != progress.tenure,
+        };
+        checkpoint.reread_from = match progress.since {
+            _ if change.is_some() => frontier,
+            Some(since) if has_moved => since.max(stopped_at).max(checkpoint.reread_from.min(frontier)),
+            None if has_moved => frontier,
+            _ => checkpoint.reread_from.min(frontier),
+        };
+        let start = progress.since.filter(|_| has_moved || change == Some(Change::OtherLog));
+        if let Some(passed) = start
+            .and_then(|start| start.checked_sub(checkpoint.next))
+            .filter(|passed| *passed > 0)
+        {
+            change = change.or(Some(Change::MovedForward(passed)));
+        }
+        checkpoint.next = start.unwrap_or(stopped_at);
+        checkpoint.since = progress.since;
+        checkpoint.tenure.clone_from(&progress.tenure);
+        checkpoint.filter.clone_from(&progress.filter);
+
+        let track = Self {
+            tenure: progress.tenure.clone(),
+            timeline: look.timeline.into(),
+            generation: checkpoint.generation.clone(),
+            frontier,
+            next: checkpoint.next,
+            trusted_from: look.reach(),
+            mark: (look.reach(), look.now),
+        };
+        (track, change)
+    }
+
+    /// Returns whether a look belongs to this series.
+    pub(super) fn continues(&self, look: &Look<'_>, checkpoint: &Checkpoint) -> bool {
+        let is_same_subscription = self.tenure == look.progress.tenure
+            && self.frontier <= look.frontier()
+            && checkpoint.filter == look.progress.filter;
+        let is_same_database =
+            self.timeline == look.timeline && self.generation == checkpoint.generation && self.next <= checkpoint.next;
+        is_same_subscription && is_same_database
+    }
+
+    /// Adds the acks that need no check to the checkpoint.
+    pub(super) fn advance(&mut self, look: &Look<'_>, checkpoint: &mut Checkpoint) {
+        let floor = look.progress.floor;
+        if (self.trusted_from..floor).contains(&checkpoint.next) {
+            finish(checkpoint, floor, None);
+        }
+        // Other deliveries may be from the log before this one.
+        let recent = self.trusted_from..look.progress.delivered_until;
+        raise_anchor(
+            checkpoint,
+            look.passed.filter(|passed| recent.contains(&passed.position)),
+        );
+        for mark in [self.mark, (look.reach(), look.now)] {
+            self.mark = mark;
+            if checkpoint.next < mark.0 {
+                break;
+            }
+            checkpoint.complete_at = checkpoint.complete_at.max(mark.1);
+        }
+        checkpoint.is_open = !look.progress.is_over || checkpoint.next < floor;
+        self.frontier = look.frontier();
+    }
+
+    /// Notes what the database has now.
+    pub(super) fn stored(&mut self, checkpoint: &Checkpoint) {
+        self.next = checkpoint.next;
+        self.generation.clone_from(&checkpoint.generation);
+    }
+}
+
+/// Adds the positions up to `end` to a checkpoint. `seen` is a message among them.
+pub(super) fn finish(checkpoint: &mut Checkpoint, end: u64, seen: Option<Anchor>) {
+    checkpoint.finished.add(checkpoint.next..end);
+    (checkpoint.next, checkpoint.rereads) = (end, 0);
+    raise_anchor(checkpoint, seen);
+}
+
+fn raise_anchor(checkpoint: &mut Checkpoint, seen: Option<Anchor>) {
+    let both = seen.into_iter().chain(checkpoint.anchor);
+    checkpoint.anchor = both.max_by_key(|anchor| anchor.position);
+}

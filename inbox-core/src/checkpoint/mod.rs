@@ -1,0 +1,111 @@
+//! [`Checkpoint`], and the other rows that a store keeps for [`Checkpoints`](crate::Checkpoints).
+//!
+//! The names of the rows and the fields of these types are part of the stored format.
+
+mod notes;
+mod ranges;
+mod table;
+
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+pub use self::notes::{Canary, GroupNotes};
+pub use self::ranges::Ranges;
+pub use self::table::CheckpointTable;
+use crate::Message;
+
+/// How far a consumer group has got in one partition of a broker's log, as its database knows it.
+///
+/// A record says that one message is finished. A checkpoint says that of whole ranges, and stays when their records are
+/// purged. It is written after the commits that it covers, so a backup that has it also has their effects. Consumers write
+/// checkpoints by themselves; operators read them with [`Inbox::checkpoints`](crate::Inbox::checkpoints).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Checkpoint {
+    /// Who reads the log at the broker, such as a Kafka group or a durable consumer.
+    pub subscription: String,
+    /// The log, such as a partition of a topic, or a stream.
+    pub partition: String,
+    /// The position from which the broker's acknowledgements are not accounted for yet.
+    pub next: u64,
+    /// Below this position, a message without a record may have been left out on purpose. It is not processed again.
+    pub reread_from: u64,
+    /// The positions whose messages have a record in this database, or had one.
+    pub finished: Ranges,
+    /// Recognizes the log. Positions after it are not [covered](Self::covers).
+    pub anchor: Option<Anchor>,
+    /// The subscription's filter, for which `finished` holds.
+    pub filter: String,
+    /// Where the subscription has begun or was last moved to, if the broker knows that.
+    pub since: Option<u64>,
+    /// The broker's name for the current run of the subscription.
+    pub tenure: String,
+    /// Changes whenever a consumer has found that the database or the log is not what it was.
+    pub generation: String,
+    /// How often consumers have begun to process lost messages at `next`.
+    pub rereads: u32,
+    /// The messages from `next` on were delivered after this time, by the store's clock.
+    pub complete_at: SystemTime,
+    /// The time of the last change, by the store's clock.
+    pub written_at: SystemTime,
+    /// Whether a consumer is running, or has not stopped cleanly. Purges then count back from `complete_at`.
+    pub is_open: bool,
+}
+
+impl Checkpoint {
+    /// Creates an open checkpoint that covers nothing.
+    pub fn new(subscription: impl Into<String>, partition: impl Into<String>, next: u64, now: SystemTime) -> Self {
+        let mut checkpoint = Self {
+            subscription: subscription.into(),
+            partition: partition.into(),
+            next,
+            reread_from: next,
+            since: None,
+            finished: Ranges::default(),
+            anchor: None,
+            filter: String::new(),
+            tenure: String::new(),
+            generation: String::new(),
+            rereads: 0,
+            complete_at: now,
+            written_at: now,
+            is_open: true,
+        };
+        checkpoint.renew_generation();
+        checkpoint
+    }
+
+    /// Returns whether the message at a position is finished, provided that the log still has the [anchor](Self::anchor).
+    pub fn covers(&self, position: u64) -> bool {
+        self.anchor.is_some_and(|anchor| position <= anchor.position) && self.finished.around(position).is_some()
+    }
+
+    /// Makes all consumers check again what they have concluded from this checkpoint.
+    pub fn renew_generation(&mut self) {
+        self.generation = Uuid::new_v4().simple().to_string();
+    }
+}
+
+/// A message that was seen at a position. Logs are created again or truncated, and then reuse their positions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Anchor {
+    /// The position of the message.
+    pub position: u64,
+    id: [u8; 16],
+    /// Since 1970, because times before it cannot be serialized.
+    published_nanos: i64,
+}
+
+impl Anchor {
+    /// Describes a message by its id and the time at which it was published.
+    pub fn new(position: u64, message: &Message) -> Self {
+        let nanos = |time| crate::to_ticks(time, std::time::Duration::from_nanos(1));
+        Self {
+            position,
+            id: *message.id.as_bytes(),
+            published_nanos: message.published_at.map_or(0, nanos),
+        }
+    }
+}

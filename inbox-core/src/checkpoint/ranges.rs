@@ -1,0 +1,61 @@
+//! [`Ranges`]: a set of positions.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+/// More ranges than this are not kept, so that a row stays small.
+const MOST: usize = 100;
+
+/// A set of positions in a log.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Ranges(Vec<(u64, u64)>);
+
+impl Ranges {
+    /// Adds positions. Beyond 100 separate ranges, it drops the lowest.
+    pub fn add(&mut self, Range { mut start, mut end }: Range<u64>) {
+        if start >= end {
+            return;
+        }
+        self.0.retain(|&(from, to)| {
+            let touches = from <= end && start <= to;
+            if touches {
+                (start, end) = (start.min(from), end.max(to));
+            }
+            !touches
+        });
+        self.0.push((start, end));
+        self.0.sort_unstable();
+        self.0.drain(..self.0.len().saturating_sub(MOST));
+    }
+
+    /// Returns the range that contains a position.
+    pub fn around(&self, position: u64) -> Option<Range<u64>> {
+        self.iter().find(|range| range.contains(&position))
+    }
+
+    /// Returns the ranges in ascending order. None of them is empty, and no two touch.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = Range<u64>> + '_ {
+        self.0.iter().map(|&(start, end)| start..end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn touching_ranges_are_joined_and_the_lowest_are_dropped() {
+        let mut ranges = Ranges::default();
+        for range in [10..20, 0..5, 30..40, 20..30, 7..7] {
+            ranges.add(range);
+        }
+        assert_eq!(ranges.iter().collect::<Vec<_>>(), [0..5, 10..40]);
+        assert_eq!([4, 5, 39].map(|at| ranges.around(at)), [Some(0..5), None, Some(10..40)]);
+
+        for start in (100..298).step_by(2) {
+            ranges.add(start..start + 1);
+        }
+        assert_eq!((ranges.iter().count(), ranges.iter().next()), (MOST, Some(10..40)));
+    }
+}

@@ -1,0 +1,153 @@
+//! [`CheckpointTable`]: reads and writes the rows of a group.
+
+use std::collections::HashSet;
+use std::fmt::{self, Write};
+use std::time::SystemTime;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+use super::{Checkpoint, GroupNotes};
+use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, MessageId, Result};
+
+/// The prefix of the rows that are read together.
+const STATE: &str = "state/";
+const CHECKPOINT: &str = "state/log/";
+const NOTES: &str = "state/notes";
+const FORGOTTEN: &str = "forgotten/";
+
+/// The rows of a group as they were read, with the changes that were made through this value.
+///
+/// Each change returns `false` if somebody else has changed its row, or if the database has another timeline. All methods
+/// are cancel safe.
+pub struct CheckpointTable<'s> {
+    store: &'s dyn Checkpoints,
+    group: &'s ConsumerGroup,
+    read: CheckpointRows,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "`read` describes the errors of all methods")]
+impl<'s> CheckpointTable<'s> {
+    /// Reads the checkpoints and the notes of a group.
+    ///
+    /// # Errors
+    ///
+    /// All methods return the errors of [`Checkpoints`], and [`ErrorKind::Schema`] for a row that cannot be parsed.
+    pub async fn read(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
+        let read = store.read_checkpoints(group, STATE).await?;
+        Ok(Self { store, group, read })
+    }
+
+    /// Returns the store's time at the read.
+    pub const fn now(&self) -> SystemTime {
+        self.read.now
+    }
+
+    /// Returns the store's [timeline](CheckpointRows::timeline) at the read.
+    pub fn timeline(&self) -> &str {
+        &self.read.timeline
+    }
+
+    /// Returns all checkpoints, by subscription and partition.
+    pub fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
+        let names = self.read.rows.keys().filter(|name| name.starts_with(CHECKPOINT));
+        let parsed = names.filter_map(|name| self.parse(name).transpose());
+        let mut all: Vec<Checkpoint> = parsed.collect::<Result<_>>()?;
+        all.sort_by(|a, b| (&a.subscription, &a.partition).cmp(&(&b.subscription, &b.partition)));
+        Ok(all)
+    }
+
+    /// Returns one checkpoint.
+    pub fn checkpoint(&self, subscription: &str, partition: &str) -> Result<Option<Checkpoint>> {
+        self.parse(&name_of(subscription, partition))
+    }
+
+    /// Creates or replaces a checkpoint.
+    pub async fn write(&mut self, checkpoint: &Checkpoint) -> Result<bool> {
+        let name = name_of(&checkpoint.subscription, &checkpoint.partition);
+        self.swap(name, Some(to_json(checkpoint)?)).await
+    }
+
+    /// Returns the notes, which are empty if there is no row.
+    pub fn notes(&self) -> Result<GroupNotes> {
+        self.parse(NOTES).map(Option::unwrap_or_default)
+    }
+
+    /// Creates or replaces the notes.
+    pub async fn write_notes(&mut self, notes: &GroupNotes) -> Result<bool> {
+        self.swap(NOTES.into(), Some(to_json(notes)?)).await
+    }
+
+    /// Reads the ids of the messages that were [forgotten](crate::Inbox::forget), and that no checkpoint skips.
+    pub async fn forgotten(&self) -> Result<HashSet<MessageId>> {
+        let marks = self.store.read_checkpoints(self.group, FORGOTTEN).await?;
+        let id = |name: &String| name.strip_prefix(FORGOTTEN)?.parse().ok();
+        Ok(marks.rows.keys().filter_map(id).collect())
+    }
+
+    /// Adds or removes the mark of a forgotten message.
+    pub async fn set_forgotten(&self, id: MessageId, is_forgotten: bool) -> Result<bool> {
+        let name = format!("{FORGOTTEN}{id}");
+        let mark = self.store.read_checkpoints(self.group, &name).await?;
+        if mark.rows.contains_key(&name) == is_forgotten {
+            return Ok(true);
+        }
+        let swap = mark.swap(&name, is_forgotten.then_some("{}"));
+        self.store.swap_checkpoint(self.group, swap).await
+    }
+
+    pub(crate) fn checkpoint_names(&self) -> Vec<String> {
+        let names = self.read.rows.keys().filter(|name| name.starts_with(CHECKPOINT));
+        names.cloned().collect()
+    }
+
+    pub(crate) async fn swap(&mut self, name: String, new: Option<String>) -> Result<bool> {
+        let swap = self.read.swap(&name, new.as_deref());
+        if swap.expected != swap.new && !self.store.swap_checkpoint(self.group, swap).await? {
+            return Ok(false);
+        }
+        match new {
+            Some(text) => self.read.rows.insert(name, text),
+            None => self.read.rows.remove(&name),
+        };
+        Ok(true)
+    }
+
+    fn parse<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+        let parsed = self.read.rows.get(name).map(|text| serde_json::from_str(text));
+        parsed.transpose().map_err(|error| {
+            let group = self.group;
+            let text = format!("cannot read the row {name} of the checkpoints of {group}; delete it, or reset them");
+            Error::new(ErrorKind::Schema, text).with_source(error)
+        })
+    }
+}
+
+impl fmt::Debug for CheckpointTable<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CheckpointTable")
+            .field("group", self.group)
+            .field("read", &self.read)
+            .finish_non_exhaustive()
+    }
+}
+
+fn name_of(subscription: &str, partition: &str) -> String {
+    let both = format!("{}/{subscription}/{partition}", subscription.len());
+    format!("{CHECKPOINT}{}", Uuid::new_v5(&MessageId::NAMESPACE, both.as_bytes()))
+}
+
+/// Escapes what is not ASCII, so that the text is the same in every encoding of a database.
+fn to_json(value: &impl Serialize) -> Result<String> {
+    let failure = |error| Error::new(ErrorKind::Store, "the store's clock is before 1970").with_source(error);
+    let json = serde_json::to_string(value).map_err(failure)?;
+    let mut ascii = String::with_capacity(json.len());
+    for unit in json.encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
+            _ => drop(write!(ascii, "\\u{unit:04x}")),
+        }
+    }
+    Ok(ascii)
+}

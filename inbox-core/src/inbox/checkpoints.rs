@@ -1,0 +1,165 @@
+//! Shows and resets checkpoints, and makes purges, `forget` and `check` respect them.
+
+use std::time::Duration;
+
+use crate::checkpoint::CheckpointTable;
+use crate::{Checkpoint, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, MessageId, Result};
+
+/// A purge stops waiting for a checkpoint that has not been complete for this long.
+const PATIENCE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// How often a change is tried beside consumers that write the same rows.
+const ATTEMPTS: usize = 20;
+
+impl<S: InboxStore> Inbox<S> {
+    /// Returns the group's checkpoints, by subscription and partition. There are none if the store, or this database, keeps
+    /// no checkpoints. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Checkpoints::read_checkpoints`](crate::Checkpoints::read_checkpoints).
+    pub async fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
+        let table = self.checkpoint_table(&self.group).await?;
+        table.map_or(Ok(Vec::new()), |table| table.checkpoints())
+    }
+
+    /// Deletes the group's checkpoints, and returns their number. **A replay then processes every message again whose
+    /// record is purged**, and commits that were lost before are not found.
+    ///
+    /// Running consumers begin new checkpoints where they are. If you drop the future, some checkpoints may remain.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Checkpoints`](crate::Checkpoints), and [`ErrorKind::Conflict`] if consumers keep changing a
+    /// checkpoint faster than it can be deleted.
+    pub async fn reset_checkpoints(&self) -> Result<usize> {
+        self.reset_checkpoints_of(&self.group).await
+    }
+
+    /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
+    ///
+    /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records. So purges count back
+    /// from the oldest such checkpoint, for up to seven days. This is a few seconds while consumers run, and zero after they
+    /// have stopped cleanly.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`checkpoints`](Self::checkpoints), except [`ErrorKind::Denied`].
+    pub async fn purge_delay(&self) -> Result<Duration> {
+        self.purge_delay_of(&self.group).await
+    }
+
+    pub(super) async fn purge_delay_of(&self, group: &ConsumerGroup) -> Result<Duration> {
+        let table = match self.checkpoint_table(group).await {
+            // Consumers notice such a purge by their canaries.
+            Err(error) if error.kind() == ErrorKind::Denied => None,
+            table => table?,
+        };
+        let Some(table) = table else { return Ok(Duration::ZERO) };
+        // Consumers cannot use rows that cannot be parsed.
+        let open = table
+            .checkpoints()
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|checkpoint| checkpoint.is_open);
+        let ages = open.filter_map(|checkpoint| table.now().duration_since(checkpoint.complete_at).ok());
+        Ok(ages.filter(|age| *age < PATIENCE).max().unwrap_or_default())
+    }
+
+    pub(super) async fn reset_checkpoints_of(&self, group: &ConsumerGroup) -> Result<usize> {
+        let mut left: Option<Vec<String>> = None;
+        let mut deleted = 0;
+        for _ in 0..ATTEMPTS {
+            let Some(mut table) = self.checkpoint_table(group).await? else {
+                return Ok(0);
+            };
+            let mut changed = Vec::new();
+            for name in left.unwrap_or_else(|| table.checkpoint_names()) {
+                if table.swap(name.clone(), None).await? {
+                    deleted += 1;
+                } else {
+                    changed.push(name);
+                }
+            }
+            if changed.is_empty() {
+                return Ok(deleted);
+            }
+            left = Some(changed);
+        }
+        Err(keeps_changing())
+    }
+
+    /// Keeps checkpoints from skipping a message.
+    pub(super) async fn mark_forgotten(&self, id: MessageId) -> Result<()> {
+        for _ in 0..ATTEMPTS {
+            match self.checkpoint_table(&self.group).await? {
+                Some(table) if table.checkpoint_names().is_empty() || table.set_forgotten(id, true).await? => {
+                    return Ok(());
+                }
+                Some(_) => {}
+                None => return Ok(()),
+            }
+        }
+        Err(keeps_changing())
+    }
+
+    /// Adds what the group's consumers have noted in the store to the result of a check. [`check`](Self::check) does this
+    /// for its own group. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error only if it is [retryable](Error::is_retryable). The store's own check reports the others.
+    pub async fn check_consumers(&self, health: &mut Health) -> Result<()> {
+        let table = match self.checkpoint_table(&self.group).await {
+            Ok(Some(table)) => table,
+            Err(error) if error.is_retryable() => return Err(error),
+            Ok(None) | Err(_) => return Ok(()),
+        };
+        let notes = table.notes().unwrap_or_default();
+        let sources: Vec<&str> = notes.current_sources(table.now()).collect();
+        if sources.len() > 1 {
+            health.warning(
+                format!(
+                    "consumers of the group {} read different sources ({}), so each retries the other's messages with its \
+                     own handler",
+                    self.group,
+                    sources.join("; ")
+                ),
+                "unless the handlers are the same, give each a group of its own",
+            );
+        }
+        Ok(())
+    }
+
+    async fn checkpoint_table<'s>(&'s self, group: &'s ConsumerGroup) -> Result<Option<CheckpointTable<'s>>> {
+        let Some(store) = self.store.checkpoints() else {
+            return Ok(None);
+        };
+        match CheckpointTable::read(store, group).await {
+            Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => Ok(None),
+            table => table.map(Some),
+        }
+    }
+}
+
+/// Lets a user without the privileges for checkpoints do what it could do without them.
+pub(super) fn warn_if_denied<T>(result: Result<T>) -> Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            let error = format!("{error:#}");
+            tracing::warn!(
+                error,
+                "cannot change the checkpoints, so consumers that have them still skip a replay"
+            );
+            Ok(())
+        }
+        result => result.map(drop),
+    }
+}
+
+fn keeps_changing() -> Error {
+    Error::new(
+        ErrorKind::Conflict,
+        "the checkpoints keep changing; try again, or stop the group's consumers",
+    )
+}

@@ -1,0 +1,158 @@
+//! Purges regularly, in the background.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Result, RetryPolicy, Upkeep, meter};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// How often a long purge updates the age of the oldest record.
+const METER_INTERVAL: Duration = Duration::from_secs(15);
+
+impl<S: Upkeep> Inbox<S> {
+    /// Deletes old records regularly. Returns a future that purges about every `interval` until you drop it.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_core::{Inbox, MemoryInbox, Purge};
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// # let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
+    /// const HOUR: Duration = Duration::from_secs(60 * 60);
+    /// tokio::spawn(inbox.purge_every(HOUR, Purge::older_than(30 * 24 * HOUR))?);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Every process can do this, because several purges can run at the same time. Each pause has a random length, from
+    /// half of `interval` to all of it, so that processes do not purge together. A purge begins by using the database for a
+    /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. It logs
+    /// errors, and tries again after the next pause.
+    ///
+    /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `purge` would delete all records, like [`purge`](Self::purge).
+    pub fn purge_every(&self, interval: Duration, purge: Purge) -> Result<impl Future<Output = ()> + Send + use<S>> {
+        Ok(Purging::new(self, interval, purge)?.run(First::AfterPause))
+    }
+}
+
+/// Like [`Inbox::purge_every`], but the first purge begins when `idle` is known, so that short jobs purge too.
+///
+/// `idle` is the [age](Upkeep::record_ages) of the group's newest record **before this process has claimed anything**. A
+/// broker may still redeliver what was processed just before a long pause. So purges count back from that record for as
+/// long as the retention, but for at least one minute and at most ten. With `None`, the first purge waits that long.
+///
+/// # Errors
+///
+/// Returns the errors of [`Inbox::purge_every`].
+pub fn purge_from_start<S: Upkeep, F: Future<Output = Option<Duration>> + Send>(
+    inbox: &Inbox<S>,
+    interval: Duration,
+    purge: Purge,
+    idle: F,
+) -> Result<impl Future<Output = ()> + Send + use<S, F>> {
+    let grace = purge.older_than.clamp(MINUTE, 10 * MINUTE);
+    let mut purging = Purging::new(inbox, interval, purge)?;
+    Ok(async move {
+        let idle = idle.await;
+        let at = Instant::now();
+        purging.start = idle.map(|idle| Start { at, idle, grace });
+        if idle.is_none() {
+            sleep(grace).await;
+        }
+        purging.run(First::AtOnce).await;
+    })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum First {
+    AtOnce,
+    AfterPause,
+}
+
+/// The start of a process, from whose newest record purges count back for the time of `grace`.
+struct Start {
+    at: Instant,
+    idle: Duration,
+    grace: Duration,
+}
+
+struct Purging<S> {
+    inbox: Inbox<S>,
+    purge: Purge,
+    interval: Duration,
+    start: Option<Start>,
+}
+
+impl<S: Upkeep> Purging<S> {
+    fn new(inbox: &Inbox<S>, interval: Duration, purge: Purge) -> Result<Self> {
+        Ok(Self {
+            inbox: inbox.clone(),
+            purge: inbox.checked(purge)?,
+            interval: interval.max(Duration::from_secs(1)),
+            start: None,
+        })
+    }
+
+    fn group(&self) -> &ConsumerGroup {
+        self.purge.group.as_ref().unwrap_or(self.inbox.group())
+    }
+
+    async fn run(self, first: First) {
+        let (group, store) = (self.group(), self.inbox.store());
+        let pauses = RetryPolicy::never().with_pauses(self.interval / 2, self.interval / 2);
+        let mut waits = first == First::AfterPause;
+        loop {
+            if let Err(error) = self.in_time(store.keep_records_for(group, self.purge.older_than)).await {
+                tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
+            }
+            if waits {
+                sleep(pauses.pause_after(1)).await;
+            }
+            if let Err(error) = self.purge_once().await {
+                tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
+            }
+            self.measure().await;
+            waits = true;
+        }
+    }
+
+    async fn purge_once(&self) -> Result<()> {
+        let mut purge = self.purge.clone();
+        let began = Instant::now();
+        let mut measured = began;
+        loop {
+            let started = Instant::now();
+            let start = self.start.as_ref().filter(|start| start.at.elapsed() < start.grace);
+            let delay = start.map_or(Duration::ZERO, |start| start.idle.saturating_add(start.at.elapsed()));
+            if !self.in_time(self.inbox.purge_step(&mut purge, delay)).await?.more {
+                return Ok(());
+            }
+            let work = started.elapsed().max(Duration::from_millis(1));
+            let ease = 1.0 - began.elapsed().div_duration_f64(self.interval / 2);
+            sleep(work.mul_f64(9.0 * ease.max(0.0))).await;
+            if measured.elapsed() >= METER_INTERVAL {
+                self.measure().await;
+                measured = Instant::now();
+            }
+        }
+    }
+
+    async fn measure(&self) {
+        if cfg!(feature = "metrics") {
+            let ages = self.in_time(self.inbox.store().record_ages(self.group())).await;
+            if let Ok(ages) = ages {
+                meter::oldest_record(self.group(), ages.oldest, self.purge.older_than);
+            }
+        }
+    }
+
+    /// Keeps a connection that hangs from stopping all later purges.
+    async fn in_time<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        let answer = timeout(self.interval.max(10 * MINUTE), call).await;
+        answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the store did not answer")))
+    }
+}

@@ -1,0 +1,32 @@
+//! The implementation of [`Checkpoints`] for [`MemoryInbox`].
+
+use async_trait::async_trait;
+
+use super::MemoryInbox;
+use crate::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Result};
+
+/// This store never loses a commit while it exists.
+const TIMELINE: &str = "memory";
+
+#[async_trait]
+impl<W: Send + 'static> Checkpoints for MemoryInbox<W> {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        let state = self.shared.lock();
+        let mut rows = state.checkpoints.get(group).cloned().unwrap_or_default();
+        rows.retain(|name, _| name.starts_with(prefix));
+        Ok(CheckpointRows::new(rows, state.now(), TIMELINE.into()))
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        let mut state = self.shared.lock();
+        let rows = state.checkpoints.entry(group.clone()).or_default();
+        if swap.timeline != TIMELINE || rows.get(swap.name).map(String::as_str) != swap.expected {
+            return Ok(false);
+        }
+        match swap.new {
+            Some(text) => rows.insert(swap.name.into(), text.into()),
+            None => rows.remove(swap.name),
+        };
+        Ok(true)
+    }
+}

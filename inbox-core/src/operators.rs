@@ -1,0 +1,9 @@
+//! For authors of tools for operators: filters, selections and statistics. The command and the web page are built on them.
+//!
+//! Start with [`PendingFilter`], [`Selection`] and [`Inbox::apply`](crate::Inbox::apply).
+
+pub use crate::checkpoint::{Anchor, Checkpoint, Ranges};
+pub use crate::inbox::operators::{
+    BlockedKey, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Scan, Selection, Snapshot,
+};
+pub use crate::store::pending::operators::Revision;

@@ -1,0 +1,94 @@
+//! [`Checkpoints`], the trait for stores that keep checkpoints.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use async_trait::async_trait;
+
+#[cfg(doc)]
+use crate::{Checkpoint, ErrorKind, InboxStore, Upkeep};
+use crate::{ConsumerGroup, Result};
+
+/// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
+///
+/// It is a table of texts by group and name, which the store does not interpret. A name has at most 64 characters of
+/// `a-z`, `0-9`, `-` and `/`. A text is JSON in ASCII, of less than 64 KiB.
+///
+/// # Rules
+///
+/// 1. **One history.** A backup or replica that has a row also has every commit from before the row was written. So keep
+///    the rows in the same database as the records. They need not be as durable as a commit.
+/// 2. **One winner.** Of several swaps that expect the same text, at most one succeeds.
+/// 3. **Lost commits change the timeline**, if a client could miss them otherwise. See [`CheckpointRows::timeline`].
+/// 4. **Nothing else deletes rows**: no [purge](Upkeep::purge), and no expiry.
+#[async_trait]
+pub trait Checkpoints: Send + Sync {
+    /// Returns the group's rows whose names begin with `prefix`, from the server that takes the commits. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return [`ErrorKind::Schema`] if the table is missing, and [`ErrorKind::Denied`] if the user may not
+    /// use it. Both say what to do. Consumers then work without checkpoints.
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows>;
+
+    /// Creates, replaces or deletes one row, and commits. Returns `false`, and changes nothing, unless both the row and the
+    /// timeline are as expected. Both are compared **on the connection that writes**.
+    ///
+    /// If the future is dropped, the row is either changed or not.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`read_checkpoints`](Self::read_checkpoints).
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool>;
+}
+
+/// The result of [`Checkpoints::read_checkpoints`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckpointRows {
+    /// The texts by their names.
+    pub rows: BTreeMap<String, String>,
+    /// The time by the clock that also dates the records.
+    pub now: SystemTime,
+    /// Stays the same for as long as the database cannot have lost a commit: for example, the server's identity and the time
+    /// of its start.
+    ///
+    /// A pool or proxy can hide a failover, so this is the only sign of it. A needless change costs a second look at the
+    /// latest messages. An embedded database that cannot be replaced while it is open uses a constant.
+    pub timeline: String,
+}
+
+impl CheckpointRows {
+    /// Creates a result from pairs of a name and a text.
+    pub fn new(rows: impl IntoIterator<Item = (String, String)>, now: SystemTime, timeline: String) -> Self {
+        Self {
+            rows: rows.into_iter().collect(),
+            now,
+            timeline,
+        }
+    }
+
+    /// Returns the swap that gives a row the text `new`, or deletes it, if nothing has changed since this read.
+    pub fn swap<'s>(&'s self, name: &'s str, new: Option<&'s str>) -> CheckpointSwap<'s> {
+        CheckpointSwap {
+            name,
+            expected: self.rows.get(name).map(String::as_str),
+            new,
+            timeline: &self.timeline,
+        }
+    }
+}
+
+/// A change for [`Checkpoints::swap_checkpoint`]. At least one of `expected` and `new` is a text, and the two differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckpointSwap<'s> {
+    /// The name of the row.
+    pub name: &'s str,
+    /// The text that the row must have, byte for byte, or `None` if there must be no row.
+    pub expected: Option<&'s str>,
+    /// The new text, or `None` to delete the row.
+    pub new: Option<&'s str>,
+    /// The [timeline](CheckpointRows::timeline) that the database must have.
+    pub timeline: &'s str,
+}
