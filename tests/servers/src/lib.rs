@@ -13,12 +13,14 @@
 //! Each server runs in a temporary folder on a free port. It stops when the test process ends, even if that is killed.
 //! If a program is not installed, the test panics with the name of the package to install.
 
+mod backup;
 mod browser;
 mod galera;
 mod gauge;
 mod kafka;
 mod kafka_request;
 mod logs;
+mod mariadb_replicated;
 mod mysql;
 mod nats;
 mod pgbouncer;
@@ -30,15 +32,18 @@ mod rabbitmq;
 mod rabbitmq_cluster;
 mod redis;
 mod redis_cluster;
+mod redis_replicated;
 mod redis_sentinel;
 mod shell;
 
+pub use backup::Backup;
 pub use browser::Browser;
 pub use galera::Galera;
 pub use gauge::OutageGauge;
 pub use kafka::{Kafka, shared_kafka};
 pub use kafka_request::{KafkaOperation, KafkaPermission, KafkaRequest};
 pub use logs::collect_logs;
+pub use mariadb_replicated::ReplicatedMariaDb;
 pub use mysql::{MySql, mysql_url};
 pub use nats::{Nats, nats_url};
 pub use pgbouncer::PgBouncer;
@@ -49,6 +54,7 @@ pub use rabbitmq::{RabbitMq, rabbitmq_url};
 pub use rabbitmq_cluster::RabbitMqCluster;
 pub use redis::{Redis, redis_url};
 pub use redis_cluster::RedisCluster;
+pub use redis_replicated::ReplicatedRedis;
 pub use redis_sentinel::RedisSentinel;
 pub use shell::free_port;
 

@@ -1,29 +1,40 @@
-//! A PostgreSQL server with a synchronous standby.
+//! A PostgreSQL server with a standby.
 
 use std::fs;
 
 use crate::postgres::{Postgres, Stop};
 
-/// A private primary whose commits wait for one standby. The primary's address stays the same after a failover, as it
-/// does behind a proxy.
+/// A private primary with one standby. The primary's address stays the same after a failover, as it does behind a proxy.
 ///
 /// All methods block until the servers are in the new state, and panic if that takes longer than five minutes.
 #[derive(Debug)]
 pub struct ReplicatedPostgres {
     primary: Postgres,
     standby: Postgres,
+    /// What `pg_stat_replication` says about a healthy standby.
+    sync_state: &'static str,
 }
 
 impl ReplicatedPostgres {
-    /// Starts both servers.
+    /// Starts both servers. Commits wait for the standby.
     pub fn start() -> Self {
         let primary = Postgres::start();
         primary.query("ALTER SYSTEM SET synchronous_standby_names = '*'");
+        Self::add_standby(primary, "sync")
+    }
+
+    /// Starts both servers. Commits do not wait for the standby.
+    pub fn start_asynchronous() -> Self {
+        Self::add_standby(Postgres::start(), "async")
+    }
+
+    fn add_standby(primary: Postgres, sync_state: &'static str) -> Self {
         primary.query("ALTER SYSTEM SET wal_retrieve_retry_interval = '100ms'");
         primary.query("SELECT pg_reload_conf()");
         let servers = Self {
             standby: primary.start_standby(),
             primary,
+            sync_state,
         };
         servers.wait_for_standby();
         servers
@@ -47,6 +58,14 @@ impl ReplicatedPostgres {
     /// Stops the standby, so that commits on the primary wait.
     pub fn stop_standby(&mut self) {
         self.standby.stop(Stop::Immediate);
+    }
+
+    /// Lets the standby get all commits so far, and then [stops](Self::stop_standby) it.
+    pub fn begin_lag(&mut self) {
+        let end = self.primary.query("SELECT pg_current_wal_flush_lsn()");
+        let has_all = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
+        self.standby.wait_until("the replication", &has_all);
+        self.stop_standby();
     }
 
     /// Starts the [stopped](Self::stop_standby) standby again.
@@ -92,7 +111,8 @@ impl ReplicatedPostgres {
     }
 
     fn wait_for_standby(&self) {
-        let is_synchronous = "SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = 'sync'";
-        self.primary.wait_until("the standby", is_synchronous);
+        let state = self.sync_state;
+        let is_there = format!("SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = '{state}'");
+        self.primary.wait_until("the standby", &is_there);
     }
 }

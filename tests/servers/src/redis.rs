@@ -5,6 +5,7 @@ use std::fs::{self, Permissions};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 use std::thread;
@@ -104,6 +105,10 @@ impl Redis {
             .output()
             .unwrap_or_else(|error| panic!("redis-cli: {error}"));
         String::from_utf8_lossy(&output.stdout).trim().into()
+    }
+
+    pub(crate) fn folder(&self) -> &Path {
+        self.shell.folder()
     }
 
     pub(crate) fn is_primary(&self) -> bool {
