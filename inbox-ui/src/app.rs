@@ -43,6 +43,17 @@ pub(crate) struct Group {
     pub(crate) errors: ErrorGroups,
 }
 
+impl Group {
+    pub(crate) async fn count<S: Upkeep + Pending>(inbox: &Inbox<S>) -> Result<Self> {
+        let stats = inbox.group_stats(60).await?;
+        let errors = match stats.pending.dead {
+            0 => ErrorGroups::default(),
+            _ => errors(inbox, &dead_letters()).await?,
+        };
+        Ok(Self { stats, errors })
+    }
+}
+
 /// What the store knows about a message.
 pub(crate) enum Found {
     Processed(Record),
@@ -123,13 +134,7 @@ impl<S: Upkeep + Pending> App<S> {
     async fn count(&self) -> Result<Vec<Group>> {
         let mut groups = Vec::new();
         for name in self.names().await? {
-            let inbox = self.inbox.for_group(name)?;
-            let stats = inbox.group_stats(60).await?;
-            let errors = match stats.pending.dead {
-                0 => ErrorGroups::default(),
-                _ => errors(&inbox, &dead_letters()).await?,
-            };
-            groups.push(Group { stats, errors });
+            groups.push(Group::count(&self.inbox.for_group(name)?).await?);
         }
         Ok(groups)
     }

@@ -1,5 +1,6 @@
-//! The page of a group: its pending messages, by state and by error.
+//! The page of a group: its pending messages, by state and by error, and its checkpoints.
 
+mod checkpoints;
 mod errors;
 mod list;
 mod view;
@@ -20,6 +21,7 @@ use crate::chart::{chart, failure_rate, rate};
 use crate::filter::Filter;
 use crate::groups::done;
 use crate::html::{Page, number, relative, short};
+use crate::patience::patiently;
 use crate::problem::Problem;
 
 #[derive(Deserialize)]
@@ -37,14 +39,20 @@ pub(crate) async fn group<S: Upkeep + Pending>(
 ) -> Result<Page, Problem> {
     let inbox = app.inbox_of(&options.name)?;
     let groups = app.groups().await?;
-    let Some(group) = groups.into_iter().find(|group| group.stats.group == *inbox.group()) else {
-        return Err(Problem {
-            status: StatusCode::NOT_FOUND,
-            title: "Unknown group".into(),
-            details: options.name,
-            advice: "The store has no messages of this group. They may be purged, or the name may be different.",
-            live: true,
-        });
+    let checkpoints = app.in_time(inbox.checkpoints()).await;
+    let group = match groups.into_iter().find(|group| group.stats.group == *inbox.group()) {
+        Some(group) => group,
+        // The store lists only groups with messages.
+        None if checkpoints.as_ref().is_ok_and(|all| !all.is_empty()) => patiently(Group::count(&inbox)).await?,
+        None => {
+            return Err(Problem {
+                status: StatusCode::NOT_FOUND,
+                title: "Unknown group".into(),
+                details: options.name,
+                advice: "The store has no messages of this group. They may be purged, or the name may be different.",
+                live: true,
+            });
+        }
     };
     let pending = &group.stats.pending;
     let state = PendingState::from_name(&filter.state).unwrap_or_else(|| most_important(pending));
@@ -64,7 +72,10 @@ pub(crate) async fn group<S: Upkeep + Pending>(
             html! { p.state.bad role="alert" { "Correct the filter: " (error) "." } },
         ),
     };
-    let content = html! { (history(&group)) (tabs(pending, &view)) (view.filter.form(&view.group)) (results) };
+    let content = html! {
+        (history(&group)) (tabs(pending, &view)) (view.filter.form(&view.group)) (results)
+        (checkpoints::section(checkpoints))
+    };
     let notice = notice.text(&app, &inbox, &view.link()).await?;
     Ok(Page {
         status,

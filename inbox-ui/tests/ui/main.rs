@@ -6,6 +6,7 @@ mod access;
 mod browser;
 mod bulk;
 mod changes;
+mod checkpoints;
 mod down;
 mod filter;
 mod forms;

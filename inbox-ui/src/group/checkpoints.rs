@@ -1,0 +1,72 @@
+//! How far the group has got in each partition of the broker's log.
+
+use inbox_core::{Checkpoint, Result};
+use maud::{Markup, html};
+
+use crate::html::{count, number, relative, short};
+
+/// The number of checkpoints to show.
+const CHECKPOINTS: usize = 50;
+
+/// The number of ranges to show of each.
+const RANGES: usize = 3;
+
+pub(super) fn section(checkpoints: Result<Vec<Checkpoint>>) -> Markup {
+    let content = match checkpoints {
+        Ok(checkpoints) if checkpoints.is_empty() => return html! {},
+        Ok(checkpoints) => table(checkpoints),
+        Err(error) => html! { p.quiet { "They cannot be read: " (error) "." } },
+    };
+    html! { section #checkpoints { h2 { "Checkpoints" } (content) } }
+}
+
+fn table(mut checkpoints: Vec<Checkpoint>) -> Markup {
+    let left_out = checkpoints.len().saturating_sub(CHECKPOINTS);
+    if left_out > 0 {
+        // The oldest open ones may need attention.
+        checkpoints.sort_by_key(|checkpoint| (!checkpoint.is_open, checkpoint.complete_at));
+        checkpoints.truncate(CHECKPOINTS);
+    }
+    html! {
+        p.quiet {
+            "A replay skips the finished positions. If an open checkpoint is old, its consumer has crashed or is stuck, "
+            "and purges wait for it."
+        }
+        table {
+            thead {
+                tr {
+                    th scope="col" { "Partition" }
+                    th.number scope="col" { "Next" }
+                    th.number.wide scope="col" { "Finished" }
+                    th scope="col" { "Up to date" }
+                }
+            }
+            tbody { @for checkpoint in &checkpoints { (row(checkpoint)) } }
+        }
+        @if left_out > 0 {
+            p.quiet {
+                "Not shown here: " (count(left_out as u64, "newer or closed checkpoint")) ". "
+                code { "inbox checkpoints" } " lists all."
+            }
+        }
+    }
+}
+
+fn row(checkpoint: &Checkpoint) -> Markup {
+    let ranges = checkpoint.finished.iter().count();
+    let earlier = ranges.saturating_sub(RANGES);
+    html! {
+        tr {
+            th scope="row" { (short(&checkpoint.partition)) p.quiet { (short(&checkpoint.subscription)) } }
+            td.number { (number(checkpoint.next)) }
+            td.number.wide {
+                @if ranges == 0 { span.quiet { "none" } }
+                @if earlier > 0 { div.quiet { (count(earlier as u64, "earlier range")) } }
+                @for range in checkpoint.finished.iter().skip(earlier) {
+                    div { (number(range.start)) " to " (number(range.end.saturating_sub(1))) }
+                }
+            }
+            td { (relative(checkpoint.complete_at)) p.quiet { @if checkpoint.is_open { "open" } @else { "closed" } } }
+        }
+    }
+}
