@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use inbox_core::{Claim, ConsumerGroup, Delivery, Key, MessageId, Processed, Record, Result};
+use inbox_core::{Claim, ConsumerGroup, Delivery, ErrorKind, Key, MessageId, Processed, Purge, Purged, Record, Result};
 
+use crate::Law;
 use crate::context::{Check, Context, Problem, Tasks, describe, effect_of, expect, group_named};
 use crate::erased::{Store, Tx};
 
@@ -146,6 +147,36 @@ impl Consumer {
     pub(crate) async fn find(&self, id: MessageId) -> Check<Option<Record>> {
         let key = self.key(id);
         self.cx.retry(|| self.store.find(&key)).await
+    }
+
+    /// Checks how many of these messages have a record.
+    pub(crate) async fn expect_records(&self, ids: &[MessageId], count: usize) -> Check {
+        let mut found = 0;
+        for &id in ids {
+            found += usize::from(self.find(id).await?.is_some());
+        }
+        let expected = format!("{count} of {} records of group {}", ids.len(), self.group);
+        expect(found == count, expected, found)
+    }
+
+    /// Runs one step of a purge, and moves its cursor.
+    pub(crate) async fn purge_step(&self, purge: &mut Purge) -> Check<Purged> {
+        let step = self.cx.retry(|| self.store.purge(purge)).await?;
+        purge.cursor = step.cursor;
+        Ok(step)
+    }
+
+    /// Advances the database's clock. Returns `false` if the fixture cannot do that.
+    pub(crate) async fn try_advance_clock(&self, by: Duration) -> Check<bool> {
+        if self.cx.fixture().cannot(Law::Clock).is_some() {
+            return Ok(false);
+        }
+        match self.store.advance_clock(by).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(false),
+            advanced => advanced?,
+        }
+        self.cx.step(format!("advanced the database's clock by {by:?}"));
+        Ok(true)
     }
 
     /// Forgets a message, and expects this answer.

@@ -1,15 +1,22 @@
 //! Type-erased versions of the fixture and its store, so that the laws are compiled once rather than once per store.
 
+#![deny(
+    clippy::missing_trait_methods,
+    reason = "no law could test a method that is not forwarded"
+)]
+
 use std::any::Any;
 use std::error::Error as StdError;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Acquired, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key, KeyQueue, Lease,
-    Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result,
-    Revision, ScanPage, Scanned, SchemaVersion, Take, Transactions, Upkeep,
+    Acquired, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key,
+    KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
+    RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, Take, Transactions,
+    Upkeep,
 };
 
 use crate::{Fixture, Law};
@@ -161,6 +168,10 @@ impl<F: Fixture> InboxStore for Erased<F> {
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         self.store.find_answer(key).await
     }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        self.store.checkpoints()
+    }
 }
 
 #[async_trait]
@@ -182,6 +193,14 @@ impl<F: Fixture> Transactions for Erased<F> {
         self.store.rollback(tx.take::<F>()).await
     }
 
+    async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        self.store.mark_processed(group, deliveries).await
+    }
+
+    fn limit_statements(&self, tx: &mut Tx, limit: Duration) {
+        self.store.limit_statements(tx.get::<F>(), limit);
+    }
+
     async fn ready(&self) -> Result<()> {
         self.store.ready().await
     }
@@ -192,6 +211,19 @@ impl<F: Fixture> Transactions for Erased<F> {
 
     fn longest_wait(&self) -> Duration {
         self.store.longest_wait()
+    }
+
+    fn can_begin_early(&self) -> bool {
+        self.store.can_begin_early()
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.store.pool_size()
+    }
+
+    #[allow(deprecated, reason = "older stores implement it")]
+    fn max_transactions(&self) -> Option<NonZeroUsize> {
+        self.store.max_transactions()
     }
 
     fn retention(&self) -> Option<Duration> {
@@ -215,6 +247,18 @@ impl<F: Fixture> Transactions for Erased<F> {
 impl<F: Fixture> Upkeep for Erased<F> {
     async fn setup(&self) -> Result<()> {
         self.store.setup().await
+    }
+
+    async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
+        self.store.setup_with_progress(progress).await
+    }
+
+    async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+        self.store.keep_records_for(group, retention).await
+    }
+
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        self.store.record_ages(group).await
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {

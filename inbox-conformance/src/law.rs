@@ -50,6 +50,10 @@ macro_rules! __each_law {
             Enqueue enqueue "An id is enqueued once, together with its transaction, and is never dropped silently.";
             BusyKeys busy_keys "A message that gets in front of a running one with its ordering key waits for it.";
             EarlyEnd early_end "What a store reports of a transaction that its handler has ended is what is stored.";
+            LongPurge long_purge "A purge gets past any number of records that it must keep, and skips none that it \
+                                  must delete.";
+            RecordAges record_ages "The ages of a group's oldest and newest record are right, by the store's clock.";
+            Checkpoints checkpoints "A row of checkpoints changes only if it is as expected, and nothing else deletes it.";
         }
     };
 }

@@ -76,8 +76,8 @@ async fn deleted(cx: &Context, consumer: &Consumer) -> Check {
     // Some stores measure time in milliseconds.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cx.step("purged all records of the group");
-    let purge = Purge::everything().of_group(consumer.group.clone());
-    while cx.retry(|| consumer.store.purge(&purge)).await?.more {}
+    let mut purge = Purge::everything().of_group(consumer.group.clone());
+    while consumer.purge_step(&mut purge).await?.more {}
     consumer.process_all(&[purged]).await?;
     expect_answer(consumer, purged, None).await
 }

@@ -37,8 +37,8 @@ pub(super) async fn law(cx: &Context) -> Check {
     }
 
     cx.step("purged records that are older than an hour");
-    let purge = Purge::older_than(HOUR);
-    cx.retry(|| consumer.store.purge(&purge)).await?;
+    let mut purge = Purge::older_than(HOUR);
+    while consumer.purge_step(&mut purge).await?.more && purge.cursor.is_some() {}
     for (id, kept) in [(before, false), (during, false), (after, true)] {
         let found = consumer.find(id).await?.is_some();
         expect(found == kept, format!("the record of message {id} kept: {kept}"), found)?;

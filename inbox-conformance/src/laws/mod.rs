@@ -8,6 +8,7 @@ mod bad_input;
 mod batches;
 mod busy_keys;
 mod changes;
+mod checkpoints;
 mod clock;
 mod dead_letters;
 mod early_end;
@@ -18,11 +19,13 @@ mod groups;
 mod handover;
 mod isolation;
 mod leases;
+mod long_purge;
 mod once;
 mod ordering_keys;
 mod park;
 mod pending_batches;
 mod purge;
+mod record_ages;
 mod repair;
 mod retention;
 mod rollback;
@@ -72,6 +75,9 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::Changes => changes::law(cx).await,
         Law::Repair => repair::law(cx).await,
         Law::EarlyEnd => early_end::law(cx).await,
+        Law::LongPurge => long_purge::law(cx).await,
+        Law::RecordAges => record_ages::law(cx).await,
+        Law::Checkpoints => checkpoints::law(cx).await,
     }
 }
 
@@ -87,9 +93,29 @@ pub(crate) async fn not_applicable(law: Law, cx: &Context) -> Option<String> {
     if law == Law::Answers {
         return answers::not_applicable(cx).await;
     }
+    if law == Law::RecordAges {
+        return record_ages::not_applicable(cx).await;
+    }
+    if law == Law::Checkpoints {
+        let lacks_checkpoints = cx.fixture().connect().await.ok()?.checkpoints().is_none();
+        return lacks_checkpoints.then(|| "`InboxStore::checkpoints` returns `None`".into());
+    }
+    if law == Law::LongPurge {
+        let basics = [Law::Purge, Law::Retention];
+        if let Some(reason) = basics.into_iter().find_map(|basic| cx.fixture().cannot(basic)) {
+            return Some(reason);
+        }
+    }
     let builds_on_others = matches!(
         law,
-        Law::TakeBatch | Law::PendingBatches | Law::Scan | Law::Changes | Law::Repair | Law::Enqueue | Law::BusyKeys
+        Law::LongPurge
+            | Law::TakeBatch
+            | Law::PendingBatches
+            | Law::Scan
+            | Law::Changes
+            | Law::Repair
+            | Law::Enqueue
+            | Law::BusyKeys
     );
     if builds_on_others {
         let basics = [

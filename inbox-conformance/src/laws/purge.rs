@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, MessageId, Purge};
+use inbox_core::{ErrorKind, Purge};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect};
@@ -47,19 +47,19 @@ pub(super) async fn law(cx: &Context) -> Check {
     let steps_of_two = Purge::older_than(age).in_steps_of(NonZeroU32::MIN.saturating_add(1));
     let removed = purge(&consumer, steps_of_two.of_group(consumer.group.clone())).await?;
     expect(removed == 7, "the 7 old records of the group removed", removed)?;
-    expect_records(&consumer, &old, 0).await?;
-    expect_records(&consumer, &fresh, fresh.len()).await?;
+    consumer.expect_records(&old, 0).await?;
+    consumer.expect_records(&fresh, fresh.len()).await?;
     for group in &groups[1..] {
-        expect_records(group, &old, 7).await?;
+        group.expect_records(&old, 7).await?;
     }
     let removed = purge(&consumer, Purge::older_than(age).of_group(groups[3].group.clone())).await?;
     expect(removed == 7, "the 7 old records of the group removed", removed)?;
 
     purge(&consumer, Purge::older_than(age)).await?;
     for group in &groups {
-        expect_records(group, &old, 0).await?;
+        group.expect_records(&old, 0).await?;
     }
-    expect_records(&consumer, &fresh, fresh.len()).await?;
+    consumer.expect_records(&fresh, fresh.len()).await?;
     consumer.process_all(&old[..1]).await
 }
 
@@ -78,8 +78,8 @@ async fn forget(cx: &Context, consumer: &Consumer) -> Check {
 }
 
 /// Runs all steps of a purge, and returns the number of deleted records.
-async fn purge(consumer: &Consumer, purge: Purge) -> Check<u64> {
-    let (cx, store) = (&consumer.cx, &consumer.store);
+async fn purge(consumer: &Consumer, mut purge: Purge) -> Check<u64> {
+    let cx = &consumer.cx;
     let group = purge.group.as_ref().map_or("all groups", |group| group.as_str());
     cx.step(format!(
         "purged records of {group} that are older than {:?}",
@@ -87,7 +87,8 @@ async fn purge(consumer: &Consumer, purge: Purge) -> Check<u64> {
     ));
     let mut removed = 0;
     loop {
-        let step = cx.retry(|| store.purge(&purge)).await?;
+        let start = purge.cursor;
+        let step = consumer.purge_step(&mut purge).await?;
         removed += step.removed;
         expect(
             step.removed <= purge.step.get().into(),
@@ -99,21 +100,9 @@ async fn purge(consumer: &Consumer, purge: Purge) -> Check<u64> {
             return Ok(removed);
         }
         expect(
-            step.removed > 0,
-            "no more to remove after an empty step",
+            step.removed > 0 || (step.cursor.is_some() && step.cursor != start),
+            "no more to remove after an empty step that has not moved the cursor",
             "`more` is true",
         )?;
     }
-}
-
-async fn expect_records(consumer: &Consumer, ids: &[MessageId], count: usize) -> Check {
-    let mut found = 0;
-    for &id in ids {
-        found += usize::from(consumer.find(id).await?.is_some());
-    }
-    expect(
-        found == count,
-        format!("{count} of {} records of group {}", ids.len(), consumer.group),
-        found,
-    )
 }

@@ -99,7 +99,7 @@ async fn discarded_later(cx: &Context, consumer: &Consumer) -> Check {
 async fn purge(consumer: &Consumer, purge: Purge) -> Check {
     let cx = &consumer.cx;
     cx.step(format!("purged records older than {:?}", purge.older_than));
-    let purge = purge.of_group(consumer.group.clone());
-    while cx.retry(|| consumer.store.purge(&purge)).await?.more {}
+    let mut purge = purge.of_group(consumer.group.clone());
+    while consumer.purge_step(&mut purge).await?.more {}
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Tests of the suite itself: it accepts correct stores, and finds the mistakes of broken ones.
 
+mod checkpoints;
 mod memory;
 mod pending;
 mod store;
@@ -86,6 +87,18 @@ broken_stores! {
     change_of_a_later_failure: LookUpOmitsToken breaks Changes, "the token is not compared";
     repair_with_stale_token: TokensAreNotCompared breaks Repair, "the token is not compared";
     release_that_counts: ReleaseCountsAttempt breaks PendingBatches, "not every lease is changed";
+    purge_that_ends_at_dead_letters: PurgeEndsAtKeptRecords breaks LongPurge, "ends the purge";
+    purge_with_a_stuck_cursor: CursorDoesNotMove breaks LongPurge, "its cursor does not move";
+    ages_of_another_group: AgesIgnoreGroup breaks RecordAges, "records of other groups";
+    age_of_a_dead_letter: OldestIsPending breaks RecordAges, "no purge can delete it";
+    swap_that_compares_nothing: SwapIgnoresText breaks Checkpoints, "the old text is not compared";
+    swap_in_any_timeline: SwapIgnoresTimeline breaks Checkpoints, "does not compare the timeline";
+    swap_that_looks_first: SwapLooksFirst breaks Checkpoints, "reads the row before it writes";
+    rows_of_any_prefix: ReadIgnoresPrefix breaks Checkpoints, "the prefix or the group is ignored";
+    rows_of_groups_without_case: GroupsIgnoreCase breaks Checkpoints, "the prefix or the group is ignored";
+    truncated_text: TextIsTruncated breaks Checkpoints, "the column is too small";
+    purged_checkpoints: PurgeDeletesCheckpoints breaks Checkpoints, "must outlive the records";
+    checkpoints_by_the_consumers_clock: RowsHaveConsumersTime breaks Checkpoints, "another clock";
 }
 
 #[test]
@@ -107,6 +120,9 @@ async fn laws_of_unsupported_parts_are_skipped() {
     for (law, mistake, missing) in [
         (Law::Answers, Mistake::HasNoAnswers, "answers"),
         (Law::Park, Mistake::KeepsNoPending, "pending"),
+        (Law::LongPurge, Mistake::KeepsNoPending, "pending"),
+        (Law::RecordAges, Mistake::HasNoAges, "ages"),
+        (Law::Checkpoints, Mistake::KeepsNoCheckpoints, "checkpoints"),
     ] {
         let outcome = run_law(law, &Options::new(), async || Store::new(mistake)).await;
         assert!(matches!(outcome, Outcome::DoesNotApply(reason) if reason.contains(missing)));

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use inbox_conformance::{Fixture, async_trait};
 use inbox_core::{
-    Claim, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, Health, InboxStore, Key, MemoryInbox, MemoryTx,
-    MessageId, Pending, Processed, Purge, Purged, Record, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
+    Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, Health, Inbox, InboxStore, Key,
+    MemoryInbox, MemoryTx, MessageId, Pending, Processed, Purge, PurgeCursor, Purged, Record, RecordAges, RecordCounts,
+    Result, Transactions, Upkeep, WaitPolicy,
 };
 
 /// What is wrong with the store.
@@ -60,7 +61,20 @@ pub(crate) enum Mistake {
     LookUpOmitsToken,
     RenewalDoesNotExtend,
     ReleaseCountsAttempt,
+    PurgeEndsAtKeptRecords,
+    CursorDoesNotMove,
+    AgesIgnoreGroup,
+    OldestIsPending,
+    SwapIgnoresText,
+    SwapIgnoresTimeline,
+    SwapLooksFirst,
+    ReadIgnoresPrefix,
+    TextIsTruncated,
+    PurgeDeletesCheckpoints,
+    RowsHaveConsumersTime,
     KeepsNoPending,
+    KeepsNoCheckpoints,
+    HasNoAges,
     HasNoAnswers,
     ClaimPanics,
     SetupHangs,
@@ -96,7 +110,7 @@ impl Store {
         Err(Error::new(ErrorKind::Schema, "the table is missing; call `setup`"))
     }
 
-    fn group(&self, group: &ConsumerGroup) -> Result<ConsumerGroup> {
+    pub(crate) fn group(&self, group: &ConsumerGroup) -> Result<ConsumerGroup> {
         match self.mistake {
             Mistake::GroupsIgnoreCase => ConsumerGroup::new(group.as_str().to_lowercase()),
             _ => Ok(group.clone()),
@@ -246,6 +260,10 @@ impl InboxStore for Store {
             _ => self.memory.find_answer(key).await,
         }
     }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        (self.mistake != Mistake::KeepsNoCheckpoints).then_some(self)
+    }
 }
 
 #[async_trait]
@@ -328,12 +346,39 @@ impl Upkeep for Store {
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
         let mut purge = purge.clone();
+        let empty_step = Purged::new(0, true).continued_at(PurgeCursor { time: 0, position: 0 });
+        let group = purge.group.clone().unwrap_or(ConsumerGroup::new("any")?);
+        let is_crowded = self.memory.count_pending(&group).await?.dead >= purge.step.get().into();
         match self.mistake {
+            // The laws must accept a step that only moves the cursor.
+            Mistake::None if purge.cursor.is_none() => return Ok(empty_step),
+            Mistake::CursorDoesNotMove if is_crowded => return Ok(empty_step),
+            Mistake::PurgeEndsAtKeptRecords if is_crowded => return Ok(Purged::default()),
+            Mistake::PurgeDeletesCheckpoints => {
+                Inbox::new(self.memory.clone(), group.as_str())?
+                    .reset_checkpoints()
+                    .await?;
+            }
             Mistake::PurgeIgnoresGroup => purge.group = None,
             Mistake::PurgeIgnoresAge => purge.older_than = Duration::ZERO,
             _ => {}
         }
         self.memory.purge(&purge).await
+    }
+
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        let mut ages = self.memory.record_ages(group).await?;
+        match self.mistake {
+            Mistake::HasNoAges => return Err(Error::new(ErrorKind::Unsupported, "no ages")),
+            Mistake::AgesIgnoreGroup => {
+                for group in self.memory.groups().await? {
+                    ages.oldest = ages.oldest.max(self.memory.record_ages(&group).await?.oldest);
+                }
+            }
+            Mistake::OldestIsPending => ages.oldest = ages.oldest.max(ages.newest),
+            _ => {}
+        }
+        Ok(ages)
     }
 
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {

@@ -1,0 +1,272 @@
+//! A row of checkpoints changes only if it is as expected, and nothing else deletes it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ErrorKind, Purge};
+
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
+use crate::pending::HOUR;
+
+const NAME: &str = "state/log/1";
+
+pub(super) async fn law(cx: &Context) -> Check {
+    without_setup(cx).await?;
+    let (one, other) = (cx.consumer("checkpoints").await?, cx.consumer("checkpoints").await?);
+    swaps(cx, &one, &other).await?;
+    timeline(cx, &one, &other).await?;
+    one_winner(cx).await?;
+    names_and_groups(cx, &one).await?;
+    large_text(cx, &one.of_group("large")).await?;
+    upkeep(cx, &one.of_group("upkeep")).await?;
+    clock(cx, &one.of_group("clock")).await
+}
+
+async fn without_setup(cx: &Context) -> Check {
+    cx.case(
+        "a store without setup",
+        "a missing table has another kind of error, so consumers do not know that they must work without checkpoints",
+    );
+    let consumer = cx.consumer_of(cx.fixture().connect().await?, "checkpoints");
+    let table = consumer.checkpoints()?;
+    cx.step("read the rows");
+    let read = cx.retry(|| async {
+        match table.read_checkpoints(&consumer.group, "").await {
+            Err(error) if error.is_retryable() => Err(error),
+            read => Ok(read.err()),
+        }
+    });
+    read.await?.map_or(Ok(()), |error| {
+        let expected = "no rows, or an error of the kind \"schema\"";
+        expect(error.kind() == ErrorKind::Schema, expected, describe(&error))
+    })
+}
+
+async fn swaps(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    const TEXT: &str = r#"{"a":"x"}"#;
+    const NEXT: &str = r#"{"a":"X"}"#;
+    cx.case(
+        "a row that is created, replaced and deleted",
+        "the old text is not compared byte for byte, or the answer does not say whether the row was changed",
+    );
+    for new in [Some(NEXT), None] {
+        one.swap(NAME, Some(TEXT), new, false).await?;
+    }
+    other.expect_rows("", &[]).await?;
+    one.swap(NAME, None, Some(TEXT), true).await?;
+    other.swap(NAME, None, Some(NEXT), false).await?;
+    other.swap(NAME, None, Some(TEXT), false).await?;
+    for wrong in [NEXT, r#"{"a":"x"} "#, r#"{"a": "x"}"#] {
+        for new in [Some("{}"), None] {
+            other.swap(NAME, Some(wrong), new, false).await?;
+        }
+    }
+    other.expect_rows("", &[(NAME, TEXT)]).await?;
+    other.swap(NAME, Some(TEXT), Some(NEXT), true).await?;
+    one.expect_rows("", &[(NAME, NEXT)]).await?;
+    one.swap(NAME, Some(NEXT), None, true).await?;
+    other.expect_rows("", &[]).await
+}
+
+async fn timeline(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    cx.case(
+        "swaps that expect another timeline",
+        "the swap does not compare the timeline, so a checkpoint can cover commits that a failover has lost",
+    );
+    let before = one.read("").await?;
+    one.process_all(&[cx.new_id()]).await?;
+    one.swap(NAME, None, Some("1"), true).await?;
+    let read = other.read("").await?;
+    let expected = format!("the timeline {:?} in both stores", before.timeline);
+    expect(read.timeline == before.timeline, expected, &read.timeline)
+        .because("the timeline depends on the connection, or changes with each commit")?;
+
+    let wrong = format!("{}1", read.timeline);
+    for (name, new) in [("state/log/2", Some("2")), (NAME, Some("2")), (NAME, None)] {
+        let mut swap = read.swap(name, new);
+        swap.timeline = &wrong;
+        cx.step(format!("swapped {name} to {new:?} in the timeline {wrong:?}"));
+        expect(!one.try_swap(swap).await?, "false", true)?;
+    }
+    one.expect_rows("", &[(NAME, "1")]).await?;
+    one.swap(NAME, Some("1"), None, true).await
+}
+
+async fn one_winner(cx: &Context) -> Check {
+    let mut consumers = Vec::new();
+    for _ in 0..cx.scale(4, 12) {
+        consumers.push(cx.consumer("race").await?);
+    }
+    for round in 0..cx.scale(6, 300) {
+        cx.case(
+            format!("{} consumers that swap the same row at once", consumers.len()),
+            "the store reads the row before it writes, instead of comparing it in the write",
+        );
+        let read = consumers[0].read("").await?;
+        // The row is created, replaced, and then replaced or deleted.
+        let text_of = |index: usize| (round % 3 < 2 || index % 2 == 1).then(|| format!("[{round},{index}]"));
+        let name = format!("state/log/{}", round / 3);
+        cx.step(format!("all swapped {name}, and expected {:?}", read.rows.get(&name)));
+        let tasks = consumers.iter().cloned().enumerate().map(|(index, consumer)| {
+            let (read, name, text) = (read.clone(), name.clone(), text_of(index));
+            async move {
+                let has_won = consumer.try_swap(read.swap(&name, text.as_deref())).await?;
+                Ok(has_won.then_some(text))
+            }
+        });
+        let mut winners: Vec<_> = Tasks::start(tasks).join().await?.into_iter().flatten().collect();
+        expect(
+            winners.len() == 1,
+            "one swap succeeds",
+            format!("{} did", winners.len()),
+        )?;
+        let (written, stored) = (winners.remove(0), consumers[0].read(&name).await?.rows.remove(&name));
+        expect(stored == written, format!("{written:?}"), format!("{stored:?}"))?;
+    }
+    Ok(())
+}
+
+async fn names_and_groups(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "rows with similar names, and in similar groups",
+        "the prefix or the group is ignored, used as a pattern, or not compared byte for byte",
+    );
+    let longest = format!("state/{}", "z".repeat(58));
+    let inside = ["state/", "state/-", "state/a", "state/a/0", &longest].map(|name| (name, "{}"));
+    let outside = ["a/state/a", "state", "state-a", "state0", "statea"].map(|name| (name, "{}"));
+    let all = [inside, outside].concat();
+    for &(name, text) in &all {
+        consumer.swap(name, None, Some(text), true).await?;
+    }
+    for group in [
+        "Checkpoints",
+        "checkpoints ",
+        "checkpoints2",
+        "checkpoint%",
+        "checkpoint_",
+        "chéckpoints",
+    ] {
+        let similar = consumer.of_group(group);
+        similar.expect_rows("", &[]).await?;
+        similar.swap("state/a", Some("{}"), None, false).await?;
+        similar.swap("state/a", None, Some("[]"), true).await?;
+    }
+    consumer.expect_rows("", &all).await?;
+    consumer.expect_rows("state/", &inside).await?;
+    consumer.expect_rows("state/a", &inside[2..4]).await?;
+    consumer.expect_rows(&longest, &inside[4..]).await?;
+    consumer.expect_rows("state/b", &[]).await
+}
+
+async fn large_text(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "texts of almost 64 KiB, which differ at their end",
+        "the column is too small, only the beginning is compared, or the database interprets the text",
+    );
+    let text_with = |end: char| {
+        let start = r#"{"z": 1.0, "a": "\u0000\\ \" ' % ? $1 "#;
+        format!("{start}{}{end}\"}}", "x".repeat(64 * 1024 - 4 - start.len()))
+    };
+    let [first, second] = ['1', '2'].map(text_with);
+    consumer.swap(NAME, None, Some(&first), true).await?;
+    consumer.expect_rows("", &[(NAME, &first)]).await?;
+    consumer.swap(NAME, Some(&second), None, false).await?;
+    consumer.swap(NAME, Some(&first), Some(&second), true).await?;
+    consumer.expect_rows("", &[(NAME, &second)]).await
+}
+
+async fn upkeep(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a row during purges and another setup",
+        "a purge or setup deletes checkpoints, which must outlive the records",
+    );
+    consumer.swap(NAME, None, Some("{}"), true).await?;
+    consumer.process_all(&[cx.new_id()]).await?;
+    // Some stores measure time in milliseconds.
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    cx.step("purged all records, and called setup");
+    for mut purge in [
+        Purge::everything().of_group(consumer.group.clone()),
+        Purge::everything(),
+    ] {
+        while consumer.purge_step(&mut purge).await?.more {}
+    }
+    consumer.store.setup().await?;
+    consumer.expect_rows("", &[(NAME, "{}")]).await
+}
+
+async fn clock(cx: &Context, consumer: &Consumer) -> Check {
+    /// For stores that round times to seconds.
+    const ROUNDING: Duration = Duration::from_secs(1);
+    cx.case(
+        "a message that is processed between two reads",
+        "`CheckpointRows::now` comes from another clock than the times of the records",
+    );
+    consumer.try_advance_clock(2 * HOUR).await?;
+    let (id, before) = (cx.new_id(), consumer.read("").await?.now);
+    consumer.process_all(&[id]).await?;
+    let after = consumer.read("").await?.now;
+    let at = consumer.find(id).await?.and_then(|record| record.processed_at);
+    expect(
+        at.is_none_or(|at| before <= at + ROUNDING && at <= after + ROUNDING),
+        format!("a record from between {before:?} and {after:?}"),
+        format!("{at:?}"),
+    )
+}
+
+impl Consumer {
+    fn checkpoints(&self) -> Check<&dyn Checkpoints> {
+        let expected = "`InboxStore::checkpoints` returns the store each time";
+        self.store.checkpoints().ok_or_else(|| Problem::new(expected, "None"))
+    }
+
+    async fn read(&self, prefix: &str) -> Check<CheckpointRows> {
+        let table = self.checkpoints()?;
+        self.cx.retry(|| table.read_checkpoints(&self.group, prefix)).await
+    }
+
+    async fn try_swap(&self, swap: CheckpointSwap<'_>) -> Check<bool> {
+        let table = self.checkpoints()?;
+        self.cx.retry(|| table.swap_checkpoint(&self.group, swap)).await
+    }
+
+    /// Swaps a row in the current timeline, and checks the answer.
+    async fn swap(&self, name: &str, expected: Option<&str>, new: Option<&str>, answer: bool) -> Check {
+        let read = self.read(name).await?;
+        let mut swap = read.swap(name, new);
+        swap.expected = expected;
+        let [from, to] = [expected, new].map(|text| text.map_or_else(|| "no row".into(), shown));
+        self.cx
+            .step(format!("swapped {name} of group {} from {from} to {to}", self.group));
+        let swapped = self.try_swap(swap).await?;
+        expect(swapped == answer, answer.to_string(), swapped)
+    }
+
+    async fn expect_rows(&self, prefix: &str, expected: &[(&str, &str)]) -> Check {
+        self.cx.step(format!(
+            "read the rows of group {} that begin with {prefix:?}",
+            self.group
+        ));
+        let read = self.read(prefix).await?;
+        let got: BTreeMap<&str, &str> = read.rows.iter().map(|(name, text)| (&**name, &**text)).collect();
+        let expected: BTreeMap<&str, &str> = expected.iter().copied().collect();
+        expect(got == expected, listed(&expected), listed(&got))
+    }
+}
+
+fn listed(rows: &BTreeMap<&str, &str>) -> String {
+    let rows: Vec<String> = rows
+        .iter()
+        .map(|(name, text)| format!("{name}: {}", shown(text)))
+        .collect();
+    format!("[{}]", rows.join(", "))
+}
+
+fn shown(text: &str) -> String {
+    if text.len() <= 60 {
+        return format!("`{text}`");
+    }
+    let end = text.get(text.len() - 8..).unwrap_or_default();
+    format!("{} bytes that end with `{end}`", text.len())
+}

@@ -1,0 +1,52 @@
+//! The implementation of [`Checkpoints`] for [`Store`], with one deliberate mistake.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_conformance::async_trait;
+use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Result};
+
+use crate::store::{Mistake, Store};
+
+impl Store {
+    /// Writes the row, whichever text it has.
+    async fn overwrite(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        let read = self.memory.read_checkpoints(group, swap.name).await?;
+        self.memory
+            .swap_checkpoint(group, read.swap(swap.name, swap.new))
+            .await?;
+        Ok(true)
+    }
+}
+
+#[async_trait]
+impl Checkpoints for Store {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        let prefix = if self.mistake == Mistake::ReadIgnoresPrefix {
+            ""
+        } else {
+            prefix
+        };
+        let mut read = self.memory.read_checkpoints(&self.group(group)?, prefix).await?;
+        match self.mistake {
+            Mistake::TextIsTruncated => read.rows.values_mut().for_each(|text| text.truncate(4_000)),
+            Mistake::RowsHaveConsumersTime => read.now = SystemTime::now(),
+            _ => {}
+        }
+        Ok(read)
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        let group = &self.group(group)?;
+        let read = self.memory.read_checkpoints(group, swap.name).await?;
+        let current = read.swap(swap.name, swap.new);
+        match self.mistake {
+            Mistake::SwapIgnoresText => self.overwrite(group, swap).await,
+            Mistake::SwapIgnoresTimeline if current.expected == swap.expected => self.overwrite(group, swap).await,
+            Mistake::SwapLooksFirst if current == swap => {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                self.overwrite(group, swap).await
+            }
+            _ => self.memory.swap_checkpoint(group, swap).await,
+        }
+    }
+}
