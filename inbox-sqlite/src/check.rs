@@ -57,6 +57,7 @@ impl SqliteInbox {
             );
             health.fault(problem, "call `setup`");
         }
+        self.check_checkpoints(health).await?;
         match tokio::time::timeout(LOCK_PATIENCE, self.lock()).await {
             Ok(Ok(mut tx)) => try_tables(self, &mut tx).await,
             Ok(Err(error)) if error.kind() != ErrorKind::Busy => Err(error),

@@ -1,6 +1,6 @@
 //! Claims messages and stores answers in the store's own transactions.
 
-use inbox_core::{Claim, ConsumerGroup, Delivery, InboxStore, Key, Result, async_trait};
+use inbox_core::{Checkpoints, Claim, ConsumerGroup, Delivery, InboxStore, Key, Result, async_trait};
 
 use crate::error;
 use crate::{SqliteInbox, SqliteTx};
@@ -38,5 +38,9 @@ impl InboxStore for SqliteInbox {
             Ok(table.find_answer(connection, &key))
         })
         .await?
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
     }
 }

@@ -44,6 +44,7 @@
 //! builds its own copy of SQLite.
 
 mod check;
+mod checkpoints;
 mod claim;
 mod deprecated;
 mod error;
@@ -52,6 +53,7 @@ mod hooks;
 mod log;
 mod park;
 mod pending;
+mod purge;
 mod renewals;
 mod row;
 mod schema;

@@ -35,6 +35,7 @@ impl SqliteTable {
         let names = &self.sql.names;
         [
             schema::create(names),
+            self.sql.checkpoints.create.clone(),
             schema::move_dead_letters(names, None),
             schema::finish(names),
         ]
@@ -85,6 +86,7 @@ impl SqliteTable {
         if self.has_wrong_heads(tx, None)? {
             tx.execute_batch(&schema::create(names))?;
         }
+        tx.execute_batch(&self.sql.checkpoints.create)?;
         tx.execute_batch(&schema::finish(names))?;
         if version == Some(SchemaVersion::V2) {
             return Ok(Step::Indexed(count(tx, &names.pending, u32::MAX)?.into()));

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use inbox_core::{
-    ConsumerGroup, Health, Key, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, SetupProgress, Upkeep,
-    async_trait, from_ticks,
+    ConsumerGroup, Health, Key, Purge, Purged, Record, RecordAges, RecordCounts, Result, SchemaVersion, SetupProgress,
+    Upkeep, async_trait, from_ticks,
 };
 use rusqlite::{Connection, OptionalExtension, params};
 
@@ -72,7 +72,7 @@ impl Upkeep for SqliteInbox {
                 Step::Reached(version) => return version.require_current(),
             }
         }
-        Ok(())
+        self.add_checkpoints().await
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
@@ -104,24 +104,22 @@ impl Upkeep for SqliteInbox {
     }
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
-        let purge = purge.clone();
-        self.write("purge old records", move |table, tx| {
-            let sql = if purge.group.is_some() {
-                &table.sql.purge_group
-            } else {
-                &table.sql.purge_all
-            };
-            let group = purge.group.as_ref().map(ConsumerGroup::as_str);
-            let (age, step) = (millis(purge.older_than), purge.step.get());
-            tx.execute(&sql.pending, params![group, age, step])?;
-            let deleted = tx.execute(&sql.records, params![group, age, step])?;
-            Ok(Purged::new(deleted as u64, deleted == step as usize))
+        self.purge_step(purge).await
+    }
+
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        let group = group.clone();
+        self.read("look up the ages of the records", move |table, connection| {
+            connection.query_row(&table.sql.upkeep.ages, [group.as_str()], |row| {
+                let age = |millis: Option<i64>| Duration::from_millis(millis.unwrap_or(0).max(0).unsigned_abs());
+                Ok(RecordAges::new(age(row.get(0)?), age(row.get(1)?)))
+            })
         })
         .await
     }
 
     async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
-        let (group, age) = (group.clone(), millis(older_than));
+        let (group, age) = (group.clone(), age_in_millis(older_than));
         self.read("count old records", move |table, connection| {
             let params = params![group.as_str(), age];
             let count: i64 = connection.query_row(&table.sql.upkeep.count_old, params, |row| row.get(0))?;
@@ -142,7 +140,7 @@ impl Upkeep for SqliteInbox {
     }
 }
 
-fn millis(duration: Duration) -> i64 {
+pub(crate) fn age_in_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 

@@ -5,6 +5,7 @@ mod operators;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::store::change_one;
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
     PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, async_trait, from_ticks, to_ticks,
@@ -144,13 +145,11 @@ impl Pending for SqliteInbox {
     }
 
     async fn retry(&self, key: &Key) -> Result<bool> {
-        self.change("retry the message", |sql| &sql.pending.retry, params_of(key))
-            .await
+        change_one(self, key, PendingChange::Retry).await
     }
 
     async fn discard(&self, key: &Key) -> Result<bool> {
-        self.change("discard the message", |sql| &sql.pending.discard, params_of(key))
-            .await
+        change_one(self, key, PendingChange::Discard).await
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {

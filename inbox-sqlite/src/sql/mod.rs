@@ -1,11 +1,12 @@
 //! The store's SQL. [`Statements`] builds it once for the name of a table.
 
+mod checkpoints;
 mod claim;
 pub(crate) mod names;
 mod operators;
 mod pending;
 pub(crate) mod schema;
-mod upkeep;
+pub(crate) mod upkeep;
 
 use std::fmt;
 use std::time::Duration;
@@ -18,6 +19,7 @@ pub(crate) const MILLISECOND: Duration = Duration::from_millis(1);
 /// The statements of one inbox.
 pub(crate) struct Statements {
     pub(crate) names: Names,
+    pub(crate) checkpoints: checkpoints::Checkpoints,
     pub(crate) claims: claim::Claims,
     pub(crate) pending: pending::Pending,
     pub(crate) operators: operators::Operators,
@@ -32,13 +34,14 @@ impl Statements {
     pub(crate) fn new(table: &str) -> Self {
         let names = Names::new(table);
         Self {
+            checkpoints: checkpoints::Checkpoints::new(&names),
             claims: claim::Claims::new(&names),
             pending: pending::Pending::new(&names),
             operators: operators::Operators::new(&names),
             take: pending::Take::new(&names),
             upkeep: upkeep::Upkeep::new(&names),
-            purge_group: upkeep::Purge::new(&names, "consumer_group = ?1"),
-            purge_all: upkeep::Purge::new(&names, "?1 IS NULL"),
+            purge_group: upkeep::Purge::of_group(&names),
+            purge_all: upkeep::Purge::of_all(&names),
             names,
         }
     }

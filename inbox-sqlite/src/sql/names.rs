@@ -12,6 +12,7 @@ pub(crate) struct Names {
     /// The index of waiting and running messages by their ordering key.
     pub(crate) by_key: String,
     pub(crate) heads: String,
+    pub(crate) checkpoints: String,
     pub(crate) versions: String,
     /// Only schema version 1 has this table.
     pub(crate) dead_letters: String,
@@ -19,13 +20,14 @@ pub(crate) struct Names {
 
 impl Names {
     pub(super) fn new(table: &str) -> Self {
-        let pending = pending_of(table);
+        let pending = sibling(table, "pending");
         Self {
             plain: table.to_owned(),
             table: quote(table),
             pending: quote(&pending),
             by_key: quote(&format!("{pending}_order")),
             heads: quote(&format!("{pending}_heads")),
+            checkpoints: quote(&sibling(table, "checkpoints")),
             versions: quote(&format!("{table}_schema")),
             dead_letters: quote(&format!("{table}_dead_letters")),
         }
@@ -33,12 +35,13 @@ impl Names {
 
     /// Returns the name of an index or a trigger for pending messages.
     pub(crate) fn of_pending(&self, suffix: &str) -> String {
-        quote(&format!("{}_{suffix}", pending_of(&self.plain)))
+        quote(&format!("{}_{suffix}", sibling(&self.plain, "pending")))
     }
 }
 
-fn pending_of(table: &str) -> String {
-    format!("{}_pending", table.strip_suffix("_events").unwrap_or(table))
+/// Returns the name of a table that is named after that of the records.
+fn sibling(table: &str, suffix: &str) -> String {
+    format!("{}_{suffix}", table.strip_suffix("_events").unwrap_or(table))
 }
 
 pub(super) fn quote(name: &str) -> String {

@@ -13,8 +13,6 @@ pub(crate) struct Pending {
     pub(crate) fail: String,
     pub(crate) release: String,
     pub(crate) is_blocked: String,
-    pub(crate) retry: String,
-    pub(crate) discard: String,
     pub(crate) find: String,
     pub(crate) list: String,
     pub(crate) count: String,
@@ -71,14 +69,6 @@ impl Pending {
             is_blocked: format!(
                 "SELECT 1 FROM {pending} INDEXED BY {by_key}
                  WHERE consumer_group = ?1 AND ordering_key = ?2 AND state IN ('waiting', 'running')"
-            ),
-            retry: format!(
-                "UPDATE {pending} SET state = 'waiting', attempts = 0, available_at = {NOW}
-                 WHERE event_id = ?1 AND consumer_group = ?2 AND state IN ('waiting', 'dead', 'discarded')"
-            ),
-            discard: format!(
-                "UPDATE {pending} SET state = 'discarded', available_at = {NOW}
-                 WHERE event_id = ?1 AND consumer_group = ?2 AND state IN ('waiting', 'dead')"
             ),
             find: format!("SELECT * FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2"),
             list: format!(

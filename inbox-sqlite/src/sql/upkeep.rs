@@ -6,7 +6,10 @@ use super::names::{NOW, Names};
 pub(crate) struct Upkeep {
     pub(crate) forget_discarded: String,
     pub(crate) forget: String,
+    /// Takes the id, the group and the age.
+    pub(crate) delete_old: String,
     pub(crate) count_old: String,
+    pub(crate) ages: String,
     pub(crate) groups: String,
     pub(crate) count: String,
     pub(crate) count_by_minute: String,
@@ -16,6 +19,7 @@ pub(crate) struct Upkeep {
 impl Upkeep {
     pub(super) fn new(names: &Names) -> Self {
         let Names { table, pending, .. } = names;
+        let is_not_pending = is_not_pending(names);
         Self {
             forget_discarded: format!(
                 "DELETE FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2 AND state = 'discarded'"
@@ -24,6 +28,15 @@ impl Upkeep {
             forget: format!(
                 "DELETE FROM {table} WHERE event_id = ?1 AND consumer_group = ?2
                      AND NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2)"
+            ),
+            delete_old: format!(
+                "DELETE FROM {table} WHERE event_id = ?1 AND consumer_group = ?2 AND processed_at < {NOW} - ?3
+                     AND NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2)"
+            ),
+            ages: format!(
+                "SELECT {NOW} - (SELECT processed_at FROM {table} record WHERE consumer_group = ?1 AND {is_not_pending}
+                                 ORDER BY processed_at LIMIT 1),
+                        {NOW} - (SELECT max(processed_at) FROM {table} WHERE consumer_group = ?1)"
             ),
             count_old: format!(
                 "SELECT count(*) FROM {table} record WHERE consumer_group = ?1 AND processed_at < {NOW} - ?2
@@ -66,32 +79,59 @@ impl Upkeep {
     }
 }
 
-/// Deletes old rows of the groups that a condition selects.
+/// Finds what a purge deletes. Both statements take the group, the age and the limit.
 pub(crate) struct Purge {
+    /// Deletes discarded messages. After them, deletes leases of messages that were never redelivered.
     pub(crate) pending: String,
+    /// Also takes the time and the id of a cursor. With these, it includes records that must be kept.
     pub(crate) records: String,
 }
 
 impl Purge {
-    pub(super) fn new(names: &Names, of_group: &str) -> Self {
-        let Names { table, pending, .. } = names;
+    pub(super) fn of_group(names: &Names) -> Self {
+        let (table, is_not_pending) = (&names.table, is_not_pending(names));
         Self {
-            // Deletes discarded messages, whose records can then be deleted, too. After them, deletes leases of
-            // messages that were never redelivered.
-            pending: format!(
-                "DELETE FROM {pending} WHERE position IN (
-                     SELECT position FROM {pending}
-                     WHERE {of_group} AND state IN ('discarded', 'leased') AND available_at < {NOW} - ?2
-                     ORDER BY state LIMIT ?3)"
-            ),
+            pending: delete_ended(names, "consumer_group = ?1"),
+            // The index ends with the id, because that is the primary key. The rest of the cursor's millisecond is a query
+            // of its own, so that both begin with a seek, however many records have the same time.
             records: format!(
-                "DELETE FROM {table} WHERE (event_id, consumer_group) IN (
-                     SELECT event_id, consumer_group FROM {table} record
-                     WHERE {of_group} AND processed_at < {NOW} - ?2
-                       AND NOT EXISTS (SELECT 1 FROM {pending}
-                                       WHERE event_id = record.event_id AND consumer_group = record.consumer_group)
-                     LIMIT ?3)"
+                "SELECT event_id, consumer_group, processed_at FROM {table}
+                 WHERE consumer_group = ?1 AND processed_at = ?4 AND event_id > ?5
+                 UNION ALL
+                 SELECT event_id, consumer_group, processed_at FROM {table} record
+                 WHERE consumer_group = ?1 AND processed_at > coalesce(?4, -1e19) AND processed_at < {NOW} - ?2
+                     AND (?4 IS NOT NULL OR {is_not_pending})
+                 ORDER BY processed_at, event_id LIMIT ?3"
             ),
         }
     }
+
+    pub(super) fn of_all(names: &Names) -> Self {
+        let (table, is_not_pending) = (&names.table, is_not_pending(names));
+        Self {
+            pending: delete_ended(names, "?1 IS NULL"),
+            // A cursor has no room for a group.
+            records: format!(
+                "SELECT event_id, consumer_group, NULL FROM {table} record
+                 WHERE coalesce(?1, ?4, ?5) IS NULL AND processed_at < {NOW} - ?2 AND {is_not_pending} LIMIT ?3"
+            ),
+        }
+    }
+}
+
+fn delete_ended(Names { pending, .. }: &Names, of_group: &str) -> String {
+    format!(
+        "DELETE FROM {pending} WHERE position IN (
+             SELECT position FROM {pending}
+             WHERE {of_group} AND state IN ('discarded', 'leased') AND available_at < {NOW} - ?2
+             ORDER BY state LIMIT ?3)
+         RETURNING event_id, consumer_group"
+    )
+}
+
+/// Returns a condition on the row `record`.
+fn is_not_pending(Names { pending, .. }: &Names) -> String {
+    format!(
+        "NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = record.event_id AND consumer_group = record.consumer_group)"
+    )
 }

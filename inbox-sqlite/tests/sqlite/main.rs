@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod checkpoints;
 mod conformance;
 mod enqueue;
 mod faults;
@@ -9,6 +10,7 @@ mod heads;
 mod locks;
 mod pending;
 mod permissions;
+mod purge;
 mod released;
 mod schema;
 mod timeouts;
