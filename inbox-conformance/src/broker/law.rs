@@ -25,6 +25,11 @@ macro_rules! __each_broker_law {
             Order order "If the broker promises to keep the order, no message overtakes those of a crashed client.";
             Publish publish "A message that a publisher has confirmed arrives with its id, headers and payload.";
             Rejection rejection "A message that the broker never accepts fails as invalid input, and no other one does.";
+            LogPositions log_positions "Deliveries have ascending positions, in a partition whose progress is reported.";
+            LogRead log_read "The log has the same messages as the deliveries. Reading it does not change the subscription.";
+            LogRanges log_ranges "A read stays within its positions and its limit, and also returns beyond the end of the log.";
+            LogFloor log_floor "The floor passes only acknowledged messages, and reaches `delivered_until` when all are.";
+            LogClose log_close "After `close`, the progress is over, and its floor has passed the last acks.";
         }
     };
 }

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use inbox_conformance::async_trait;
 use inbox_conformance::broker::{Fixture, Publishing};
+use inbox_consumer::broker::{Log, LogPosition};
 use inbox_consumer::{Broker, Committed, DeliveryOrder, Fetched, MemoryBroker, Publisher};
 use inbox_core::{Error, ErrorKind, Headers, Message, MessageId, Result};
 
+use crate::broken_log::{BrokenLog, Messages, PARTITION};
 use crate::memory::Memory;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,11 +43,23 @@ pub(crate) enum Flaw {
     ConfirmsEverything,
     RejectsWholeBatch,
     RejectionAsOutage,
+    NoPositions,
+    TagAsPosition,
+    ReadsOtherOrigin,
+    AcksOnRead,
+    EndIgnoresLimit,
+    ReadWaits,
+    FloorAfterHighestAck,
+    FloorAtLastAck,
+    NeverOver,
 }
 
 pub(crate) struct Queue {
     flaw: Flaw,
     memory: Memory,
+    /// Converts the messages for the log.
+    twin: Memory,
+    messages: Messages,
     disconnects: Arc<AtomicUsize>,
 }
 
@@ -54,6 +68,8 @@ impl Queue {
         Self {
             flaw,
             memory: Memory::new(),
+            twin: Memory(MemoryBroker::new()),
+            messages: Messages::default(),
             disconnects: Arc::default(),
         }
     }
@@ -69,10 +85,21 @@ impl Fixture for Queue {
             inner: self.memory.connect().await?,
             disconnects: Arc::clone(&self.disconnects),
             connection: Mutex::default(),
+            log: Arc::new(BrokenLog {
+                flaw: self.flaw,
+                queue: self.memory.connect().await?,
+                messages: Arc::clone(&self.messages),
+                is_closed: false.into(),
+            }),
         })
     }
 
     async fn publish(&self, id: Option<&str>, headers: &Headers, payload: &[u8]) -> Result<()> {
+        self.twin.publish(id, headers, payload).await?;
+        let copy = self.twin.0.fetch(1).await?.remove(0);
+        let mut kept = Fetched::new(copy.message, copy.receipt as u64);
+        (kept.invalid, kept.message.published_at) = (copy.invalid, None);
+        self.messages.lock().unwrap().push(kept);
         self.memory.publish(id, headers, payload).await
     }
 
@@ -91,6 +118,7 @@ pub(crate) struct Broken {
     inner: MemoryBroker,
     disconnects: Arc<AtomicUsize>,
     connection: Mutex<Connection>,
+    log: Arc<BrokenLog>,
 }
 
 #[derive(Default)]
@@ -148,6 +176,17 @@ impl Broken {
             },
         );
         (fetched.deliveries, fetched.invalid) = (original.deliveries, original.invalid);
+        // The copy in the log has another time.
+        fetched.message.published_at = None;
+        let position = if self.flaw == Flaw::TagAsPosition {
+            tag
+        } else {
+            original.receipt
+        };
+        fetched.position = (self.flaw != Flaw::NoPositions).then(|| LogPosition {
+            partition: PARTITION.into(),
+            position: position as u64,
+        });
         let Message {
             id, headers, payload, ..
         } = &mut fetched.message;
@@ -227,7 +266,12 @@ impl Broker for Broken {
         }
     }
 
+    fn log(&self) -> Option<Arc<dyn Log>> {
+        Some(Arc::<BrokenLog>::clone(&self.log))
+    }
+
     async fn close(&self) -> Result<()> {
+        self.log.is_closed.store(true, Ordering::Relaxed);
         let fetched = self.connection.lock().unwrap().positions.clone();
         match self.flaw {
             Flaw::AcksOnClose => self.remove(fetched).await,

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod broken;
+mod broken_log;
 mod memory;
 
 use inbox_conformance::broker::{Law, Outcome, run_law};
@@ -38,6 +39,15 @@ const FLAWS: &[(Flaw, Law, &str)] = &[
     (Flaw::ConfirmsEverything, Law::Rejection, "[Ok(()), Ok(()), Ok(())]"),
     (Flaw::RejectsWholeBatch, Law::Rejection, "[Err("),
     (Flaw::RejectionAsOutage, Law::Rejection, "still an outage"),
+    (Flaw::NoPositions, Law::LogPositions, "without a position"),
+    (Flaw::TagAsPosition, Law::LogPositions, "a has moved"),
+    (Flaw::ReadsOtherOrigin, Law::LogRead, "differs from the delivery"),
+    (Flaw::AcksOnRead, Law::LogRead, "empty did not arrive"),
+    (Flaw::EndIgnoresLimit, Law::LogRanges, "[1, 2] instead of [1, 2, 3]"),
+    (Flaw::ReadWaits, Law::LogRanges, "did not finish"),
+    (Flaw::FloorAfterHighestAck, Law::LogFloor, "has passed b"),
+    (Flaw::FloorAtLastAck, Law::LogFloor, "stays behind"),
+    (Flaw::NeverOver, Law::LogClose, "not over"),
 ];
 
 #[tokio::test(start_paused = true)]

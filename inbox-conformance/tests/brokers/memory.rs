@@ -48,7 +48,12 @@ impl Fixture for Memory {
 #[tokio::test(start_paused = true)]
 async fn memory_obeys_all_laws() {
     for &law in Law::ALL {
-        assert_eq!(run_law(law, Memory::new()).await, Outcome::Passed, "{law}");
+        let expected = if law.name().starts_with("log_") && MemoryBroker::new().log().is_none() {
+            Outcome::DoesNotApply("the broker has no log".into())
+        } else {
+            Outcome::Passed
+        };
+        assert_eq!(run_law(law, Memory::new()).await, expected, "{law}");
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod acks;
 mod failures;
+mod log;
 mod messages;
 mod publishers;
 
@@ -29,5 +30,10 @@ pub(super) fn check<F: Fixture>(law: Law, cx: &Context<F>) -> Pin<Box<dyn Future
         Law::Order => Box::pin(failures::order(cx)),
         Law::Publish => Box::pin(publishers::publish(cx)),
         Law::Rejection => Box::pin(publishers::rejection(cx)),
+        Law::LogPositions => Box::pin(log::positions(cx)),
+        Law::LogRead => Box::pin(log::read(cx)),
+        Law::LogRanges => Box::pin(log::ranges(cx)),
+        Law::LogFloor => Box::pin(log::floor(cx)),
+        Law::LogClose => Box::pin(log::close(cx)),
     }
 }

@@ -1,0 +1,257 @@
+//! Laws about a broker's [`Log`].
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_consumer::broker::{Excerpt, Log, LogProgress};
+use inbox_consumer::{Broker, FetchLimit, Fetched};
+use inbox_core::{Headers, Result};
+use tokio::time::{Instant, sleep};
+
+use super::messages::BINARY;
+use crate::broker::client::{Client, Delivery};
+use crate::broker::context::{Checked, Context, PATIENCE, PAUSE, Stop, ensure};
+use crate::broker::fixture::Fixture;
+
+const ALL: FetchLimit = FetchLimit::new(100, 1 << 20);
+
+/// More positions than the messages of any law need.
+const FAR: u64 = 1_000;
+
+/// A client with a log, and the partition of its deliveries.
+struct Reader<'c, F: Fixture> {
+    cx: &'c Context<F>,
+    client: Client<'c, F>,
+    log: Arc<dyn Log>,
+    partition: Arc<str>,
+}
+
+impl<'c, F: Fixture> Reader<'c, F> {
+    async fn connect(cx: &'c Context<F>) -> Checked<Self> {
+        let client = Client::connect(cx).await?;
+        let Some(log) = client.broker.log() else {
+            return Err(Stop::DoesNotApply("the broker has no log".into()));
+        };
+        cx.step("ask for the progress before the first fetch");
+        patiently(|| log.progress()).await?;
+        Ok(Self {
+            cx,
+            client,
+            log,
+            partition: "".into(),
+        })
+    }
+
+    async fn receive(&mut self, id: &str) -> Checked<(u64, Delivery<F>)> {
+        let delivery = self.client.receive(id).await?;
+        self.locate(delivery)
+    }
+
+    fn locate(&mut self, delivery: Delivery<F>) -> Checked<(u64, Delivery<F>)> {
+        let Some(at) = &delivery.position else {
+            return Err(Stop::Broken("a delivery without a position".into()));
+        };
+        self.partition = Arc::clone(&at.partition);
+        Ok((at.position, delivery))
+    }
+
+    async fn progress(&self) -> Checked<LogProgress> {
+        let all = patiently(|| self.log.progress()).await?;
+        let own = all.iter().find(|progress| progress.partition == self.partition);
+        own.cloned()
+            .ok_or_else(|| Stop::Broken(format!("no progress of {}, but {all:?}", self.partition)))
+    }
+
+    /// Waits until the floor has passed a position. It also fetches, because a broker may send its acks only then.
+    async fn until_floor_passes(&mut self, position: u64) -> Checked<LogProgress> {
+        self.cx.step(format!("wait until the floor passes {position}"));
+        let start = Instant::now();
+        loop {
+            let progress = self.progress().await?;
+            if progress.floor > position {
+                return Ok(progress);
+            }
+            ensure!(start.elapsed() < PATIENCE, "the floor stays behind: {progress:?}");
+            self.client.fetch_for(Duration::ZERO).await?;
+        }
+    }
+
+    /// Reads one excerpt, and checks its bounds.
+    async fn read(&self, positions: Range<u64>, limit: FetchLimit) -> Checked<Excerpt> {
+        self.cx.step(format!("read {positions:?} with {limit:?}"));
+        let excerpt = patiently(|| self.log.read(&self.partition, positions.clone(), limit)).await?;
+        let (found, end) = (positions_of(&excerpt.messages), excerpt.end);
+        ensure!(positions.start < end && end <= positions.end, "it ends at {end}");
+        ensure!(
+            found.iter().all(|position| (positions.start..end).contains(position)),
+            "the messages at {found:?}, in an excerpt that ends at {end}"
+        );
+        ensure!(found.len() <= limit.messages, "{} messages", found.len());
+        Ok(excerpt)
+    }
+
+    async fn read_all(&self, mut positions: Range<u64>, limit: FetchLimit) -> Checked<Vec<Fetched<u64>>> {
+        let mut messages = Vec::new();
+        while !positions.is_empty() {
+            let excerpt = self.read(positions.clone(), limit).await?;
+            positions.start = excerpt.end;
+            messages.extend(excerpt.messages);
+        }
+        Ok(messages)
+    }
+}
+
+async fn patiently<T, Answer: Future<Output = Result<T>>>(ask: impl Fn() -> Answer) -> Checked<T> {
+    let start = Instant::now();
+    loop {
+        match ask().await {
+            Err(error) if error.is_retryable() && start.elapsed() < PATIENCE => sleep(PAUSE).await,
+            answer => return Ok(answer?),
+        }
+    }
+}
+
+fn positions_of(messages: &[Fetched<u64>]) -> Vec<u64> {
+    messages.iter().map(|fetched| fetched.receipt).collect()
+}
+
+pub(super) async fn positions<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("`fetch` does not set `position`, or counts deliveries instead of messages");
+    let mut reader = Reader::connect(cx).await?;
+    cx.publish(&["a", "b"]).await?;
+    let (a, first) = reader.receive("a").await?;
+    let (b, _) = reader.receive("b").await?;
+    ensure!(a < b, "a is at {a}, and b at {b}");
+    reader.client.nack(&first, Duration::ZERO).await?;
+    let (again, _) = reader.receive("a").await?;
+    ensure!(again == a, "a has moved from {a} to {again}");
+
+    cx.likely_cause("`delivered_until` is the last delivery instead of the position after it");
+    cx.step("ask for the progress");
+    let progress = reader.progress().await?;
+    ensure!(progress.delivered_until > b, "b is at {b}, beyond {progress:?}");
+    Ok(())
+}
+
+pub(super) async fn read<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("`read` converts messages in another way than `fetch`");
+    let mut reader = Reader::connect(cx).await?;
+    let headers = Headers::from_iter([("City", "Zürich"), ("Via", "one"), ("Via", "two")]);
+    let mut deliveries = Vec::new();
+    for (id, payload) in [(Some("a"), BINARY), (None, b"no id"), (Some("empty"), b"")] {
+        let what = id.unwrap_or("a message without an id");
+        cx.step(format!("publish {what}"));
+        cx.fixture.publish(id, &headers, payload).await?;
+        let is_it = |delivery: &Delivery<F>| delivery.message.payload == payload;
+        let delivery = reader.client.receive_where(what, is_it).await?;
+        deliveries.push(reader.locate(delivery)?);
+    }
+    reader.client.ack(&deliveries[0].1).await?;
+    cx.publish(&["b"]).await?;
+
+    let first = deliveries[0].0;
+    let all = reader.read_all(first..first + FAR, ALL).await?;
+    ensure!(
+        all.len() == 4,
+        "the messages at {:?} instead of four",
+        positions_of(&all)
+    );
+    for ((position, delivery), in_range) in deliveries.iter().zip(&all) {
+        let alone = reader.read(*position..position + 1, ALL).await?.messages;
+        ensure!(alone.len() == 1, "nothing at {position}");
+        for read in [in_range, &alone[0]] {
+            let is_same = read.message == delivery.message && read.invalid.is_some() == delivery.invalid.is_some();
+            ensure!(
+                is_same && read.receipt == *position,
+                "{read:?} differs from the delivery at {position}: {:?}",
+                delivery.message
+            );
+        }
+    }
+
+    cx.likely_cause("`read` uses the subscription itself, or commits what it has read");
+    let mut client = reader.client.restart().await?;
+    client.receive_all(&["empty", "b"]).await.map(drop)
+}
+
+pub(super) async fn ranges<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("`read` returns all that the client has got, or `end` passes messages that the limit has left out");
+    let mut reader = Reader::connect(cx).await?;
+    let ids = ["a", "b", "c", "d", "e"];
+    cx.publish(&ids).await?;
+    let mut at = Vec::new();
+    for id in ids {
+        at.push(reader.receive(id).await?.0);
+    }
+    for limit in [ALL, FetchLimit::new(2, ALL.bytes), FetchLimit::new(ALL.messages, 1)] {
+        let found = positions_of(&reader.read_all(at[1]..at[4], limit).await?);
+        ensure!(
+            found == at[1..4],
+            "the messages at {found:?} instead of {:?}",
+            &at[1..4]
+        );
+    }
+
+    cx.likely_cause("`read` waits for new messages, or begins elsewhere if its first position does not exist");
+    let last = at[4];
+    let found = positions_of(&reader.read_all(last..last + FAR, ALL).await?);
+    ensure!(found == [last], "the messages at {found:?} instead of {last}");
+    for beyond in [last + FAR..last + FAR + 1, last + FAR..last + 2 * FAR] {
+        let found = positions_of(&reader.read_all(beyond, ALL).await?);
+        ensure!(found.is_empty(), "the messages at {found:?}");
+    }
+    Ok(())
+}
+
+pub(super) async fn floor<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause(
+        "the floor follows the deliveries or the highest ack, or is the last ack instead of the position after it",
+    );
+    let mut reader = Reader::connect(cx).await?;
+    cx.publish(&["a", "b", "c"]).await?;
+    let (a, first) = reader.receive("a").await?;
+    let (b, second) = reader.receive("b").await?;
+    let (c, third) = reader.receive("c").await?;
+    cx.step("ask for the progress");
+    let before = reader.progress().await?;
+    ensure!(before.floor <= a, "the floor has passed a at {a}: {before:?}");
+
+    reader.client.ack(&third).await?;
+    reader.client.ack(&first).await?;
+    let between = reader.until_floor_passes(a).await?;
+    ensure!(between.floor <= b, "the floor has passed b at {b}: {between:?}");
+
+    reader.client.ack(&second).await?;
+    let after = reader.until_floor_passes(c).await?;
+    ensure!(
+        after.floor == after.delivered_until,
+        "all is acknowledged, but {after:?}"
+    );
+    ensure!(
+        after.since.is_none_or(|since| since <= a),
+        "a is at {a}, before {after:?}"
+    );
+    Ok(())
+}
+
+pub(super) async fn close<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("the log does not learn of `close`, or forgets its partitions then");
+    let mut reader = Reader::connect(cx).await?;
+    cx.publish(&["a", "b"]).await?;
+    let (a, first) = reader.receive("a").await?;
+    let (b, _) = reader.receive("b").await?;
+    cx.step("ask for the progress");
+    let open = reader.progress().await?;
+    ensure!(!open.is_over, "it is over before `close`: {open:?}");
+    reader.client.ack(&first).await?;
+    cx.step("close the client, and ask again");
+    reader.client.broker.close().await?;
+    let closed = reader.progress().await?;
+    ensure!(closed.is_over, "it is not over: {closed:?}");
+    ensure!(
+        a < closed.floor && closed.floor <= b,
+        "a is at {a}, and b at {b}, but {closed:?}"
+    );
+    Ok(())
+}
