@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
@@ -22,7 +23,10 @@ pub(crate) struct Arguments {
     pub(crate) chain: bool,
     /// How long to inject faults. Even with 0, each fault has one turn.
     #[arg(long, default_value_t = 1)]
-    pub(crate) minutes: u32,
+    minutes: u32,
+    /// The same in seconds.
+    #[arg(long, conflicts_with = "minutes")]
+    seconds: Option<u32>,
     /// Chooses the messages and the faults. The default is random.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
@@ -31,7 +35,16 @@ pub(crate) struct Arguments {
     pub(crate) rate: NonZeroU32,
     /// Injects only these faults, separated by commas.
     #[arg(long, value_delimiter = ',')]
-    pub(crate) only: Vec<Fault>,
+    only: Vec<Fault>,
+    /// Also injects these faults. Without this or --only, there is no `restore` and no `lose-offsets`.
+    #[arg(long, value_delimiter = ',', value_name = "FAULT", hide_possible_values = true)]
+    also: Vec<Fault>,
+    /// Keeps the records of orders for only this many seconds. No order is then published twice.
+    #[arg(long, value_name = "SECONDS")]
+    retention: Option<NonZeroU32>,
+    /// Turns checkpoints off. A run must then fail if it loses commits, or offsets with a retention.
+    #[arg(long)]
+    pub(crate) no_checkpoints: bool,
     /// Writes the log of all processes to this file. By default, it is only kept after a violation.
     #[arg(long)]
     pub(crate) journal: Option<PathBuf>,
@@ -43,9 +56,38 @@ impl Arguments {
     pub(crate) const fn groups(&self) -> [Group; 2] {
         if self.chain {
             [Group::Billing, Group::Shipping]
+        } else if self.retention.is_some() {
+            [Group::Ordered, Group::Unordered]
         } else {
             [Group::Ordered, Group::Racing]
         }
+    }
+
+    pub(crate) fn time(&self) -> Duration {
+        Duration::from_secs(self.seconds.map_or(60 * u64::from(self.minutes), u64::from))
+    }
+
+    /// The second service of a chain keeps its records, because a relay can repeat an invoice much later.
+    pub(crate) fn retention(&self, service: usize) -> Option<Duration> {
+        let seconds = self.retention.filter(|_| service == 0)?;
+        Some(Duration::from_secs(seconds.get().into()))
+    }
+
+    pub(crate) fn wants(&self, fault: Fault) -> bool {
+        let is_default = self.only.is_empty() && !matches!(fault, Fault::Restore | Fault::LoseOffsets);
+        is_default || self.only.contains(&fault) || self.also.contains(&fault)
+    }
+
+    pub(crate) fn loses_commits(&self) -> bool {
+        let is_asynchronous = matches!(
+            self.store,
+            Store::PostgresAsync | Store::PostgresPooler | Store::MariadbAsync | Store::RedisAsync
+        );
+        self.wants(Fault::Restore) || (is_asynchronous && self.wants(Fault::FailOver))
+    }
+
+    pub(crate) fn needs_checkpoints(&self) -> bool {
+        self.loses_commits() || self.wants(Fault::LoseOffsets) || self.retention.is_some()
     }
 }
 
@@ -71,6 +113,14 @@ pub(crate) enum Store {
     Galera,
     RedisSentinel,
     RedisCluster,
+    /// PostgreSQL with an asynchronous standby, so that a failover loses commits.
+    PostgresAsync,
+    /// The same behind PgBouncer, which hides the failover from its clients.
+    PostgresPooler,
+    /// MariaDB with an asynchronous replica.
+    MariadbAsync,
+    /// Redis with an asynchronous replica.
+    RedisAsync,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -108,10 +158,14 @@ pub(crate) enum Fault {
     DropCommitAnswer,
     /// Crashes a server of the store, and starts it again.
     RestartStore,
-    /// Promotes a replica.
+    /// Promotes a replica. An asynchronous one lacks the last seconds.
     FailOver,
     /// Moves the hash slot of a shard to another primary.
     MoveSlot,
+    /// Backs up a single server, and restores it some seconds later.
+    Restore,
+    /// Ends all consumer processes, and makes the broker forget their subscriptions.
+    LoseOffsets,
 }
 
 /// Returns how a value is written on the command line.

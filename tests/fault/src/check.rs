@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
+use std::ops::Range;
 
 use crate::workload::{Effect, Event, Group, id_of};
 
@@ -22,6 +23,14 @@ pub(crate) struct Observed {
     pub(crate) effects: Vec<Effect>,
     /// The dead letters by the number of their event, if the group may end with some.
     pub(crate) dead_letters: HashMap<i64, DeadLetter>,
+    /// The events whose commits can have been lost, here or on their way here. Later ones may overtake them.
+    pub(crate) exposed: Vec<Range<i64>>,
+}
+
+impl Observed {
+    fn is_exposed(&self, number: i64) -> bool {
+        self.exposed.iter().any(|events| events.contains(&number))
+    }
 }
 
 /// What a dead letter tells its operator.
@@ -57,10 +66,16 @@ pub(crate) fn check(published: &[Published], observed: &Observed) -> BTreeMap<i6
             _ if position > observed.acknowledged => Some((event.number, Violation::NoProgress)),
             [] => dead_letter.is_none().then_some((event.number, Violation::Missing)),
             [_] if dead_letter == Some(&DeadLetter::SafeToRetry) => Some((event.number, Violation::NotFlagged)),
-            [turn] => latest_of_key
-                .insert(event.key, (event.number, turn))
-                .filter(|&(_, its_turn)| observed.group.is_ordered() && its_turn > turn)
-                .map(|(earlier, _)| (earlier, Violation::OvertakenBy(event.number))),
+            [turn] => {
+                let earlier = if observed.is_exposed(event.number) {
+                    latest_of_key.get(&event.key).copied()
+                } else {
+                    latest_of_key.insert(event.key, (event.number, turn))
+                };
+                earlier
+                    .filter(|&(_, its_turn)| observed.group.is_ordered() && its_turn > turn)
+                    .map(|(earlier, _)| (earlier, Violation::OvertakenBy(event.number)))
+            }
         };
         violations.extend(violation);
     }
@@ -68,10 +83,13 @@ pub(crate) fn check(published: &[Published], observed: &Observed) -> BTreeMap<i6
     violations
 }
 
-/// Returns a violation for each shipment whose invoice was not committed.
-pub(crate) fn check_chain(invoices: &[Effect], shipments: &[Effect]) -> BTreeMap<i64, Violation> {
-    let committed: HashSet<&Effect> = invoices.iter().collect();
-    let others = shipments.iter().filter(|shipment| !committed.contains(shipment));
+/// Returns a violation for each shipment whose invoice was not committed. If billing has lost a commit, its invoice may have
+/// been sent already. The second one then has another number, but the same id.
+pub(crate) fn check_chain(billing: &Observed, shipments: &[Effect]) -> BTreeMap<i64, Violation> {
+    let committed: HashSet<&Effect> = billing.effects.iter().collect();
+    let others = shipments
+        .iter()
+        .filter(|shipment| !committed.contains(shipment) && !billing.is_exposed(shipment.0));
     others
         .map(|&(number, invoice)| (number, Violation::RolledBack(invoice)))
         .collect()
@@ -95,17 +113,22 @@ impl fmt::Display for Violation {
 mod tests {
     use super::*;
 
+    fn observed(group: Group, acknowledged: u64, effects: &[i64]) -> Observed {
+        Observed {
+            group,
+            acknowledged,
+            effects: effects.iter().map(|&number| (number, 0)).collect(),
+            dead_letters: HashMap::new(),
+            exposed: Vec::new(),
+        }
+    }
+
     fn violations(group: Group, acknowledged: u64, effects: &[i64]) -> Vec<(i64, Violation)> {
-        violations_with(group, acknowledged, effects, HashMap::new())
+        violations_of(&observed(group, acknowledged, effects))
     }
 
     /// Checks three events, of which 0 and 2 have the same key.
-    fn violations_with(
-        group: Group,
-        acknowledged: u64,
-        effects: &[i64],
-        dead_letters: HashMap<i64, DeadLetter>,
-    ) -> Vec<(i64, Violation)> {
+    fn violations_of(observed: &Observed) -> Vec<(i64, Violation)> {
         let published = [(0, 7, 1), (1, 8, 2), (2, 7, 3)].map(|(number, key, position)| Published {
             event: Event {
                 number,
@@ -115,19 +138,28 @@ mod tests {
             },
             position,
         });
-        let observed = Observed {
-            group,
-            acknowledged,
-            effects: effects.iter().map(|&number| (number, 0)).collect(),
-            dead_letters,
-        };
-        check(&published, &observed).into_iter().collect()
+        check(&published, observed).into_iter().collect()
     }
 
     #[test]
-    fn each_shipment_needs_a_committed_invoice() {
-        let violations = check_chain(&[(0, 70), (1, 71)], &[(0, 70), (1, 99)]);
+    fn each_shipment_needs_a_committed_invoice_unless_that_commit_can_be_lost() {
+        let mut billing = observed(Group::Billing, 3, &[0, 1, 2]);
+        billing.exposed.push(2..3);
+        let violations = check_chain(&billing, &[(0, 0), (1, 99), (2, 99)]);
         assert_eq!(violations, [(1, Violation::RolledBack(99))].into());
+    }
+
+    #[test]
+    fn a_lost_commit_may_be_overtaken_and_nothing_else() {
+        let with = |effects: &[i64], exposed| {
+            let mut observed = observed(Group::Ordered, 3, effects);
+            observed.exposed.push(exposed);
+            violations_of(&observed)
+        };
+        assert_eq!(with(&[2, 1, 0], 0..1), []);
+        assert_eq!(with(&[2, 1, 0], 1..3), [(0, Violation::OvertakenBy(2))]);
+        assert_eq!(with(&[1, 2], 0..3), [(0, Violation::Missing)]);
+        assert_eq!(with(&[0, 0, 1, 2], 0..3), [(0, Violation::Repeated(2))]);
     }
 
     #[test]
@@ -142,7 +174,11 @@ mod tests {
 
     #[test]
     fn a_dead_letter_needs_no_effect_but_must_admit_one() {
-        let with = |effects: &[i64], dead_letter| violations_with(Group::Racing, 3, effects, [(1, dead_letter)].into());
+        let with = |effects: &[i64], dead_letter| {
+            let mut observed = observed(Group::Racing, 3, effects);
+            observed.dead_letters.insert(1, dead_letter);
+            violations_of(&observed)
+        };
         for dead_letter in [DeadLetter::SafeToRetry, DeadLetter::MayHaveEffects] {
             assert_eq!(with(&[0, 2], dead_letter), []);
             assert_eq!(with(&[0], dead_letter), [(2, Violation::Missing)]);

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
-use inbox::{BoxError, Broker, Consumer, Inbox};
+use inbox::{BoxError, Broker, Checkpointing, Consumer, Inbox};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::arguments::{Arguments, Role};
+use crate::arguments::{Arguments, Role, Store};
 use crate::broker::{self, Client, Subscription};
 use crate::handler::{Handler, key_of};
 use crate::journal;
-use crate::ledger::{Ledger, inboxes, outboxes};
+use crate::ledger::{Ledger, Settings, inboxes, outboxes};
 use crate::process::CRASH;
 use crate::wait::insist;
 use crate::workload::{BATCHES, PROCESSES};
@@ -29,7 +29,12 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
     } = role;
     journal::attach(journal)?;
     let [shutdown, crash] = watch_input();
-    let shards = insist(async || S::open_shards(store_url, Some(process % PROCESSES)).await).await?;
+    let settings = Settings {
+        process: process % PROCESSES,
+        is_behind_pooler: matches!(arguments.store, Store::PostgresPooler),
+        retention: arguments.retention(process / PROCESSES),
+    };
+    let shards = insist(async || S::open_shards(store_url, Some(settings)).await).await?;
     let client = insist(async || broker::connect(arguments.broker, broker_url).await).await?;
     let mut members = Vec::new();
     for group in arguments.groups() {
@@ -37,11 +42,14 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
             let member = Member {
                 handler: Handler {
                     group,
-                    process: process % PROCESSES,
+                    process: settings.process,
+                    tolerance: S::tolerance(settings),
                     outboxes: outboxes(&shards, group)?,
                     crash: crash.clone(),
                 },
                 inboxes: inboxes(&shards, group)?,
+                retention: settings.retention,
+                has_checkpoints: !arguments.no_checkpoints,
                 shutdown: shutdown.clone(),
             };
             let span = tracing::info_span!("consumer", process, group = group.name());
@@ -70,6 +78,8 @@ fn watch_input() -> [CancellationToken; 2] {
 struct Member<S> {
     handler: Handler<S>,
     inboxes: Vec<Inbox<S>>,
+    retention: Option<Duration>,
+    has_checkpoints: bool,
     shutdown: CancellationToken,
 }
 
@@ -106,6 +116,12 @@ impl<S: Ledger> Member<S> {
             .concurrency(3)
             .backoff(Duration::from_millis(20), Duration::from_millis(500))
             .until(self.shutdown.clone().cancelled_owned());
+        if let Some(retention) = self.retention {
+            consumer = consumer.retention(retention);
+        }
+        if !self.has_checkpoints {
+            consumer = consumer.checkpoints(Checkpointing::Off);
+        }
         if let count @ 2.. = self.inboxes.len() {
             consumer = consumer.sharded(self.inboxes.clone(), move |message| {
                 usize::from(key_of(message)) % count

@@ -8,13 +8,15 @@ use fastrand::Rng;
 use inbox::BoxError;
 use inbox_test_servers::Proxy;
 use rustix::process::Signal;
+use tokio::runtime::Handle;
 
-use crate::arguments::{Fault, name};
+use crate::arguments::{Broker, Fault, name};
 use crate::broker;
+use crate::losses::Losses;
 use crate::process::Process;
 use crate::topology::Topology;
-use crate::wait::{PATIENCE, happens_within};
-use crate::workload::PROCESSES;
+use crate::wait::{PATIENCE, happens_within, insist};
+use crate::workload::{Group, PROCESSES};
 
 /// Everything that can fail.
 pub(crate) struct System {
@@ -24,6 +26,9 @@ pub(crate) struct System {
     pub(crate) broker: broker::Servers,
     /// One key per shard, if the store has hash slots.
     pub(crate) slots: Vec<String>,
+    pub(crate) broker_kind: Broker,
+    pub(crate) groups: [Group; 2],
+    pub(crate) losses: Losses,
 }
 
 impl System {
@@ -94,10 +99,27 @@ impl System {
                 return Ok(to_store.iter().filter(drop_answer).count() > 0);
             }
             Fault::RestartStore => store.restart(rng),
-            Fault::FailOver => store.fail_over(key, crash),
+            Fault::FailOver if !store.is_asynchronous() => store.fail_over(key, crash),
+            Fault::FailOver | Fault::Restore => self.losses.inflict(one / PROCESSES, store, duration)?,
             Fault::MoveSlot => store.move_slot(key),
+            Fault::LoseOffsets => self.lose_offsets(crash)?,
         }
         Ok(true)
+    }
+
+    /// Kafka only deletes a group without members, and JetStream's consumers end with their durable consumer.
+    fn lose_offsets(&mut self, crash: bool) -> Result<(), BoxError> {
+        if crash {
+            self.processes.iter_mut().try_for_each(Process::kill)?;
+        } else {
+            self.processes.iter_mut().try_for_each(Process::leave)?;
+            self.processes.iter_mut().try_for_each(Process::wait_until_gone)?;
+        }
+        Handle::current().block_on(insist(async || {
+            let client = broker::connect(self.broker_kind, &self.broker.url()).await?;
+            client.lose_offsets(&self.groups).await
+        }))?;
+        Ok(self.processes.iter_mut().try_for_each(Process::start_again)?)
     }
 }
 

@@ -8,7 +8,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::early_end::{EarlyEnd, Sequel, Statement};
+use crate::early_end::{EarlyEnd, Sequel, Statement, Tolerance};
 use crate::ledger::Ledger;
 use crate::workload::{Behaviour, Event, Group, KEYS, Topic, id_of};
 
@@ -24,6 +24,7 @@ pub(crate) struct Handler<S> {
     pub(crate) group: Group,
     /// The number of the process within its service.
     pub(crate) process: usize,
+    pub(crate) tolerance: Option<Tolerance>,
     /// One per shard, if the group sends invoices.
     pub(crate) outboxes: Vec<Outbox<S>>,
     /// Asks for a crash after an [`EarlyEnd`].
@@ -72,7 +73,7 @@ impl<S: Ledger> Handler<S> {
     }
 
     fn early_end(&self, is_due: bool) -> Option<EarlyEnd> {
-        let tolerance = S::tolerance(self.process).filter(|_| self.group.may_end_early())?;
+        let tolerance = self.tolerance.filter(|_| self.group.may_end_early())?;
         let mut rng = Rng::new();
         // Not always in the next message, so that the batch may also have finished ones.
         let crashes = self.crash.is_cancelled() && rng.bool();
@@ -85,7 +86,9 @@ impl<S: Ledger> Handler<S> {
         } else {
             [KEYS + 1, KEYS]
         };
-        let may_continue = S::tolerance(self.process).is_none_or(|it| it.allows(Statement::Rollback, self.process));
+        let may_continue = self
+            .tolerance
+            .is_none_or(|it| it.allows(Statement::Rollback, self.process));
         for counter in counters {
             if let Err(error) = S::increment(tx, counter).await {
                 tracing::info!("lost a lock: {error}");

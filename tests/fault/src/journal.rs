@@ -27,9 +27,21 @@ pub(crate) fn history<'a>(journal: &'a str, subject: &str) -> Vec<&'a str> {
     let is_about = |line: &&str| line.contains(subject);
     let lines: Vec<&str> = journal
         .lines()
-        .filter(|line| is_about(line) || line.contains("fault_test::faults"))
+        .filter(|line| {
+            is_about(line)
+                || ["fault_test::faults", "fault_test::losses"]
+                    .iter()
+                    .any(|module| line.contains(module))
+        })
         .collect();
     let first = lines.iter().position(is_about).unwrap_or(0);
     let last = lines.iter().rposition(is_about).unwrap_or(0);
     lines.into_iter().take(last + 2).skip(first.saturating_sub(1)).collect()
+}
+
+/// Shows whether a run has given the checkpoints anything to do.
+pub(crate) fn checkpoint_reports(journal: &str) -> String {
+    let [lost, unchecked, replays] = ["has lost commits", "cannot read up to", "replays finished messages"]
+        .map(|text| journal.matches(text).count());
+    format!("the consumers reported {lost} losses, {unchecked} gaps that they could not read, and {replays} replays")
 }

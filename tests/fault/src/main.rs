@@ -13,6 +13,7 @@ mod faults;
 mod handler;
 mod journal;
 mod ledger;
+mod losses;
 mod process;
 mod run;
 mod topology;
@@ -33,9 +34,11 @@ async fn main() -> Result<ExitCode, BoxError> {
     let arguments = Arguments::parse();
     match arguments.store {
         Store::Sqlite => start::<inbox::sqlite::SqliteInbox>(&arguments).await,
-        Store::Postgres | Store::PostgresStandby => start::<inbox::postgres::PostgresInbox>(&arguments).await,
-        Store::Mysql | Store::Galera => start::<inbox::mysql::MySqlInbox>(&arguments).await,
-        Store::Redis | Store::RedisSentinel | Store::RedisCluster => {
+        Store::Postgres | Store::PostgresStandby | Store::PostgresAsync | Store::PostgresPooler => {
+            start::<inbox::postgres::PostgresInbox>(&arguments).await
+        }
+        Store::Mysql | Store::Galera | Store::MariadbAsync => start::<inbox::mysql::MySqlInbox>(&arguments).await,
+        Store::Redis | Store::RedisSentinel | Store::RedisCluster | Store::RedisAsync => {
             start::<inbox::redis::RedisInbox>(&arguments).await
         }
     }

@@ -56,10 +56,15 @@ impl Process {
         Ok(self.unexpected_end)
     }
 
-    pub(crate) fn kill_and_restart(&mut self) -> io::Result<()> {
+    /// Call [`start_again`](Self::start_again) next.
+    pub(crate) fn kill(&mut self) -> io::Result<()> {
         self.unexpected_end()?;
         self.child.kill()?;
-        self.child.wait()?;
+        self.child.wait().map(drop)
+    }
+
+    pub(crate) fn kill_and_restart(&mut self) -> io::Result<()> {
+        self.kill()?;
         self.start_again()
     }
 

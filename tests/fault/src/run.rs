@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use clap::ValueEnum;
 use fastrand::Rng;
 use inbox::{BoxError, MessageId};
 
-use crate::arguments::{Arguments, Fault, name};
+use crate::arguments::{Arguments, Broker, Fault, name};
 use crate::check::{Violation, check, check_chain};
 use crate::faults::System;
-use crate::ledger::{Ledger, inboxes};
+use crate::ledger::{Ledger, Settings, inboxes};
+use crate::losses::Losses;
 use crate::process::Process;
 use crate::topology::Topology;
 use crate::traffic::Traffic;
@@ -24,6 +25,13 @@ use crate::{broker, journal};
 const EXPLAINED: usize = 3;
 
 pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, BoxError> {
+    let has_log = !matches!(
+        arguments.broker,
+        Broker::RabbitmqClassic | Broker::RabbitmqQuorum | Broker::RabbitmqCluster
+    );
+    if arguments.needs_checkpoints() && !has_log {
+        return Err("this run needs checkpoints, and RabbitMQ has none".into());
+    }
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     println!(
         "{}{} with {}, seed {seed}",
@@ -39,7 +47,7 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, Bo
     std::fs::write(&journal, "")?;
     journal::attach(&journal)?;
     let (system, traffic) = start::<S>(arguments, folder.path(), &journal).await?;
-    let may_expire = system.broker.remembers_acks();
+    let may_expire = system.broker.remembers_acks() && purges_what_the_broker_has_deleted(arguments);
     let violations = tokio::select! {
         violations = test(arguments, Rng::with_seed(seed), system, &traffic, &journal) => violations,
         never = traffic.operate(may_expire) => never,
@@ -57,6 +65,11 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, Bo
     }
     println!("the journal is {}", journal.display());
     Ok(ExitCode::FAILURE)
+}
+
+/// Otherwise, the broker keeps all messages, so that they can be read again.
+fn purges_what_the_broker_has_deleted(arguments: &Arguments) -> bool {
+    !arguments.loses_commits() && arguments.retention(0).is_none()
 }
 
 async fn start<S: Ledger>(
@@ -89,8 +102,12 @@ async fn start<S: Ledger>(
         stores,
         broker,
         slots,
+        broker_kind: arguments.broker,
+        groups,
+        losses: Losses::default(),
     };
-    Ok((system, Traffic::new(groups, databases, client)))
+    let traffic = Traffic::new(arguments, databases, client, &system.losses);
+    Ok((system, traffic))
 }
 
 /// Injects faults while it publishes, and checks the result. Returns the number of violations.
@@ -101,20 +118,15 @@ async fn test<S: Ledger>(
     traffic: &Traffic<S>,
     journal: &Path,
 ) -> Result<usize, BoxError> {
-    let mut faults = Fault::value_variants().to_vec();
-    faults.retain(|fault| {
-        system.stores[0].allows(*fault) && (arguments.only.is_empty() || arguments.only.contains(fault))
-    });
-    if S::tolerance(0).is_none() || !arguments.groups().into_iter().any(Group::may_end_early) {
-        faults.retain(|fault| *fault != Fault::CrashInHandler);
-    }
-    if faults.is_empty() {
-        return Err("none of these faults can happen to this store".into());
-    }
-    let time = Duration::from_secs(60) * arguments.minutes;
+    let (faults, time) = (choose_faults::<S>(arguments, &system)?, arguments.time());
     let rng_of_faults = rng.fork();
-    if S::PURGES {
+    let has_old_records = S::PURGES && purges_what_the_broker_has_deleted(arguments);
+    if has_old_records {
         system = make_old_records(system, traffic, &mut rng).await?;
+    } else if arguments.loses_commits() {
+        // A backup from before the first checkpoint looks like a database that has never had any.
+        let end = traffic.open(&mut rng).await?;
+        traffic.drain(arguments.groups()[1], end).await?;
     }
     let disturbing = tokio::task::spawn_blocking(move || (system.disturb(faults, time, rng_of_faults), system));
     let end = traffic
@@ -127,16 +139,15 @@ async fn test<S: Ledger>(
 
     let start = Instant::now();
     let (mut violations, mut dead_letters) = (0, 0);
-    let mut invoices = Vec::new();
+    let mut billing = None;
     for group in arguments.groups() {
         let observed = traffic.drain(group, end).await?;
         let mut found = check(&traffic.published(), &observed);
         dead_letters += observed.dead_letters.len();
-        match group {
-            Group::Billing => invoices = observed.effects,
-            Group::Shipping => found.extend(check_chain(&invoices, &observed.effects)),
-            Group::Ordered | Group::Racing => {}
+        if let Some(billing) = &billing {
+            found.extend(check_chain(billing, &observed.effects));
         }
+        billing = (group == Group::Billing).then_some(observed);
         report(traffic, group, &found, journal).await?;
         violations += found.len();
     }
@@ -147,10 +158,19 @@ async fn test<S: Ledger>(
             violations += 1;
         }
     }
-    let (purged, purgeable) = (traffic.purged.get(), traffic.purgeable());
-    if S::PURGES && !(1..=purgeable).contains(&purged) {
-        println!("{purged} records were purged, but it should be 1 to {purgeable}");
-        violations += 1;
+    let purged = traffic.purged.get();
+    if has_old_records {
+        let too_early = traffic.purged_too_early().await?;
+        if purged == 0 || too_early > 0 {
+            println!("{purged} records were purged, {too_early} of them too early");
+            violations += 1;
+        }
+    }
+    if arguments.needs_checkpoints() {
+        println!(
+            "{}",
+            journal::checkpoint_reports(&String::from_utf8_lossy(&std::fs::read(journal)?))
+        );
     }
     println!(
         "{} messages and {} duplicates; the operator retried {}, purged {purged} and left {dead_letters} dead letters; \
@@ -161,6 +181,21 @@ async fn test<S: Ledger>(
         start.elapsed().as_secs(),
     );
     Ok(violations)
+}
+
+fn choose_faults<S: Ledger>(arguments: &Arguments, system: &System) -> Result<Vec<Fault>, BoxError> {
+    if arguments.wants(Fault::Restore) && !system.stores[0].allows(Fault::Restore) {
+        return Err("a restore needs the store postgres, mysql or redis".into());
+    }
+    let mut faults = Fault::value_variants().to_vec();
+    faults.retain(|fault| system.stores[0].allows(*fault) && arguments.wants(*fault));
+    if S::tolerance(Settings::default()).is_none() || !arguments.groups().into_iter().any(Group::may_end_early) {
+        faults.retain(|fault| *fault != Fault::CrashInHandler);
+    }
+    if faults.is_empty() {
+        return Err("none of these faults can happen to this store".into());
+    }
+    Ok(faults)
 }
 
 /// Gives even the shortest run something to purge. Otherwise, no message would be safely gone for minutes.

@@ -7,7 +7,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use inbox::redis::redis::{self, RedisResult};
 use inbox_test_servers::{
-    Galera, MySql, Postgres, Proxy, Redis, RedisCluster, RedisSentinel, ReplicatedPostgres, Stop,
+    Backup, Galera, MySql, PgBouncer, Postgres, Proxy, Redis, RedisCluster, RedisSentinel, ReplicatedMariaDb,
+    ReplicatedPostgres, ReplicatedRedis, Stop,
 };
 
 use crate::arguments::{Fault, Store};
@@ -21,6 +22,10 @@ pub(crate) enum Topology {
     Galera(Galera),
     RedisSentinel(RedisSentinel),
     RedisCluster(RedisCluster),
+    /// If there is a pooler, the consumers use it.
+    PostgresAsync(ReplicatedPostgres, Option<PgBouncer>),
+    MariadbAsync(ReplicatedMariaDb),
+    RedisAsync(ReplicatedRedis),
 }
 
 impl Topology {
@@ -35,6 +40,14 @@ impl Topology {
             Store::Galera => Self::Galera(Galera::start()),
             Store::RedisSentinel => Self::RedisSentinel(RedisSentinel::start()),
             Store::RedisCluster => Self::RedisCluster(RedisCluster::start()),
+            Store::PostgresAsync => Self::PostgresAsync(ReplicatedPostgres::start_asynchronous(), None),
+            Store::PostgresPooler => {
+                let servers = ReplicatedPostgres::start_asynchronous();
+                let pooler = PgBouncer::before("127.0.0.1", servers.port(), 50, None);
+                Self::PostgresAsync(servers, Some(pooler))
+            }
+            Store::MariadbAsync => Self::MariadbAsync(ReplicatedMariaDb::start()),
+            Store::RedisAsync => Self::RedisAsync(ReplicatedRedis::start()),
         }
     }
 
@@ -45,7 +58,9 @@ impl Topology {
             Self::Postgres(server) => server.url(),
             Self::Mysql(server) => server.url(),
             Self::Redis(server) => server.url(),
-            Self::PostgresStandby(servers) => servers.url(),
+            Self::PostgresStandby(servers) | Self::PostgresAsync(servers, _) => servers.url(),
+            Self::MariadbAsync(servers) => servers.url(),
+            Self::RedisAsync(servers) => servers.url(),
             Self::Galera(servers) => servers.url(process),
             Self::RedisSentinel(servers) => format!("{}?replicas=1", servers.url()),
             Self::RedisCluster(servers) => format!("{}?replicas=1", servers.url()),
@@ -59,7 +74,10 @@ impl Topology {
 
     /// Returns a proxy for a consumer process if there can be one, and the URL to use.
     pub(crate) fn link(&self, process: usize) -> (Option<Proxy>, String) {
-        let url = self.url(process);
+        let url = match self {
+            Self::PostgresAsync(_, Some(pooler)) => pooler.url(),
+            _ => self.url(process),
+        };
         let port = url.rsplit([':', '/']).find_map(|part| part.parse::<u16>().ok());
         let Some(port) = port.filter(|_| self.has_proxies()) else {
             return (None, url);
@@ -77,22 +95,34 @@ impl Topology {
             | Fault::Rejoin
             | Fault::CutBroker
             | Fault::SilenceBroker
-            | Fault::RestartBroker => true,
+            | Fault::RestartBroker
+            | Fault::LoseOffsets => true,
             Fault::CutStore | Fault::RestartStore => !matches!(self, Self::Sqlite(_)),
             Fault::SilenceStore | Fault::DropCommitAnswer => self.has_proxies(),
-            Fault::FailOver => matches!(
-                self,
-                Self::PostgresStandby(_) | Self::RedisSentinel(_) | Self::RedisCluster(_)
-            ),
+            Fault::FailOver => {
+                self.is_asynchronous()
+                    || matches!(
+                        self,
+                        Self::PostgresStandby(_) | Self::RedisSentinel(_) | Self::RedisCluster(_)
+                    )
+            }
             Fault::MoveSlot => matches!(self, Self::RedisCluster(_)),
+            Fault::Restore => matches!(self, Self::Postgres(_) | Self::Mysql(_) | Self::Redis(_)),
         }
+    }
+
+    pub(crate) const fn is_asynchronous(&self) -> bool {
+        matches!(
+            self,
+            Self::PostgresAsync(..) | Self::MariadbAsync(_) | Self::RedisAsync(_)
+        )
     }
 
     /// Returns bytes by which a proxy recognises a commit.
     pub(crate) const fn commit(&self) -> &'static [u8] {
         match self {
-            Self::Redis(_) => b"\nEXEC\r",
-            Self::Mysql(_) | Self::Galera(_) => b" COMMIT",
+            Self::Redis(_) | Self::RedisAsync(_) => b"\nEXEC\r",
+            Self::Mysql(_) | Self::Galera(_) | Self::MariadbAsync(_) => b" COMMIT",
             _ => b"; COMMIT",
         }
     }
@@ -124,7 +154,9 @@ impl Topology {
                 server.kill();
                 server.start_again();
             }
-            Self::PostgresStandby(servers) => servers.restart_primary(),
+            Self::PostgresStandby(servers) | Self::PostgresAsync(servers, _) => servers.restart_primary(),
+            Self::MariadbAsync(servers) => servers.restart_primary(),
+            Self::RedisAsync(servers) => servers.restart_primary(),
             Self::Galera(servers) => {
                 let node = rng.usize(..3);
                 servers.stop(node, Stop::Immediate);
@@ -178,6 +210,38 @@ impl Topology {
                 servers.wait_until_healthy();
             }
             _ => unreachable!("there is no replica to promote"),
+        }
+    }
+
+    /// Makes a backup, or lets the replica lag.
+    pub(crate) fn begin_loss(&mut self) {
+        match self {
+            Self::Postgres(server) => server.back_up(),
+            Self::Mysql(server) => server.back_up(),
+            Self::Redis(server) => server.back_up(),
+            Self::PostgresAsync(servers, _) => servers.begin_lag(),
+            Self::MariadbAsync(servers) => servers.begin_lag(),
+            Self::RedisAsync(servers) => servers.begin_lag(),
+            _ => unreachable!("these servers lose nothing"),
+        }
+    }
+
+    /// Restores the backup, or promotes the replica.
+    pub(crate) fn complete_loss(&mut self) {
+        match self {
+            Self::Postgres(server) => server.restore(),
+            Self::Mysql(server) => server.restore(),
+            Self::Redis(server) => server.restore(),
+            Self::PostgresAsync(servers, None) => servers.fail_over(),
+            // The pooler lets open transactions end, and holds new ones back. So no client sees an error.
+            Self::PostgresAsync(servers, Some(pooler)) => {
+                pooler.command("PAUSE");
+                servers.fail_over();
+                pooler.command("RESUME");
+            }
+            Self::MariadbAsync(servers) => servers.fail_over(),
+            Self::RedisAsync(servers) => servers.fail_over(),
+            _ => unreachable!("these servers lose nothing"),
         }
     }
 

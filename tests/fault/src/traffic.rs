@@ -10,9 +10,11 @@ use futures_util::future::try_join_all;
 use inbox::{BoxError, Inbox, Key, MessageId, PendingMessage, PendingState, Purge};
 use tokio::time::{MissedTickBehavior, sleep};
 
+use crate::arguments::Arguments;
 use crate::broker::Client;
 use crate::check::{DeadLetter, Observed, Published};
 use crate::ledger::{Ledger, inboxes, outboxes};
+use crate::losses::Losses;
 use crate::wait::{PATIENCE, insist};
 use crate::workload::{DUPLICATE_WINDOW, Event, Group, Topic, id_of};
 
@@ -26,8 +28,16 @@ const OPENING: u32 = 2;
 /// otherwise be processed after the faults.
 const MAX_LAG: u64 = 30;
 
+/// Without checkpoints, nothing brings back an acknowledged message, so the test need not wait long for its effect.
+const PATIENCE_WITHOUT_CHECKPOINTS: Duration = Duration::from_secs(10);
+
 pub(crate) struct Traffic<S> {
     groups: [Group; 2],
+    /// Set if records are purged while the broker still has their messages.
+    short_retention: Option<Duration>,
+    /// Set if the databases lose commits.
+    losses: Option<Losses>,
+    has_checkpoints: bool,
     /// The shards of each service.
     databases: Vec<Vec<S>>,
     client: Box<dyn Client>,
@@ -45,9 +55,12 @@ pub(crate) struct Traffic<S> {
 }
 
 impl<S: Ledger> Traffic<S> {
-    pub(crate) fn new(groups: [Group; 2], databases: Vec<Vec<S>>, client: Box<dyn Client>) -> Self {
+    pub(crate) fn new(arguments: &Arguments, databases: Vec<Vec<S>>, client: Box<dyn Client>, losses: &Losses) -> Self {
         Self {
-            groups,
+            groups: arguments.groups(),
+            short_retention: arguments.retention(0),
+            losses: arguments.loses_commits().then(|| losses.clone()),
+            has_checkpoints: !arguments.no_checkpoints,
             databases,
             client,
             sent: RefCell::default(),
@@ -74,9 +87,19 @@ impl<S: Ledger> Traffic<S> {
         self.groups.into_iter().filter(is_reader).collect()
     }
 
-    /// Returns how many records a correct purge can have deleted.
-    pub(crate) fn purgeable(&self) -> u64 {
-        (self.forgotten.get() * self.readers().len()) as u64
+    /// Returns how many records are missing although their orders can still arrive. The number of purged records does not
+    /// show that, because it includes canaries.
+    pub(crate) async fn purged_too_early(&self) -> Result<u64, BoxError> {
+        let mut missing = 0;
+        for group in self.readers() {
+            let inboxes = inboxes(self.shards(group), group)?;
+            for published in &self.published()[self.forgotten.get()..] {
+                let id = MessageId::new(id_of(published.event.number))?;
+                let records = insist(async || try_join_all(inboxes.iter().map(|inbox| inbox.find(id))).await).await?;
+                missing += u64::from(records.iter().all(Option::is_none));
+            }
+        }
+        Ok(missing)
     }
 
     /// Publishes the first events, and waits until they are finished. Returns the last position.
@@ -134,7 +157,8 @@ impl<S: Ledger> Traffic<S> {
         for _ in 0..BURST {
             let count = self.sent.borrow().len();
             let recent = count.saturating_sub(DUPLICATE_WINDOW).max(self.forgotten.get())..count;
-            if !recent.is_empty() && rng.u8(..5) == 0 {
+            // A fault could delay the second copy beyond a short retention.
+            if self.short_retention.is_none() && !recent.is_empty() && rng.u8(..5) == 0 {
                 let (original, _) = self.sent.borrow()[rng.usize(recent)];
                 self.publish(original.event).await?;
                 add(&self.duplicates, 1);
@@ -143,13 +167,17 @@ impl<S: Ledger> Traffic<S> {
             let start = Instant::now();
             position = self.publish(event).await?;
             self.sent.borrow_mut().push((Published { event, position }, start));
+            self.losses
+                .iter()
+                .for_each(|losses| losses.note_published(event.number));
         }
         Ok(position)
     }
 
     /// Waits for the broker's confirmation, so that the stream has the events in the order of their numbers.
     async fn publish(&self, event: Event) -> Result<u64, BoxError> {
-        let position = insist(async || self.client.publish(event).await).await?;
+        let note = |error: &BoxError| tracing::info!("{} may be published twice: {error}", id_of(event.number));
+        let position = insist(async || self.client.publish(event).await.inspect_err(note)).await?;
         tracing::info!(position, event.key, "published {}", id_of(event.number));
         Ok(position)
     }
@@ -186,6 +214,10 @@ impl<S: Ledger> Traffic<S> {
         if has_positions {
             self.acknowledged.borrow_mut().insert(group, acknowledged);
         }
+        if let Some(losses) = self.losses.as_ref().filter(|_| group.is_ordered()) {
+            // Such a store has one shard.
+            losses.note_effects(group.service(), &self.shards(group)[0].effects(group).await?);
+        }
         for inbox in inboxes(self.shards(group), group)? {
             let mut wanted = inbox.list_pending(PendingState::Waiting, None, 1).await?;
             wanted.retain(|pending| self.hurried.borrow_mut().insert(pending.key()));
@@ -206,6 +238,9 @@ impl<S: Ledger> Traffic<S> {
     }
 
     async fn purge(&self, inbox: &Inbox<S>, expired: u64) -> inbox::Result<u64> {
+        if let Some(retention) = self.short_retention {
+            return inbox.purge(retention).await;
+        }
         let retention = self.retention(expired);
         if expired > 0 {
             return inbox.purge(retention).await;
@@ -262,8 +297,14 @@ impl<S: Ledger> Traffic<S> {
             if least.is_none_or(|least| left < least) {
                 (least, progress) = (Some(left), Instant::now());
             }
+            let is_hopeless = !self.has_checkpoints && left == (missing, 0, 0);
+            let patience = if is_hopeless {
+                PATIENCE_WITHOUT_CHECKPOINTS
+            } else {
+                PATIENCE
+            };
             // Looks twice, because another node of a cluster can show a commit a moment later.
-            if (was_idle && is_idle) || progress.elapsed() > PATIENCE {
+            if (was_idle && is_idle) || progress.elapsed() > patience {
                 return Ok(observed);
             }
             was_idle = is_idle;
@@ -279,7 +320,13 @@ impl<S: Ledger> Traffic<S> {
             acknowledged: self.acknowledged(group).await?,
             effects: Vec::new(),
             dead_letters: HashMap::new(),
+            exposed: Vec::new(),
         };
+        if let Some(losses) = &self.losses {
+            observed
+                .exposed
+                .extend((0..=group.service()).flat_map(|service| losses.exposed(service)));
+        }
         let (mut unfinished, numbers) = (0, self.numbers()?);
         for inbox in inboxes(self.shards(group), group)? {
             let counts = inbox.count_pending().await?;

@@ -41,6 +41,8 @@ pub(crate) enum Group {
     Ordered,
     /// Keeps no order. It has two subscriptions, so that processes race for every message.
     Racing,
+    /// Like `Racing`, with one subscription. A second one could fall behind by more than a short retention.
+    Unordered,
     /// Like `Ordered`, but it also sends an invoice for each order.
     Billing,
     /// Like `Ordered`, but it processes the invoices, in a second service.
@@ -54,7 +56,7 @@ impl Group {
     }
 
     pub(crate) fn is_ordered(self) -> bool {
-        self != Self::Racing
+        !matches!(self, Self::Racing | Self::Unordered)
     }
 
     /// Returns whether its handlers may end the transaction. That leaves dead letters, which would break an order.
@@ -73,6 +75,7 @@ impl Group {
         match self {
             Self::Ordered => "ordered",
             Self::Racing => "racing",
+            Self::Unordered => "unordered",
             Self::Billing => "billing",
             Self::Shipping => "shipping",
         }
@@ -82,6 +85,7 @@ impl Group {
         match self {
             Self::Ordered => &["ordered"],
             Self::Racing => &["racing-0", "racing-1"],
+            Self::Unordered => &["unordered"],
             Self::Billing => &["billing"],
             Self::Shipping => &["shipping"],
         }
@@ -132,8 +136,8 @@ impl Event {
         match (self.luck, group) {
             (0..5, _) => Behaviour::FailsOnce,
             // Not in the ordered group, because later messages may overtake a dead letter.
-            (5..7, Group::Racing) => Behaviour::Dies,
-            (_, Group::Racing) if self.number % 30 < 2 => Behaviour::Deadlocks,
+            (5..7, Group::Racing | Group::Unordered) => Behaviour::Dies,
+            (_, Group::Racing | Group::Unordered) if self.number % 30 < 2 => Behaviour::Deadlocks,
             (7..13, _) if group.may_end_early() => Behaviour::EndsEarly,
             _ => Behaviour::Succeeds,
         }

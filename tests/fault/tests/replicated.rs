@@ -1,4 +1,5 @@
-//! Runs each fault once on a RabbitMQ cluster. `scripts/test-replicated` runs this test.
+//! Runs each fault once on a RabbitMQ cluster, and one failover that loses commits. `scripts/test-replicated` runs these
+//! tests.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -7,4 +8,9 @@ mod support;
 #[test]
 fn the_guarantee_holds_in_a_chain_on_a_rabbitmq_cluster() {
     support::assert_no_violation(["--rate 5 --store sqlite --broker rabbitmq-cluster --chain"]);
+}
+
+#[test]
+fn commits_that_a_hidden_failover_loses_are_repeated_once() {
+    support::assert_no_violation(["--rate 5 --store postgres-pooler --only fail-over"]);
 }

@@ -25,6 +25,11 @@ pub(crate) trait Client {
         self.expire(end).await
     }
 
+    /// Makes the subscriptions of these groups begin again at the oldest message. No consumer may be running.
+    async fn lose_offsets(&self, _groups: &[Group]) -> Result<(), BoxError> {
+        Err("this broker has no offsets".into())
+    }
+
     /// Returns whether a subscription has acknowledged all invoices.
     async fn is_drained(&self, subscription: &str) -> Result<bool, BoxError>;
 

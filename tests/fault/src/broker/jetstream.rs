@@ -90,6 +90,19 @@ impl Client for Streams {
         Ok(())
     }
 
+    async fn lose_offsets(&self, groups: &[Group]) -> Result<(), BoxError> {
+        // An earlier call may have ended halfway.
+        self.set_up(groups).await?;
+        for group in groups {
+            for name in group.subscriptions() {
+                self.context
+                    .delete_consumer_from_stream(name, group.topic().name())
+                    .await?;
+            }
+        }
+        self.set_up(groups).await
+    }
+
     async fn is_drained(&self, subscription: &str) -> Result<bool, BoxError> {
         let consumer = self.consumer(Topic::Invoices, subscription).await?;
         let info = consumer.cached_info();

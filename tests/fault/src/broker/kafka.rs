@@ -8,7 +8,7 @@ use std::time::Duration;
 use inbox::kafka::rdkafka::admin::{AdminClient, AdminOptions};
 use inbox::kafka::rdkafka::client::DefaultClientContext;
 use inbox::kafka::rdkafka::consumer::{BaseConsumer, Consumer};
-use inbox::kafka::rdkafka::error::KafkaResult;
+use inbox::kafka::rdkafka::error::{KafkaResult, RDKafkaErrorCode};
 use inbox::kafka::rdkafka::message::{Header, OwnedHeaders};
 use inbox::kafka::rdkafka::producer::{FutureProducer, FutureRecord};
 use inbox::kafka::rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -128,6 +128,19 @@ impl Client for Topics {
         let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
         for partition in admin.delete_records(&starts, &options).await?.elements() {
             partition.error()?;
+        }
+        Ok(())
+    }
+
+    async fn lose_offsets(&self, groups: &[Group]) -> Result<(), BoxError> {
+        let names: Vec<&str> = groups.iter().flat_map(|group| group.subscriptions()).copied().collect();
+        let admin: AdminClient<DefaultClientContext> = self.config.create()?;
+        let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
+        for deleted in admin.delete_groups(&names, &options).await? {
+            match deleted {
+                Ok(_) | Err((_, RDKafkaErrorCode::GroupIdNotFound)) => {}
+                Err((_, code)) => return Err(code.into()),
+            }
         }
         Ok(())
     }

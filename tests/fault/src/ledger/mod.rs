@@ -3,18 +3,29 @@
 mod redis;
 mod sql;
 
+use std::time::Duration;
+
 use inbox::{BoxError, Inbox, Outbox, Pending, Transactions, Upkeep};
 
 use crate::early_end::{Statement, Tolerance};
 use crate::workload::{Effect, Event, Group};
+
+/// How a consumer process opens its store.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Settings {
+    /// The number of the process within its service.
+    pub(crate) process: usize,
+    pub(crate) is_behind_pooler: bool,
+    pub(crate) retention: Option<Duration>,
+}
 
 /// A store with a list of effects, and with one counter per ordering key and two for deadlocks.
 pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
     /// Whether a purge deletes records. Otherwise, they expire by themselves.
     const PURGES: bool = true;
 
-    /// Returns one store per shard, for a consumer process with this number within its service, or for the test itself.
-    async fn open_shards(url: &str, process: Option<usize>) -> Result<Vec<Self>, BoxError>;
+    /// Returns one store per shard, for a consumer process or for the test itself.
+    async fn open_shards(url: &str, settings: Option<Settings>) -> Result<Vec<Self>, BoxError>;
 
     async fn create_tables(&self) -> Result<(), BoxError>;
 
@@ -31,7 +42,7 @@ pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
     async fn age_records(&self, group: Group) -> Result<(), BoxError>;
 
     /// Returns what the store of a process withstands, if handlers can end their transactions at all.
-    fn tolerance(process: usize) -> Option<Tolerance>;
+    fn tolerance(settings: Settings) -> Option<Tolerance>;
 
     /// Ends the transaction behind the store's back.
     async fn end_early(tx: &mut Self::Tx, statement: Statement) -> Result<(), BoxError>;

@@ -4,19 +4,20 @@ use inbox::redis::redis::cmd;
 use inbox::redis::{RedisInbox, RedisTx};
 use inbox::{BoxError, Transactions};
 
-use super::Ledger;
+use super::{Ledger, Settings};
 use crate::early_end::{Statement, Tolerance};
 use crate::workload::{Effect, Event, Group};
 
 impl Ledger for RedisInbox {
     const PURGES: bool = false;
 
-    async fn open_shards(url: &str, _: Option<usize>) -> Result<Vec<Self>, BoxError> {
+    async fn open_shards(url: &str, settings: Option<Settings>) -> Result<Vec<Self>, BoxError> {
         let count = if url.starts_with("redis+cluster:") { 3 } else { 1 };
-        let shards = Self::builder()
-            .prefix("{fault}:inbox")
-            .connect_shards(&url.parse()?, count)
-            .await?;
+        let mut builder = Self::builder().prefix("{fault}:inbox");
+        if let Some(retention) = settings.and_then(|settings| settings.retention) {
+            builder = builder.retention(retention);
+        }
+        let shards = builder.connect_shards(&url.parse()?, count).await?;
         Ok(shards.stores().to_vec())
     }
 
@@ -46,7 +47,7 @@ impl Ledger for RedisInbox {
         Err("records expire by themselves".into())
     }
 
-    fn tolerance(_: usize) -> Option<Tolerance> {
+    fn tolerance(_: Settings) -> Option<Tolerance> {
         None
     }
 

@@ -7,7 +7,7 @@ use inbox::{BoxError, Transactions};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, MySqlPool, PgPool, query_as, raw_sql};
 
-use super::Ledger;
+use super::{Ledger, Settings};
 use crate::early_end::{Statement, Tolerance};
 use crate::workload::{Effect, Event, Group, KEYS};
 
@@ -34,7 +34,7 @@ fn append(
     }: Event,
 ) -> String {
     let turn = match group {
-        Group::Racing => "0".into(),
+        Group::Racing | Group::Unordered => "0".into(),
         _ => format!("(SELECT turn FROM counters WHERE id = {key})"),
     };
     // Galera needs a primary key. It is random, so that it does not reject a repeated effect.
@@ -69,20 +69,22 @@ const ROLES: &str = "
 
 const SET_ROLE: &str = "SET ROLE app";
 
-/// This process has strict transactions, and its pool sets the role. In the others, only handlers do.
-const STRICT_PROCESS: usize = 2;
+/// One process has strict transactions, and its pool sets the role. In the others, only handlers do.
+const fn is_strict(settings: Settings) -> bool {
+    settings.process == 2 && !settings.is_behind_pooler
+}
 
 impl Ledger for PostgresInbox {
-    async fn open_shards(url: &str, process: Option<usize>) -> Result<Vec<Self>, BoxError> {
-        let Some(process) = process else {
+    async fn open_shards(url: &str, settings: Option<Settings>) -> Result<Vec<Self>, BoxError> {
+        let Some(settings) = settings else {
             return Ok(vec![Self::new(PgPool::connect(url).await?)]);
         };
-        let (mut pool, is_strict) = (PgPoolOptions::new(), process == STRICT_PROCESS);
+        let (mut pool, is_strict) = (PgPoolOptions::new(), is_strict(settings));
         if is_strict {
             pool = pool.after_connect(|conn, _| Box::pin(async { raw_sql(SET_ROLE).execute(conn).await.map(drop) }));
         }
         let login = url.parse::<PgConnectOptions>()?.username("service");
-        let builder = Self::builder(pool.connect_with(login).await?);
+        let builder = Self::builder(pool.connect_with(login).await?).prepared_statements(!settings.is_behind_pooler);
         Ok(vec![builder.strict_transactions(is_strict).build()?])
     }
 
@@ -112,10 +114,11 @@ impl Ledger for PostgresInbox {
         Ok(())
     }
 
-    fn tolerance(process: usize) -> Option<Tolerance> {
-        Some(match process {
-            STRICT_PROCESS => Tolerance::Anything,
-            _ => Tolerance::NoLaterWrites,
+    fn tolerance(settings: Settings) -> Option<Tolerance> {
+        Some(if is_strict(settings) {
+            Tolerance::Anything
+        } else {
+            Tolerance::NoLaterWrites
         })
     }
 
@@ -127,7 +130,7 @@ impl Ledger for PostgresInbox {
 }
 
 impl Ledger for MySqlInbox {
-    async fn open_shards(url: &str, _: Option<usize>) -> Result<Vec<Self>, BoxError> {
+    async fn open_shards(url: &str, _: Option<Settings>) -> Result<Vec<Self>, BoxError> {
         Ok(vec![Self::new(MySqlPool::connect(url).await?)])
     }
 
@@ -156,7 +159,7 @@ impl Ledger for MySqlInbox {
         Ok(())
     }
 
-    fn tolerance(_: usize) -> Option<Tolerance> {
+    fn tolerance(_: Settings) -> Option<Tolerance> {
         Some(Tolerance::NoCommitAfterRollback)
     }
 
@@ -167,7 +170,7 @@ impl Ledger for MySqlInbox {
 }
 
 impl Ledger for SqliteInbox {
-    async fn open_shards(url: &str, _: Option<usize>) -> Result<Vec<Self>, BoxError> {
+    async fn open_shards(url: &str, _: Option<Settings>) -> Result<Vec<Self>, BoxError> {
         Ok(vec![Self::open(url).await?])
     }
 
@@ -197,7 +200,7 @@ impl Ledger for SqliteInbox {
         Ok(self.commit(tx).await?)
     }
 
-    fn tolerance(_: usize) -> Option<Tolerance> {
+    fn tolerance(_: Settings) -> Option<Tolerance> {
         Some(Tolerance::Anything)
     }
 
