@@ -9,7 +9,8 @@ use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 use crate::{error, standby};
 
-const ROW_SECURITY_REMEDY: &str = "give this role a policy with USING (true), or disable row security on the table";
+pub(crate) const ROW_SECURITY_REMEDY: &str =
+    "give this role a policy with USING (true), or disable row security on the table";
 
 fn row_security_problem(table: &str) -> String {
     format!(

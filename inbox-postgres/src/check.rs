@@ -120,7 +120,8 @@ impl<P: Pool> PostgresInbox<P> {
         }
         self.try_privileges(tx).await?;
         try_tables(self, tx).await?;
-        self.check_positions(tx, health).await
+        self.check_positions(tx, health).await?;
+        self.check_checkpoints(tx, health).await
     }
 
     async fn check_settings(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    Claim, ClaimIn, ConsumerGroup, Delivery, InFlight, InboxStore, Key, Result, Transactions, async_trait,
+    Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, InFlight, InboxStore, Key, Result, Transactions, async_trait,
 };
 
 use crate::connection::{one, rows};
@@ -264,6 +264,10 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         let answer = self.find_durable_answer(tx.conn(), key).await?;
         self.rollback(tx).await?;
         Ok(answer)
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
     }
 }
 

@@ -117,7 +117,8 @@
 //!
 //! If PostgreSQL loses a commit, the effects of an acknowledged message are lost. This can happen with
 //! `synchronous_commit = off`, or after a failover to a standby server that has not received the commit.
-//! [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings.
+//! [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings. The table `inbox_checkpoints` holds the
+//! [checkpoints](inbox_core::Checkpoint), with which a consumer of a log reads such messages again.
 //!
 //! With synchronous standbys, the store reports a commit or a duplicate only after they have the record. Grant your role
 //! `pg_read_all_stats`, so that the store can see their positions.
@@ -134,6 +135,7 @@ mod access;
 mod backlog;
 mod builder;
 mod check;
+mod checkpoints;
 mod claim;
 mod connection;
 pub mod driver;
@@ -143,6 +145,7 @@ mod identity;
 mod interrupt;
 mod pending;
 mod positions;
+mod purge;
 mod record;
 mod setup;
 mod sql;

@@ -110,12 +110,16 @@ impl<P: Pool> PostgresInbox<P> {
             lock_wait.as_millis(),
         );
         let mut tx = self.begin_with(&setup).await?;
-        let is_needed = Query::unprepared(format!("SELECT (({}) IS TRUE)::text", step.is_needed));
-        if one(tx.rows(is_needed).await?)?.take(0)? {
+        if self.is_needed(&mut tx, step).await? {
             return Ok(Some(tx));
         }
         self.rollback(tx).await?;
         Ok(None)
+    }
+
+    pub(crate) async fn is_needed(&self, tx: &mut PostgresTx<P>, step: &Step) -> Result<bool> {
+        let is_needed = Query::unprepared(format!("SELECT (({}) IS TRUE)::text", step.is_needed));
+        one(tx.rows(is_needed).await?)?.take(0)
     }
 
     async fn advance(&self, mut tx: PostgresTx<P>, step: &Step) -> Result<Advance> {

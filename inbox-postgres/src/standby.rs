@@ -32,7 +32,7 @@ coalesce(substring(lower(current_setting('synchronous_standby_names')) \
 const WRITE_TO_LOG: &str = "pg_logical_emit_message(true, 'inbox', '')";
 
 /// Distinguishes a server from the one that replaced it.
-const SERVER: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
+pub(crate) const SERVER: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
 
 const NOT_CONFIRMED: &str =
     "the synchronous standbys have not confirmed the latest commits; check that they are connected";

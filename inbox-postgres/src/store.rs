@@ -116,6 +116,12 @@ impl<P: Pool> PostgresInbox<P> {
         self.begin_with(&self.shared.read_committed).await
     }
 
+    /// Opens a transaction whose statements read indexes in their order, whatever the statistics say.
+    pub(crate) async fn begin_in_index_order(&self) -> Result<PostgresTx<P>> {
+        let setup = format!("{}; SET LOCAL enable_sort = off", self.shared.with_indexes);
+        self.begin_with(&setup).await
+    }
+
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
         let tx = PostgresTx::begin(self.interrupter(), setup, Guard::NoMessage).await;
         tx.map_err(error::of_begin::<P::Connection>)

@@ -1,11 +1,11 @@
-//! Finds, counts and deletes records.
+//! Sets up the tables, and finds, counts and forgets records.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use inbox_core::{
-    ConsumerGroup, Health, Key, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, SetupProgress,
-    Transactions, Upkeep, async_trait, from_ticks, try_tables,
+    ConsumerGroup, Error, ErrorKind, Health, Key, Purge, Purged, Record, RecordAges, RecordCounts, Result,
+    SchemaVersion, SetupProgress, Transactions, Upkeep, async_trait, from_ticks, try_tables,
 };
 
 use crate::connection::one;
@@ -51,6 +51,8 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
     /// Creates the tables if they do not exist, and also the schema if one was set, or migrates those of an older
     /// version. Then tries a claim, to report existing tables that are not suitable. The table of nats-outbox is
     /// suitable. If the tables were moved without their sequence, restores the order of pending messages.
+    ///
+    /// A role that may not create the table of checkpoints gets no error. Consumers then work without them.
     async fn setup(&self) -> Result<()> {
         self.setup_with_progress(&|_| {}).await
     }
@@ -64,9 +66,13 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         let mut tx = self.begin_read_committed().await?;
         try_tables(self, &mut tx).await?;
         let is_sequence_behind = self.is_sequence_behind(&mut tx, None).await?;
+        let has_checkpoints = !self.is_needed(&mut tx, &self.sql.schema.create_checkpoints).await?;
         self.rollback(tx).await?;
         if is_sequence_behind {
             self.complete(&self.sql.positions.repair, progress).await?;
+        }
+        if !has_checkpoints {
+            self.set_up_checkpoints().await?;
         }
         Ok(())
     }
@@ -103,31 +109,25 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
 
     /// Skips records that other transactions have locked.
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
-        let Some(age) = micros(purge.older_than) else {
-            return Ok(Purged::default());
-        };
-        let group = match &purge.group {
-            Some(group) => group.as_str().to_owned(),
-            None => match self
-                .run(self.query(&self.sql.upkeep.find_group_to_purge).bind(age))
-                .await?
-                .pop()
-            {
-                Some(mut row) => row.take(0)?,
-                None => return Ok(Purged::default()),
-            },
-        };
-        let step = i64::from(purge.step.get());
-        let purge_group = |sql| Query::unprepared(sql).bind(group.as_str()).bind(age).bind(step);
-        let mut tx = self.begin_read_committed().await?;
-        tx.rows(purge_group(&self.sql.upkeep.purge_pending)).await?;
-        let rows = tx.rows(purge_group(&self.sql.upkeep.purge)).await?;
-        self.commit(tx).await?;
-        let removed = one(rows)?.take::<i64>(0)?.unsigned_abs();
-        Ok(Purged::new(
-            removed,
-            purge.group.is_none() || removed >= u64::from(purge.step.get()),
-        ))
+        self.purge_step(purge).await
+    }
+
+    /// In a minute with more than a thousand records, an age can be off by up to a minute. Returns
+    /// [`ErrorKind::Unsupported`] if the table has no [index for purging](PostgresInbox::setup_sql).
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        let mut tx = self.begin_in_index_order().await?;
+        if !self.has_purge_index(&mut tx).await? {
+            self.rollback(tx).await?;
+            let table = &self.sql.names.table;
+            let message = format!("{table} has no index for purging; create the one in `setup_sql`");
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        let mut row = one(tx
+            .rows(Query::unprepared(&self.sql.purge.ages).bind(group.as_str()))
+            .await?)?;
+        self.rollback(tx).await?;
+        let age = |micros: Option<i64>| Duration::from_micros(micros.unwrap_or(0).max(0).unsigned_abs());
+        Ok(RecordAges::new(age(row.take(0)?), age(row.take(1)?)))
     }
 
     async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
@@ -161,7 +161,7 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
 }
 
 /// Returns an age in microseconds, or `None` if PostgreSQL has no time that long ago. It has none before 4713 BC.
-fn micros(age: Duration) -> Option<i64> {
+pub(crate) fn micros(age: Duration) -> Option<i64> {
     const OLDEST: i64 = 6_000 * 365 * 24 * 60 * 60 * 1_000_000;
     i64::try_from(age.as_micros()).ok().filter(|age| *age <= OLDEST)
 }

@@ -10,6 +10,7 @@ mod take;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use inbox_core::store::change_one;
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
@@ -152,11 +153,11 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn retry(&self, key: &Key) -> Result<bool> {
-        self.change(self.on_message(&self.sql.pending.retry, key)).await
+        change_one(self, key, PendingChange::Retry).await
     }
 
     async fn discard(&self, key: &Key) -> Result<bool> {
-        self.change(self.on_message(&self.sql.pending.discard, key)).await
+        change_one(self, key, PendingChange::Discard).await
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
@@ -253,18 +254,16 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Runs a query for operators. Fails if messages may be in tables of another version, where it would miss them.
     async fn inspect(&self, query: Query<'_>) -> Result<Vec<Row>> {
-        self.inspect_with(&self.shared.read_committed, query).await
+        self.inspect_in(self.begin_read_committed().await?, query).await
     }
 
     /// Reads a page from the index that has its order. With statistics from before a backlog, the server would rather
     /// sort the whole group for each page.
     async fn inspect_page(&self, query: Query<'_>) -> Result<Vec<Row>> {
-        let setup = format!("{}; SET LOCAL enable_sort = off", self.shared.with_indexes);
-        self.inspect_with(&setup, query).await
+        self.inspect_in(self.begin_in_index_order().await?, query).await
     }
 
-    async fn inspect_with(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
-        let mut tx = self.begin_with(setup).await?;
+    async fn inspect_in(&self, mut tx: PostgresTx<P>, query: Query<'_>) -> Result<Vec<Row>> {
         if let Some(version) = self
             .version(&mut tx)
             .await?

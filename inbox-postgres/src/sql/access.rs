@@ -14,19 +14,7 @@ impl AccessSql {
     pub(super) fn new(names: &Names) -> Self {
         let (table, pending) = (regclass(&names.table), regclass(&names.pending));
         Self {
-            // Reads, updates and deletes skip rows in silence. Each needs a permissive policy that allows all rows, and
-            // no restrictive one that allows fewer. The role 0 is PUBLIC.
-            with_hidden_rows: format!(
-                "SELECT DISTINCT relation::text
-                 FROM unnest(ARRAY[{table}, {pending}]) AS relation, unnest(ARRAY['r', 'w', 'd']) AS command
-                 WHERE row_security_active(relation::oid) AND (
-                     SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)
-                     FROM pg_policy, LATERAL (SELECT pg_get_expr(polqual, polrelid) = 'true' AS allows_all) AS policy
-                     WHERE polrelid = relation AND polcmd::text IN ('*', command) AND polqual IS NOT NULL AND EXISTS (
-                         SELECT FROM unnest(polroles) AS role
-                         WHERE CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END)) IS NOT TRUE
-                 ORDER BY 1"
-            ),
+            with_hidden_rows: with_hidden_rows(&format!("{table}, {pending}")),
             skipped_schema: format!(
                 "SELECT name FROM (
                      SELECT n.oid::regnamespace::text AS name, has_schema_privilege(n.oid, 'USAGE') AS is_usable
@@ -42,4 +30,22 @@ impl AccessSql {
             may_purge: format!("SELECT has_table_privilege({table}::oid, 'DELETE')::text"),
         }
     }
+}
+
+/// Returns a query for those of the `tables` in which row security can hide rows from this role.
+///
+/// Reads, updates and deletes skip rows in silence. Each needs a permissive policy that allows all rows, and no
+/// restrictive one that allows fewer. The role 0 is PUBLIC.
+pub(super) fn with_hidden_rows(tables: &str) -> String {
+    format!(
+        "SELECT DISTINCT relation::text
+         FROM unnest(ARRAY[{tables}]) AS relation, unnest(ARRAY['r', 'w', 'd']) AS command
+         WHERE row_security_active(relation::oid) AND (
+             SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)
+             FROM pg_policy, LATERAL (SELECT pg_get_expr(polqual, polrelid) = 'true' AS allows_all) AS policy
+             WHERE polrelid = relation AND polcmd::text IN ('*', command) AND polqual IS NOT NULL AND EXISTS (
+                 SELECT FROM unnest(polroles) AS role
+                 WHERE CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END)) IS NOT TRUE
+         ORDER BY 1"
+    )
 }

@@ -1,6 +1,7 @@
 //! The statements on the inbox's tables. Each store builds them once, with the names of its tables.
 
 mod access;
+mod checkpoints;
 mod claim;
 mod enqueue;
 mod fragments;
@@ -8,6 +9,7 @@ mod names;
 mod operators;
 mod pending;
 mod positions;
+mod purge;
 mod schema;
 mod take;
 mod upkeep;
@@ -26,11 +28,13 @@ SET LOCAL plan_cache_mode = force_generic_plan";
 pub(crate) struct Statements {
     pub(crate) names: Names,
     pub(crate) access: access::AccessSql,
+    pub(crate) checkpoints: checkpoints::CheckpointsSql,
     pub(crate) claim: claim::ClaimSql,
     pub(crate) enqueue: enqueue::EnqueueSql,
     pub(crate) pending: pending::PendingSql,
     pub(crate) operators: operators::OperatorsSql,
     pub(crate) positions: positions::PositionsSql,
+    pub(crate) purge: purge::PurgeSql,
     pub(crate) take: take::TakeSql,
     pub(crate) schema: schema::SchemaSql,
     pub(crate) upkeep: upkeep::UpkeepSql,
@@ -40,11 +44,13 @@ impl Statements {
     pub(crate) fn new(names: Names, partitions: u16) -> Self {
         Self {
             access: access::AccessSql::new(&names),
+            checkpoints: checkpoints::CheckpointsSql::new(&names),
             claim: claim::ClaimSql::new(&names),
             enqueue: enqueue::EnqueueSql::new(&names),
             pending: pending::PendingSql::new(&names),
             operators: operators::OperatorsSql::new(&names),
             positions: positions::PositionsSql::new(&names),
+            purge: purge::PurgeSql::new(&names),
             take: take::TakeSql::new(&names),
             schema: schema::SchemaSql::new(&names, partitions),
             upkeep: upkeep::UpkeepSql::new(&names),

@@ -10,6 +10,8 @@ pub(crate) struct Names {
     pub(crate) table: String,
     /// The table of pending messages.
     pub(crate) pending: String,
+    /// The table of checkpoints.
+    pub(crate) checkpoints: String,
     /// The name of the table of records, as it was set.
     pub(super) base: String,
 }
@@ -21,13 +23,18 @@ impl Names {
             check_name("schema name", schema, 63)?;
         }
         let schema = schema.map(quoted);
-        let pending = format!("{}_pending", table.strip_suffix("_events").unwrap_or(table));
         Ok(Self {
             table: qualified(schema.as_deref(), table),
-            pending: qualified(schema.as_deref(), &pending),
+            pending: qualified(schema.as_deref(), &sibling(table, "pending")),
+            checkpoints: qualified(schema.as_deref(), &sibling(table, "checkpoints")),
             base: table.to_owned(),
             schema,
         })
+    }
+
+    /// Returns the name of the table of checkpoints without a schema.
+    pub(super) fn bare_checkpoints(&self) -> String {
+        quoted(&sibling(&self.base, "checkpoints"))
     }
 
     pub(super) fn index(&self, suffix: &str) -> String {
@@ -37,6 +44,10 @@ impl Names {
     pub(super) fn other_table(&self, suffix: &str) -> String {
         qualified(self.schema.as_deref(), &format!("{}_{suffix}", self.base))
     }
+}
+
+fn sibling(table: &str, suffix: &str) -> String {
+    format!("{}_{suffix}", table.strip_suffix("_events").unwrap_or(table))
 }
 
 fn qualified(schema: Option<&str>, table: &str) -> String {

@@ -1,6 +1,6 @@
 //! Statements that store, change and read pending messages. `$1` is the group, and `$2` usually the id or the ids.
 
-use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, queue, set_behind};
+use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, queue};
 use super::names::{Names, regclass};
 use crate::identity::IDENTITY;
 
@@ -33,8 +33,6 @@ pub(crate) struct PendingSql {
     pub(crate) fail: String,
     pub(crate) release: String,
     pub(crate) blocked_keys: String,
-    pub(crate) retry: String,
-    pub(crate) discard: String,
     pub(crate) find: String,
     pub(crate) list: String,
     pub(crate) count: String,
@@ -95,23 +93,6 @@ impl PendingSql {
                 "SELECT asked.key FROM unnest((SELECT $2::text[])) AS asked (key),
                      LATERAL (SELECT FROM {same_key} ORDER BY q.position DESC LIMIT 1) AS last",
                 same_key = queue(pending, "= asked.key"),
-            ),
-            retry: format!(
-                "UPDATE {pending} p
-                 SET state = 'waiting', attempts = 0, available_at = clock_timestamp(), is_behind = false
-                 WHERE {is_this} AND state IN ('waiting', 'dead', 'discarded') RETURNING event_id"
-            ),
-            discard: format!(
-                "WITH discarded AS (
-                     UPDATE {pending} p SET state = 'discarded', available_at = clock_timestamp()
-                     WHERE {is_this} AND state IN ('waiting', 'dead') RETURNING event_id, ordering_key, position
-                 ), next_in_line AS (
-                     SELECT (SELECT q.event_id FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT 1)
-                     FROM discarded p
-                 ), unblocked AS ({unblock})
-                 SELECT event_id FROM discarded",
-                same_key = queue(pending, "= p.ordering_key"),
-                unblock = set_behind(pending, false, "SELECT * FROM next_in_line"),
             ),
             find: format!("SELECT {COLUMNS}, p.headers, p.payload FROM {pending} p WHERE {is_this}"),
             list: format!(

@@ -20,6 +20,8 @@ pub(crate) struct SchemaSql {
     /// Returns the schema version, or NULL if the inbox is not set up.
     pub(crate) version: String,
     pub(crate) steps: Vec<Step>,
+    /// An addition to the current version. The store works without it.
+    pub(crate) create_checkpoints: Step,
     /// All steps, for a database client.
     pub(crate) script: String,
 }
@@ -53,8 +55,14 @@ impl SchemaSql {
             saved = saved_version(&names.pending),
             current = SchemaVersion::CURRENT,
         ));
-        script.extend(steps.iter().map(Step::for_script));
-        Self { version, steps, script }
+        let create_checkpoints = create_checkpoints(names);
+        script.extend(steps.iter().chain([&create_checkpoints]).map(Step::for_script));
+        Self {
+            version,
+            steps,
+            create_checkpoints,
+            script,
+        }
     }
 }
 
@@ -206,6 +214,47 @@ CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_
             indexes_for_take = indexes_for_take(names),
             save_version = save_version(pending),
         ),
+    }
+}
+
+/// Returns the condition that the table of checkpoints is in the schema of the records. One that the `search_path`
+/// finds in another schema belongs to another inbox.
+pub(super) fn has_checkpoints(names: &Names) -> String {
+    format!(
+        "({} = {}) IS TRUE",
+        schema_of(&names.checkpoints),
+        schema_of(&names.table)
+    )
+}
+
+fn schema_of(table: &str) -> String {
+    format!(
+        "(SELECT relnamespace::regnamespace FROM pg_class WHERE oid = {})",
+        regclass(table)
+    )
+}
+
+/// The schema of the records need not be the first one of the `search_path`, so only the server knows its name.
+fn create_checkpoints(names: &Names) -> Step {
+    let definition = format!(
+        "\
+.{} (
+    consumer_group text COLLATE \"C\" NOT NULL,
+    name           text COLLATE \"C\" NOT NULL,
+    value          text COLLATE \"C\" NOT NULL,
+    PRIMARY KEY (consumer_group, name)
+)",
+        names.bare_checkpoints()
+    );
+    Step {
+        name: "creating the table of checkpoints",
+        is_needed: format!("NOT {}", has_checkpoints(names)),
+        portion: None,
+        statements: block(&format!(
+            "EXECUTE 'CREATE TABLE IF NOT EXISTS ' || {}::text\n|| {};",
+            schema_of(&names.table),
+            literal(&definition)
+        )),
     }
 }
 

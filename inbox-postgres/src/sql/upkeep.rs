@@ -1,17 +1,12 @@
-//! Statements that count and delete records. Ages are in microseconds.
+//! Statements that count and forget records. Ages are in microseconds.
 
 use super::names::{Names, regclass};
-
-/// The expression in the index for purging.
-const MINUTE: &str = "date_trunc('minute', processed_at AT TIME ZONE 'UTC')";
+use super::purge::MINUTE;
 
 pub(crate) struct UpkeepSql {
     pub(crate) unlogged: String,
     pub(crate) forget_discarded: String,
     pub(crate) forget: String,
-    pub(crate) purge_pending: String,
-    pub(crate) purge: String,
-    pub(crate) find_group_to_purge: String,
     pub(crate) count_old: String,
     pub(crate) groups: String,
     pub(crate) count: String,
@@ -20,13 +15,21 @@ pub(crate) struct UpkeepSql {
 }
 
 impl UpkeepSql {
-    pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
+    pub(super) fn new(
+        Names {
+            table,
+            pending,
+            checkpoints,
+            ..
+        }: &Names,
+    ) -> Self {
         let (record_parts, pending_parts) = (parts(table), parts(pending));
         let scale = format!("(SELECT greatest(1, sum(pg_relation_size(relid)) / 8e6) FROM ({record_parts}) AS parts)");
         Self {
             unlogged: format!(
                 "SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
-                     AND oid = ANY (ARRAY({record_parts} UNION {pending_parts})::oid[])"
+                     AND oid = ANY (ARRAY({record_parts} UNION {pending_parts} UNION SELECT {checkpoints})::oid[])",
+                checkpoints = regclass(checkpoints),
             ),
             forget_discarded: format!(
                 "DELETE FROM {pending} WHERE consumer_group = $1 AND event_id = $2 AND state = 'discarded'
@@ -38,41 +41,6 @@ impl UpkeepSql {
                 "DELETE FROM {table} WHERE consumer_group = $1 AND event_id = $2
                      AND NOT EXISTS (SELECT FROM {pending} WHERE consumer_group = $1 AND event_id = $2)
                  RETURNING event_id"
-            ),
-            // Deletes discarded messages, whose records can then be deleted, too. After them, deletes leases of
-            // messages that were never redelivered.
-            purge_pending: format!(
-                "DELETE FROM {pending} WHERE consumer_group = $1 AND event_id = ANY (ARRAY(
-                     SELECT event_id FROM {pending}
-                     WHERE consumer_group = $1 AND state IN ('discarded', 'leased')
-                       AND available_at < now() - $2 * interval '1 microsecond'
-                     ORDER BY state LIMIT $3 FOR UPDATE SKIP LOCKED))
-                 RETURNING event_id"
-            ),
-            // The condition on the minute uses the index, and the other one compares the exact time. With NOT IN
-            // instead of NOT EXISTS, a purge would take minutes if the pending messages do not fit into `work_mem`.
-            purge: format!(
-                "WITH removed AS (
-                     DELETE FROM {table} WHERE consumer_group = $1 AND event_id = ANY (ARRAY(
-                         SELECT event_id FROM {table} AS record
-                         WHERE consumer_group = $1 AND processed_at < now() - $2 * interval '1 microsecond'
-                           AND NOT EXISTS (SELECT FROM {pending} AS pending
-                                           WHERE pending.event_id = record.event_id AND pending.consumer_group = $1)
-                           AND {MINUTE}
-                               <= date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC')
-                         LIMIT $3 FOR UPDATE SKIP LOCKED))
-                     RETURNING event_id
-                 )
-                 SELECT count(*) FROM removed"
-            ),
-            find_group_to_purge: format!(
-                "SELECT consumer_group FROM {table} AS record WHERE processed_at < now() - $1 * interval '1 microsecond'
-                     AND NOT EXISTS (SELECT FROM {pending} AS pending
-                                     WHERE pending.event_id = record.event_id
-                                         AND pending.consumer_group = record.consumer_group
-                                       AND (state <> 'discarded'
-                                           OR available_at >= now() - $1 * interval '1 microsecond'))
-                 LIMIT 1 FOR UPDATE SKIP LOCKED"
             ),
             count_old: format!(
                 "SELECT count(*) FROM {table} AS record

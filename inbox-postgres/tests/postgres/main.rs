@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, also in their helper functions")]
 
+mod checkpoints;
 mod claims;
 mod conformance;
 mod consumer;
@@ -16,6 +17,7 @@ mod outages;
 mod pending;
 mod pooler;
 mod privileges;
+mod purge;
 mod released;
 mod roles;
 #[path = "../../../tests/sql/mod.rs"]

@@ -17,7 +17,7 @@ const CONNECT: &str = "CONNECT ON DATABASE postgres";
 
 /// Each privilege, the words that name it in errors, and what `check` calls its absence. A consumer works without those
 /// that are only a warning.
-const PRIVILEGES: [(&str, &str, Severity); 19] = [
+const PRIVILEGES: [(&str, &str, Severity); 21] = [
     (LOGIN, "not permitted to log in", Severity::Fault),
     (CONNECT, "for database", Severity::Fault),
     ("USAGE ON SCHEMA $name", "USAGE on the schema", Severity::Fault),
@@ -29,6 +29,12 @@ const PRIVILEGES: [(&str, &str, Severity); 19] = [
     ("INSERT ON inbox_pending", "for table inbox_pending", Severity::Fault),
     ("UPDATE ON inbox_pending", "for table inbox_pending", Severity::Fault),
     ("DELETE ON inbox_pending", "for table inbox_pending", Severity::Fault),
+    ("SELECT ON inbox_checkpoints", "inbox_checkpoints", Severity::Warning),
+    (
+        "INSERT, UPDATE, DELETE ON inbox_checkpoints",
+        "inbox_checkpoints",
+        Severity::Warning,
+    ),
     ("USAGE ON SEQUENCE inbox_events_id_seq", "for sequence", Severity::Fault),
     ("USAGE ON LANGUAGE plpgsql", "for language", Severity::Fault),
     ("EXECUTE ON FUNCTION set_config", "set_config", Severity::Fault),

@@ -202,6 +202,8 @@ async fn nats_outbox_table_works_unchanged() {
         .run("UPDATE inbox_events SET processed_at = now() - interval '8 days'")
         .await;
     assert_eq!(inbox.purge(7 * DAY).await.unwrap(), 2);
+    let ages = inbox.store().record_ages(inbox.group()).await;
+    assert_eq!(ages.unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
 async fn fill(database: &Database, group: &str, records: u32, days: u32) {

@@ -1,0 +1,174 @@
+//! Keeps checkpoints in a table beside the records.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use inbox_core::{
+    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Result, Transactions,
+    async_trait,
+};
+
+use crate::access::ROW_SECURITY_REMEDY;
+use crate::connection::one;
+use crate::driver::Pool;
+use crate::store::PostgresInbox;
+use crate::tx::PostgresTx;
+
+/// What the server says before the table is used. A statement that fails instead would cost a connection and a line in
+/// the server's log, at each step of each purge.
+struct State {
+    /// What keeps this role from reading.
+    no_reads: Option<Obstacle>,
+    may_change: bool,
+    now: Duration,
+    timeline: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    Standby,
+    NoTable,
+    NoPrivilege,
+    RowSecurity,
+}
+
+impl Obstacle {
+    const fn kind(self) -> ErrorKind {
+        match self {
+            Self::Standby => ErrorKind::Unavailable,
+            Self::NoTable => ErrorKind::Schema,
+            Self::NoPrivilege | Self::RowSecurity => ErrorKind::Denied,
+        }
+    }
+
+    fn problem_and_remedy(self, table: &str) -> (String, String) {
+        match self {
+            Self::Standby => (
+                "the server is a standby, whose checkpoints may be out of date".into(),
+                "connect to the primary".into(),
+            ),
+            Self::NoTable => (
+                format!("the table {table} does not exist in the schema of the records"),
+                "call `setup` as a role that may create tables there, or run the output of `inbox setup --print-sql`"
+                    .into(),
+            ),
+            Self::NoPrivilege => (
+                format!("this role lacks privileges for the table {table}"),
+                format!("grant SELECT, INSERT, UPDATE and DELETE on {table}"),
+            ),
+            Self::RowSecurity => (
+                format!("row security can hide rows of {table} from this role"),
+                ROW_SECURITY_REMEDY.into(),
+            ),
+        }
+    }
+}
+
+#[async_trait]
+impl<P: Pool> Checkpoints for PostgresInbox<P> {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        let mut tx = self.begin_read_committed().await?;
+        // Before the rows, so that no swap succeeds if a dump is restored in between.
+        let state = self.checkpoints_state(&mut tx).await?;
+        if let Some(obstacle) = state.no_reads {
+            // Otherwise the connection is closed, so that the next one can reach the primary.
+            if obstacle != Obstacle::Standby {
+                self.rollback(tx).await?;
+            }
+            let (problem, remedy) = obstacle.problem_and_remedy(&self.sql.names.checkpoints);
+            return Err(Error::new(obstacle.kind(), format!("{problem}; {remedy}")));
+        }
+        let rows = self.checkpoint_rows(&mut tx, group.as_str(), prefix).await?;
+        self.rollback(tx).await?;
+        Ok(CheckpointRows::new(rows, UNIX_EPOCH + state.now, state.timeline))
+    }
+
+    /// Does not wait for synchronous standbys. One that has the row also has all commits before it.
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        let sql = match (swap.expected, swap.new) {
+            (None, _) => &self.sql.checkpoints.insert,
+            (Some(_), Some(_)) => &self.sql.checkpoints.update,
+            (Some(_), None) => &self.sql.checkpoints.delete,
+        };
+        let mut change = self.query(sql).bind(group.as_str()).bind(swap.name).bind(swap.timeline);
+        for text in [swap.expected, swap.new].into_iter().flatten() {
+            change = change.bind(text);
+        }
+        let setup = format!("{}; SET LOCAL synchronous_commit = local", self.shared.read_committed);
+        Ok(!self.run_with(&setup, change).await?.is_empty())
+    }
+}
+
+impl<P: Pool> PostgresInbox<P> {
+    /// Creates the table if the server lets this role do so. The store works without it.
+    pub(crate) async fn set_up_checkpoints(&self) -> Result<()> {
+        match self.complete(&self.sql.schema.create_checkpoints, &|_| {}).await {
+            Err(error) if !error.is_retryable() => {
+                let cause = std::error::Error::source(&error).map(ToString::to_string);
+                tracing::info!(
+                    cause,
+                    "cannot create the table of checkpoints; `check` says what to run"
+                );
+                Ok(())
+            }
+            completed => completed,
+        }
+    }
+
+    /// Warns if consumers would work without checkpoints. After that, `tx` can only be rolled back.
+    pub(crate) async fn check_checkpoints(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
+        let table = &self.sql.names.checkpoints;
+        let (problem, remedy) = match self.find_obstacle(tx).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(obstacle)) => obstacle.problem_and_remedy(table),
+            Err(error) if error.is_retryable() => return Err(error),
+            Err(error) => (error.to_string(), format!("fix this for the table {table}")),
+        };
+        health.warning(
+            format!("consumers work without checkpoints, so they notice neither lost commits nor replays: {problem}"),
+            remedy,
+        );
+        Ok(())
+    }
+
+    async fn find_obstacle(&self, tx: &mut PostgresTx<P>) -> Result<Option<Obstacle>> {
+        let state = self.checkpoints_state(tx).await?;
+        if state.no_reads.is_some() {
+            return Ok(state.no_reads);
+        }
+        // The application may have another table of this name.
+        self.checkpoint_rows(tx, "inbox check", "").await?;
+        Ok((!state.may_change).then_some(Obstacle::NoPrivilege))
+    }
+
+    async fn checkpoints_state(&self, tx: &mut PostgresTx<P>) -> Result<State> {
+        let mut row = one(tx.rows(self.query(&self.sql.checkpoints.state)).await?)?;
+        let obstacles = [
+            (Obstacle::Standby, row.take(0)?),
+            (Obstacle::NoTable, !row.take::<bool>(1)?),
+            (Obstacle::NoPrivilege, !row.take::<bool>(2)?),
+            (Obstacle::RowSecurity, row.take(4)?),
+        ];
+        Ok(State {
+            no_reads: obstacles
+                .into_iter()
+                .find_map(|(obstacle, applies)| applies.then_some(obstacle)),
+            may_change: row.take(3)?,
+            now: Duration::from_micros(row.take::<i64>(5)?.unsigned_abs()),
+            timeline: row.take(6)?,
+        })
+    }
+
+    async fn checkpoint_rows(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &str,
+        prefix: &str,
+    ) -> Result<Vec<(String, String)>> {
+        let rows = tx
+            .rows(self.query(&self.sql.checkpoints.read).bind(group).bind(prefix))
+            .await?;
+        rows.into_iter()
+            .map(|mut row| Ok((row.take(0)?, row.take(1)?)))
+            .collect()
+    }
+}

@@ -1,0 +1,203 @@
+//! Deletes old records in steps, each of which continues where the last one has ended.
+//!
+//! The index for purging leads to a minute, but not to a place within it. Each step would have to pass all records of the
+//! minute that earlier steps have kept or deleted. But the records of a busy minute lie close together in the table. So
+//! steps follow them there, and return to the index when they run out. The index finds whatever they have missed.
+
+use inbox_core::{Purge, PurgeCursor, Purged, Result, Transactions};
+
+use crate::connection::one;
+use crate::driver::{Pool, Query};
+use crate::store::PostgresInbox;
+use crate::tx::PostgresTx;
+use crate::upkeep::micros;
+
+/// Where a step begins.
+#[derive(Clone, Copy)]
+enum Next {
+    /// At the pending messages, and then at the oldest record. The number shows the caller that the purge advances.
+    Start { round: u128 },
+    /// In the index, at the beginning of a minute.
+    Index { minute: i64 },
+    /// In the table, after a record of a minute.
+    Table { minute: i64, after: Place },
+}
+
+impl Next {
+    fn within(minute: i64, after: Option<Place>) -> Self {
+        after.map_or(Self::Index { minute }, |after| Self::Table { minute, after })
+    }
+}
+
+impl From<Next> for PurgeCursor {
+    fn from(next: Next) -> Self {
+        let (time, position) = match next {
+            Next::Start { round } => (i64::MIN, round),
+            Next::Index { minute } => (minute, 0),
+            Next::Table { minute, after } => (minute, u128::from(after.block) << 16 | u128::from(after.row)),
+        };
+        Self { time, position }
+    }
+}
+
+impl From<PurgeCursor> for Next {
+    fn from(PurgeCursor { time: minute, position }: PurgeCursor) -> Self {
+        match (minute, u32::try_from(position >> 16), u16::try_from(position & 0xffff)) {
+            (i64::MIN, ..) => Self::Start { round: position },
+            (_, Ok(block), Ok(row @ 1..)) => Self::Table {
+                minute,
+                after: Place { block, row },
+            },
+            _ => Self::Index { minute },
+        }
+    }
+}
+
+/// A `ctid`. The rows of a block count from 1.
+#[derive(Clone, Copy)]
+struct Place {
+    block: u32,
+    row: u16,
+}
+
+impl Place {
+    fn parse(text: &str) -> Option<Self> {
+        let (block, row) = text.trim_matches(['(', ')']).split_once(',')?;
+        Some(Self {
+            block: block.parse().ok()?,
+            row: row.parse().ok()?,
+        })
+    }
+
+    fn text(self) -> String {
+        format!("({},{})", self.block, self.row)
+    }
+}
+
+/// The arguments of all statements of a step.
+#[derive(Clone, Copy)]
+struct Step<'a> {
+    group: &'a str,
+    age: i64,
+    size: u32,
+}
+
+impl<'a> Step<'a> {
+    fn query(self, sql: &str) -> Query<'a> {
+        Query::unprepared(sql)
+            .bind(self.group)
+            .bind(self.age)
+            .bind(i64::from(self.size))
+    }
+
+    fn is_full(self, rows: u64) -> bool {
+        rows >= self.size.into()
+    }
+}
+
+impl<P: Pool> PostgresInbox<P> {
+    pub(crate) async fn purge_step(&self, purge: &Purge) -> Result<Purged> {
+        let Some(age) = micros(purge.older_than) else {
+            return Ok(Purged::default());
+        };
+        let size = purge.step.get();
+        let Some(group) = &purge.group else {
+            let Some(mut row) = self.run(self.query(&self.sql.purge.find_group).bind(age)).await?.pop() else {
+                return Ok(Purged::default());
+            };
+            let group: String = row.take(0)?;
+            let purged = self
+                .purge_anywhere(Step {
+                    group: &group,
+                    age,
+                    size,
+                })
+                .await?;
+            return Ok(Purged::new(purged.removed, true));
+        };
+        let step = Step {
+            group: group.as_str(),
+            age,
+            size,
+        };
+        let mut tx = self.begin_in_index_order().await?;
+        if purge.cursor.is_none() && !self.has_purge_index(&mut tx).await? {
+            self.rollback(tx).await?;
+            return self.purge_anywhere(step).await;
+        }
+        let look_at = purge.follows_cursors.then_some(size);
+        let (removed, next) = match purge.cursor.map_or(Next::Start { round: 0 }, Next::from) {
+            Next::Start { round } => {
+                let messages = tx.rows(step.query(&self.sql.purge.pending)).await?.len();
+                let (removed, next) = self.purge_by_index(&mut tx, step, None, look_at).await?;
+                let is_unfinished = step.is_full(messages as u64) && (purge.follows_cursors || removed > 0);
+                // The records of further discarded messages can be anywhere.
+                let again = Next::Start {
+                    round: round.wrapping_add(1),
+                };
+                (removed, is_unfinished.then_some(again).or(next))
+            }
+            Next::Index { minute } => self.purge_by_index(&mut tx, step, Some(minute), look_at).await?,
+            Next::Table { minute, after } => self.purge_by_place(&mut tx, step, minute, after).await?,
+        };
+        self.commit(tx).await?;
+        Ok(match next {
+            Some(next) => Purged::new(removed, true).continued_at(next.into()),
+            None => Purged::new(removed, false),
+        })
+    }
+
+    pub(crate) async fn has_purge_index(&self, tx: &mut PostgresTx<P>) -> Result<bool> {
+        one(tx.rows(Query::unprepared(&self.sql.purge.has_index)).await?)?.take(0)
+    }
+
+    /// Leaves it to the server to find old records, and has no cursor.
+    async fn purge_anywhere(&self, step: Step<'_>) -> Result<Purged> {
+        let mut tx = self.begin_read_committed().await?;
+        tx.rows(step.query(&self.sql.purge.pending)).await?;
+        let rows = tx.rows(step.query(&self.sql.purge.anywhere)).await?;
+        self.commit(tx).await?;
+        let removed = one(rows)?.take::<i64>(0)?.unsigned_abs();
+        Ok(Purged::new(removed, step.is_full(removed)))
+    }
+
+    async fn purge_by_index(
+        &self,
+        tx: &mut PostgresTx<P>,
+        step: Step<'_>,
+        first_minute: Option<i64>,
+        look_at: Option<u32>,
+    ) -> Result<(u64, Option<Next>)> {
+        let query = step
+            .query(&self.sql.purge.by_index)
+            .bind(first_minute)
+            .bind(look_at.map(i64::from));
+        let mut row = one(tx.rows(query).await?)?;
+        let removed = row.take::<i64>(0)?.unsigned_abs();
+        if !step.is_full(removed) {
+            let finished: Option<i64> = row.take(2)?;
+            return Ok((removed, finished.map(|minute| Next::Index { minute: minute + 1 })));
+        }
+        let minute = row.take(1)?;
+        let after = row.take::<Option<String>>(3)?.as_deref().and_then(Place::parse);
+        Ok((removed, Some(Next::within(minute, after))))
+    }
+
+    async fn purge_by_place(
+        &self,
+        tx: &mut PostgresTx<P>,
+        step: Step<'_>,
+        minute: i64,
+        after: Place,
+    ) -> Result<(u64, Option<Next>)> {
+        // A block has room for about 130 records, so this is enough for a group that writes a thirtieth of them.
+        let end = Place {
+            block: after.block.saturating_add(2 + step.size / 4),
+            row: 0,
+        };
+        let query = step.query(&self.sql.purge.by_place).bind(minute);
+        let mut row = one(tx.rows(query.bind(after.text()).bind(end.text())).await?)?;
+        let after = row.take::<Option<String>>(1)?.as_deref().and_then(Place::parse);
+        Ok((row.take::<i64>(0)?.unsigned_abs(), Some(Next::within(minute, after))))
+    }
+}

@@ -1,0 +1,67 @@
+//! Statements on the table of checkpoints. `$1` is the group.
+
+use super::access::with_hidden_rows;
+use super::names::{Names, regclass};
+use super::schema::has_checkpoints;
+use crate::standby::SERVER;
+
+pub(crate) struct CheckpointsSql {
+    /// Returns whether the server is a standby, whether the table exists, whether the role may read it, whether it may
+    /// change it, whether row security can hide rows, the time in microseconds, and the timeline.
+    pub(crate) state: String,
+    /// Takes the prefix.
+    pub(crate) read: String,
+    /// These take the name, the timeline, and the expected and the new text if there is one. They return a row if they
+    /// have changed one.
+    pub(crate) insert: String,
+    pub(crate) update: String,
+    pub(crate) delete: String,
+}
+
+impl CheckpointsSql {
+    pub(super) fn new(names: &Names) -> Self {
+        let table = &names.checkpoints;
+        let id = regclass(table);
+        let timeline = timeline(&id);
+        let may = |privilege| format!("has_table_privilege({id}::oid, '{privilege}') IS TRUE");
+        let is_expected = format!("consumer_group = $1 AND name = $2 AND {timeline} = $3 AND value = $4");
+        Self {
+            state: format!(
+                "SELECT pg_is_in_recovery()::text, ({exists})::text, ({may_read})::text, ({may_change})::text,
+                     CASE WHEN row_security_active({id}::oid) THEN EXISTS ({hidden}) ELSE false END::text,
+                     (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, {timeline}",
+                exists = has_checkpoints(names),
+                may_read = may("SELECT"),
+                may_change = ["INSERT", "UPDATE", "DELETE"].map(may).join(" AND "),
+                hidden = with_hidden_rows(&id),
+            ),
+            // Every character of a name is less than `~`.
+            read: format!(
+                "SELECT name, value FROM {table} WHERE consumer_group = $1 AND name >= $2 AND name < $2 || '~'"
+            ),
+            insert: format!(
+                "INSERT INTO {table} (consumer_group, name, value) SELECT $1, $2, $4 WHERE {timeline} = $3
+                 ON CONFLICT (consumer_group, name) DO NOTHING RETURNING name"
+            ),
+            update: format!("UPDATE {table} SET value = $5 WHERE {is_expected} RETURNING name"),
+            delete: format!("DELETE FROM {table} WHERE {is_expected} RETURNING name"),
+        }
+    }
+}
+
+/// Returns an expression that changes whenever commits can have been lost. Every role may read its parts:
+///
+/// | part | changes with |
+/// | --- | --- |
+/// | the server's start | a restart, a failover, a restore of the files |
+/// | the end of the last recovery | the crash of one server process, after which the start stays the same |
+/// | the id of the database | a copy of the database that gets its name |
+/// | the file of the table | a restore from a dump, which drops or truncates the table |
+///
+/// Amazon Aurora rejects questions about the log.
+fn timeline(table_id: &str) -> String {
+    format!(
+        "concat_ws(' ', {SERVER}, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
+             (SELECT oid FROM pg_database WHERE datname = current_database()), pg_relation_filenode({table_id}))"
+    )
+}

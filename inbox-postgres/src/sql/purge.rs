@@ -1,0 +1,138 @@
+//! Statements that delete old records. `$1` is the group, `$2` the age in microseconds, and `$3` the size of a step.
+//! Minutes count from 1970.
+
+use super::fragments::IN_GROUP;
+use super::names::{Names, regclass};
+
+/// The expression in the index for purging.
+pub(super) const MINUTE: &str = "date_trunc('minute', processed_at AT TIME ZONE 'UTC')";
+
+const CUTOFF: &str = "(now() - $2 * interval '1 microsecond')";
+
+/// How many records at each end of the index give the ages. Within a minute, the index has no order of time.
+const SAMPLE: u32 = 1_000;
+
+pub(crate) struct PurgeSql {
+    /// Returns whether the table has the index for purging. The table of another library may not.
+    pub(crate) has_index: String,
+    /// Takes only the age, and returns a group with records to delete.
+    pub(crate) find_group: String,
+    /// Returns the ids of the deleted messages.
+    pub(crate) pending: String,
+    /// Works on every table, and returns the number of deleted records.
+    pub(crate) anywhere: String,
+    /// Takes the first minute or NULL, and how many records to look at, or NULL for all. Always finishes a minute.
+    ///
+    /// Returns the number of deleted records, their last minute, and the last minute that it has looked at unless that is
+    /// the end. If all records are from one minute, and the server can read a range of rows, also returns their last `ctid`.
+    pub(crate) by_index: String,
+    /// Takes a minute, and two `ctid`s between which it looks at one step of old records of that minute. Returns the number
+    /// of deleted records, and the last `ctid` if there were enough to look at.
+    pub(crate) by_place: String,
+    /// Takes only the group, and returns the ages of the oldest and the newest record.
+    pub(crate) ages: String,
+}
+
+impl PurgeSql {
+    pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
+        // Unlike NOT EXISTS, this cannot become a join that reads all pending messages.
+        let is_free =
+            format!("(SELECT true FROM {pending} p WHERE p.event_id = record.event_id AND {IN_GROUP}) IS NULL");
+        let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
+        // The minute uses the index, and the time is exact. A `ctid` saves a search in the primary key.
+        let delete = |which: &str| {
+            format!(
+                "locked AS (
+                     SELECT tableoid, ctid, processed_at FROM {table} AS record
+                     WHERE processed_at < {CUTOFF} AND {is_free} AND {which} LIMIT $3 FOR UPDATE SKIP LOCKED
+                 ), removed AS (
+                     DELETE FROM {table} AS record USING locked
+                     WHERE record.ctid = locked.ctid AND record.tableoid = locked.tableoid RETURNING true
+                 )"
+            )
+        };
+        let last_place = "(array_agg(ctid ORDER BY ctid DESC))[1]";
+        let number = |minute: &str| format!("(date_part('epoch', {minute}) / 60)::bigint");
+        let minute = "(timestamp 'epoch' + $4 * interval '1 minute')";
+        let from_minute = format!("consumer_group = $1 AND {MINUTE} >= coalesce({minute}, '-infinity')");
+        // `IS TRUE` keeps the planner from using an index.
+        let is_of_minute = format!("(consumer_group = $1 AND {MINUTE} = {minute}) IS TRUE");
+        let age = |time: &str| format!("(date_part('epoch', clock_timestamp() - {time}) * 1000000)::bigint");
+        let in_index = format!("{table} AS record WHERE consumer_group = $1 AND {MINUTE} IS NOT NULL");
+        Self {
+            has_index: format!(
+                "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid = {} AND indisvalid AND indpred IS NULL
+                     AND pg_get_indexdef(indexrelid)
+                         LIKE '%btree (consumer_group, date_trunc(''minute''%')::text",
+                regclass(table)
+            ),
+            find_group: format!(
+                "SELECT consumer_group FROM {table} AS record WHERE processed_at < now() - $1 * interval '1 microsecond'
+                     AND NOT EXISTS (SELECT FROM {pending} AS pending
+                                     WHERE pending.event_id = record.event_id
+                                         AND pending.consumer_group = record.consumer_group
+                                       AND (state <> 'discarded'
+                                           OR available_at >= now() - $1 * interval '1 microsecond'))
+                 LIMIT 1 FOR UPDATE SKIP LOCKED"
+            ),
+            // Deletes discarded messages, whose records can then be deleted, too. After them, deletes leases of
+            // messages that were never redelivered.
+            pending: format!(
+                "DELETE FROM {pending} p WHERE {IN_GROUP} AND event_id = ANY (ARRAY(
+                     SELECT event_id FROM {pending}
+                     WHERE consumer_group = $1 AND state IN ('discarded', 'leased') AND available_at < {CUTOFF}
+                     ORDER BY state LIMIT $3 FOR UPDATE SKIP LOCKED))
+                 RETURNING event_id"
+            ),
+            // With NOT IN instead of NOT EXISTS, a purge would take minutes if the pending messages do not fit into
+            // `work_mem`.
+            anywhere: format!(
+                "WITH removed AS (
+                     DELETE FROM {table} WHERE consumer_group = $1 AND event_id = ANY (ARRAY(
+                         SELECT event_id FROM {table} AS record
+                         WHERE consumer_group = $1 AND processed_at < {CUTOFF} AND {MINUTE} <= {last_old_minute}
+                           AND NOT EXISTS (SELECT FROM {pending} AS pending
+                                           WHERE pending.event_id = record.event_id AND pending.consumer_group = $1)
+                         LIMIT $3 FOR UPDATE SKIP LOCKED))
+                     RETURNING event_id
+                 )
+                 SELECT count(*) FROM removed"
+            ),
+            by_index: format!(
+                "WITH bound AS (
+                     SELECT {MINUTE} AS minute FROM {table}
+                     WHERE $5 IS NOT NULL AND {from_minute} AND {MINUTE} <= {last_old_minute}
+                     ORDER BY {MINUTE} OFFSET $5 LIMIT 1
+                 ), {delete}
+                 SELECT (SELECT count(*) FROM removed), {last_minute}, (SELECT {bound} FROM bound),
+                     CASE WHEN min({MINUTE}) = max({MINUTE}) AND current_setting('server_version_num')::int >= 140000
+                         THEN {last_place}::text END
+                 FROM locked",
+                delete = delete(&format!(
+                    "{from_minute} AND {MINUTE} <= coalesce((SELECT minute FROM bound), {last_old_minute}) ORDER BY {MINUTE}"
+                )),
+                last_minute = number(&format!("max({MINUTE})")),
+                bound = number("minute"),
+            ),
+            by_place: format!(
+                "WITH seen AS (
+                     SELECT count(*), {last_place} AS last FROM (
+                         SELECT ctid FROM {table} WHERE ctid > $5::tid AND ctid < $6::tid AND {is_of_minute}
+                             AND processed_at < {CUTOFF} LIMIT $3) AS places
+                 ), {delete}
+                 SELECT (SELECT count(*) FROM removed), CASE WHEN count = $3 THEN last::text END FROM seen",
+                delete = delete(&format!(
+                    "ctid > $5::tid AND ctid <= (SELECT last FROM seen) AND {is_of_minute}"
+                )),
+            ),
+            ages: format!(
+                "SELECT (SELECT {oldest} FROM (
+                             SELECT processed_at FROM {in_index} AND {is_free} ORDER BY {MINUTE} LIMIT {SAMPLE}) AS first),
+                        (SELECT {newest} FROM (
+                             SELECT processed_at FROM {in_index} ORDER BY {MINUTE} DESC LIMIT {SAMPLE}) AS last)",
+                oldest = age("min(processed_at)"),
+                newest = age("max(processed_at)"),
+            ),
+        }
+    }
+}
