@@ -1,13 +1,22 @@
 //! [`Shards`] as one store, for operators.
 
+#![deny(
+    clippy::missing_trait_methods,
+    reason = "a default would hide what the shards can do"
+)]
+
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::error::Error as StdError;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use inbox_core::store::change_one;
 use inbox_core::{
-    Acquired, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key, Pending,
-    PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, Revision,
-    ScanPage, Scanned, SchemaVersion, SetupProgress, Severity, Transactions, Upkeep, async_trait,
+    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
+    Health, Inbox, InboxStore, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
+    PendingState, Purge, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion,
+    SetupProgress, Severity, Take, Transactions, Upkeep, async_trait,
 };
 
 use crate::pending::operators;
@@ -44,6 +53,15 @@ impl InboxStore for Shards {
         self.only()?.try_claim(tx, group, delivery).await
     }
 
+    async fn try_claim_batch(
+        &self,
+        tx: &mut RedisTx,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        self.only()?.try_claim_batch(tx, group, deliveries).await
+    }
+
     async fn write_answer(&self, tx: &mut RedisTx, key: &Key, answer: &[u8]) -> Result<()> {
         self.only()?.write_answer(tx, key, answer).await
     }
@@ -56,6 +74,39 @@ impl InboxStore for Shards {
             .flatten()
             .next())
     }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
+    }
+}
+
+/// Has the rows of all shards. Those of the first have their own names, and the others end with `@` and the shard's index.
+/// The timeline lists those of the shards.
+#[async_trait]
+impl Checkpoints for Shards {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        let mut reads = self.each(|store| store.read_checkpoints(group, prefix)).await?;
+        let mut all = reads.remove(0);
+        for (index, read) in (1..).zip(reads) {
+            all.rows.extend(
+                read.rows
+                    .into_iter()
+                    .map(|(name, text)| (format!("{name}@{index}"), text)),
+            );
+            all.timeline.extend([",", &read.timeline]);
+        }
+        Ok(all)
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, mut swap: CheckpointSwap<'_>) -> Result<bool> {
+        let (name, index) = swap.name.split_once('@').unwrap_or((swap.name, "0"));
+        let mut shards = self.stores().iter().zip(swap.timeline.split(','));
+        let Some((store, timeline)) = index.parse().ok().and_then(|index| shards.nth(index)) else {
+            return Ok(false);
+        };
+        (swap.name, swap.timeline) = (name, timeline);
+        store.swap_checkpoint(group, swap).await
+    }
 }
 
 #[async_trait]
@@ -64,12 +115,30 @@ impl Transactions for Shards {
         self.only()?.begin().await
     }
 
+    async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(RedisTx, bool)> {
+        self.only()?.begin_with_claim(group, delivery).await
+    }
+
     async fn commit(&self, tx: RedisTx) -> Result<()> {
         self.only()?.commit(tx).await
     }
 
     async fn rollback(&self, tx: RedisTx) -> Result<()> {
         self.only()?.rollback(tx).await
+    }
+
+    async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        self.each(|store| store.mark_processed(group, deliveries))
+            .await
+            .map(drop)
+    }
+
+    async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        self.only()?.finish_batch(group, leases).await
+    }
+
+    fn limit_statements(&self, tx: &mut RedisTx, limit: Duration) {
+        self.stores()[0].limit_statements(tx, limit);
     }
 
     async fn ready(&self) -> Result<()> {
@@ -82,6 +151,19 @@ impl Transactions for Shards {
 
     fn longest_wait(&self) -> Duration {
         self.stores()[0].longest_wait()
+    }
+
+    fn can_begin_early(&self) -> bool {
+        self.stores()[0].can_begin_early()
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.stores()[0].pool_size()
+    }
+
+    #[allow(deprecated, reason = "older programs call it")]
+    fn max_transactions(&self) -> Option<NonZeroUsize> {
+        self.stores()[0].max_transactions()
     }
 
     fn retention(&self) -> Option<Duration> {
@@ -137,8 +219,19 @@ impl Upkeep for Shards {
         Ok(self.each(|store| store.find(key)).await?.into_iter().flatten().next())
     }
 
+    /// Also keeps the checkpoints of each shard from skipping the message, because any of them may be its shard.
     async fn forget(&self, key: &Key) -> Result<bool> {
-        Ok(self.each(|store| store.forget(key)).await?.contains(&true))
+        let mut is_deleted = false;
+        for store in self.stores() {
+            is_deleted |= Inbox::new(store.clone(), key.group().as_str())?
+                .forget(key.id())
+                .await?;
+        }
+        Ok(is_deleted)
+    }
+
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        self.only()?.record_ages(group).await
     }
 
     /// Does nothing, because the records of each shard expire.
@@ -208,11 +301,11 @@ impl Pending for Shards {
     }
 
     async fn retry(&self, key: &Key) -> Result<bool> {
-        Ok(self.each(|store| store.retry(key)).await?.contains(&true))
+        change_one(self, key, PendingChange::Retry).await
     }
 
     async fn discard(&self, key: &Key) -> Result<bool> {
-        Ok(self.each(|store| store.discard(key)).await?.contains(&true))
+        change_one(self, key, PendingChange::Discard).await
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
@@ -247,6 +340,42 @@ impl Pending for Shards {
             sum.oldest_dead = sum.oldest_dead.into_iter().chain(counts.oldest_dead).min();
         }
         Ok(sum)
+    }
+
+    async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        self.only()?.park_batch(tx, messages).await
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.only()?.take_batch(group, take).await
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut RedisTx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        self.only()?.settle_batch(tx, group, leases).await
+    }
+
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        self.only()?.renew_batch(group, leases, duration).await
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.only()?.release_batch(group, leases).await
+    }
+
+    /// An ordering key has a queue of its own in each shard.
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        let mut queues = self
+            .each(|store| store.queues(group, ordering_key, limit))
+            .await?
+            .concat();
+        queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
+        queues.truncate(limit as usize);
+        Ok(queues)
     }
 
     async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {

@@ -2,7 +2,9 @@
 
 use std::time::SystemTime;
 
-use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, InboxStore, Key, MessageId, Result, async_trait};
+use inbox_core::{
+    Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, InboxStore, Key, MessageId, Result, async_trait,
+};
 use redis::{Cmd, Value as Reply, cmd};
 
 use crate::connection::pipeline;
@@ -138,5 +140,9 @@ impl InboxStore for RedisInbox {
             self.shared.confirm(&mut connection).await?;
         }
         Ok(answer)
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
     }
 }

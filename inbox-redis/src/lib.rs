@@ -57,8 +57,9 @@
 //! # Limits
 //!
 //! - **A failover can lose the last commits**, unless they [wait for the replicas](Builder::wait_for). You may have
-//!   acknowledged their messages already. A crash can also lose commits, unless `appendonly` is `yes` and `appendfsync`
-//!   is `always`. [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings.
+//!   acknowledged their messages already. [Checkpoints](inbox_core::Checkpoint) bring them back from a log, but not from a
+//!   queue. A crash can also lose commits, unless `appendonly` is `yes` and `appendfsync` is `always`.
+//!   [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings.
 //! - Redis does not roll back. See [`RedisTx`].
 //! - A transaction can claim at most 1,000 messages. `process_batch` splits larger batches automatically.
 //! - On Redis Cluster, all keys of a transaction must map to the same hash slot. Use [`Builder::prefix`] to set a hash
@@ -71,6 +72,7 @@
 mod all_shards;
 mod builder;
 mod check;
+mod checkpoints;
 mod claim;
 mod commit;
 mod connection;

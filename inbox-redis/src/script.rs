@@ -21,8 +21,8 @@ macro_rules! script {
 pub(crate) static ACQUIRE: Script = script!("lua/acquire.lua");
 pub(crate) static BLOCKED_KEYS: Script = script!("lua/blocked_keys.lua");
 pub(crate) static CHANGE: Script = script!("lua/change.lua");
+pub(crate) static CHECKPOINTS: Script = script!("lua/checkpoints.lua");
 pub(crate) static COUNT: Script = script!("lua/count.lua");
-pub(crate) static DISCARD: Script = script!("lua/discard.lua");
 pub(crate) static EXTEND: Script = script!("lua/extend.lua");
 pub(crate) static FAIL: Script = script!("lua/fail.lua");
 pub(crate) static FIND: Script = script!("lua/find.lua");
@@ -35,7 +35,6 @@ pub(crate) static PERMISSIONS: Script = script!("lua/permissions.lua");
 pub(crate) static RELEASE: Script = script!("lua/release.lua");
 pub(crate) static RENEW: Script = script!("lua/renew.lua");
 pub(crate) static REPAIR: Script = script!("lua/repair.lua");
-pub(crate) static RETRY: Script = script!("lua/retry.lua");
 pub(crate) static SCAN: Script = script!("lua/scan.lua");
 pub(crate) static SETTLE: Script = script!("lua/settle.lua");
 pub(crate) static TAKE: Script = script!("lua/take.lua");

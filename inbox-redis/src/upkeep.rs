@@ -41,7 +41,11 @@ impl Upkeep for RedisInbox {
     }
 
     async fn check(&self) -> Result<Health> {
-        check::check(&self.shared, &self.schema, self.required_fsync).await
+        let mut health = check::check(&self.shared, &self.schema, self.required_fsync).await?;
+        if health.is_healthy() {
+            self.check_checkpoints(&mut health).await?;
+        }
+        Ok(health)
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {

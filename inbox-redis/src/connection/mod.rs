@@ -220,8 +220,8 @@ impl Drop for Connection {
             Purpose::Transaction => self.state == State::Free,
             Purpose::Once => false,
         };
-        if is_reusable {
-            self.pool.idle.lock().extend(self.socket.take());
+        if is_reusable && let Some(socket) = self.socket.take() {
+            self.pool.put_back(socket);
         }
     }
 }

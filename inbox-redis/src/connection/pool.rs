@@ -27,6 +27,8 @@ pub(crate) struct Pool {
     /// These watch no keys.
     pub(super) idle: Mutex<Vec<Socket>>,
     connect_after: Mutex<Instant>,
+    /// The last timeline that a server has reported, and the time at which it replaced another one.
+    timeline: Mutex<(String, Option<Instant>)>,
 }
 
 impl Pool {
@@ -37,6 +39,7 @@ impl Pool {
             absent_key: keys.absent.clone(),
             idle: Mutex::default(),
             connect_after: Mutex::new(Instant::now()),
+            timeline: Mutex::default(),
         }
     }
 
@@ -50,9 +53,32 @@ impl Pool {
         if after > Instant::now() {
             sleep_until(after).await;
         }
+        let opened = Instant::now();
         // This future is large and rare. Without the box, every transaction would copy it.
         let driver = Box::pin(self.locator.connect()).await;
-        driver.map(Socket::new).map_err(error::of_connection)
+        let driver = driver.map_err(error::of_connection)?;
+        Ok(Socket {
+            opened,
+            ..Socket::new(driver)
+        })
+    }
+
+    /// Stops using the existing sockets if the timeline is new. They may lead to a replaced primary, which accepts commits
+    /// for some more seconds and then forgets them. A checkpoint on the new primary must not cover those.
+    pub(crate) fn note_timeline(&self, timeline: &str) {
+        let (known, changed) = &mut *self.timeline.lock();
+        if !known.is_empty() && known != timeline {
+            *changed = Some(Instant::now());
+            self.idle.lock().clear();
+        }
+        timeline.clone_into(known);
+    }
+
+    pub(super) fn put_back(&self, socket: Socket) {
+        let (_, changed) = &*self.timeline.lock();
+        if changed.is_none_or(|changed| changed <= socket.opened) {
+            self.idle.lock().push(socket);
+        }
     }
 
     pub(super) fn pause(&self) {
@@ -65,12 +91,18 @@ pub(super) struct Socket {
     driver: MultiplexedConnection,
     /// One timer for all requests. Postponing it is nearly free, but starting a new one costs a system call.
     timer: Pin<Box<Sleep>>,
+    /// When the search for its server began.
+    opened: Instant,
 }
 
 impl Socket {
     pub(super) fn new(driver: MultiplexedConnection) -> Self {
         let timer = Box::pin(sleep(Duration::ZERO));
-        Self { driver, timer }
+        Self {
+            driver,
+            timer,
+            opened: Instant::now(),
+        }
     }
 
     /// Sends commands in one round trip, and returns all replies.

@@ -28,6 +28,7 @@ pub(crate) mod operators;
 use std::slice;
 use std::time::{Duration, UNIX_EPOCH};
 
+use inbox_core::store::change_one;
 use inbox_core::{
     Acquired, ConsumerGroup, Error, ErrorKind, InFlight, Key, Lease, MessageId, Pending, PendingChange, PendingCounts,
     PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait, from_ticks,
@@ -194,13 +195,11 @@ impl Pending for RedisInbox {
     }
 
     async fn retry(&self, key: &Key) -> Result<bool> {
-        self.change_durably(key, &self.shared.script_for(&script::RETRY, key))
-            .await
+        change_one(self, key, PendingChange::Retry).await
     }
 
     async fn discard(&self, key: &Key) -> Result<bool> {
-        self.change_durably(key, &self.shared.script_for(&script::DISCARD, key))
-            .await
+        change_one(self, key, PendingChange::Discard).await
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod checkpoints;
 mod commit;
 mod conformance;
 mod connection;

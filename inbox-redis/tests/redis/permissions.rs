@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{
-    BoxError, Delivery, ErrorKind, Inbox, Message, Outcome, Pending, PendingMessage, PendingState, Transactions, Upkeep,
+    BoxError, Checkpoints, Delivery, ErrorKind, Inbox, Message, Outcome, Pending, PendingMessage, PendingState, Purge,
+    Transactions, Upkeep,
 };
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
@@ -126,6 +127,39 @@ async fn least_permissions_that_check_accepts_are_enough() {
     let key = inbox.key(id("fails"));
     assert!(inbox.store().discard(&key).await.unwrap());
     assert!(inbox.store().forget(&key).await.unwrap());
+
+    user.change("+info").await;
+    let (store, group) = (inbox.store(), inbox.group());
+    for text in [Some("1"), None] {
+        let read = store.read_checkpoints(group, "").await.unwrap();
+        assert!(store.swap_checkpoint(group, read.swap("a", text)).await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn user_who_may_not_use_checkpoints_is_warned_and_works_without_them() {
+    let server = Redis::start(&Redis::DURABLE);
+    let user = User::new(&server).await;
+    let (inbox, old_keys) = (&user.inbox, KEYS.join(" ~"));
+    let without_keys = format!("resetkeys ~effect:* ~extended:* ~check ~{old_keys}");
+    for rules in ["-info", &without_keys] {
+        user.change(rules).await;
+        inbox.setup().await.unwrap();
+        let health = inbox.check().await.unwrap();
+        assert!(
+            health.is_healthy() && health.to_string().contains("without checkpoints"),
+            "{health}"
+        );
+        assert_eq!(
+            inbox.checkpoints().await.unwrap_err().kind(),
+            ErrorKind::Denied,
+            "{rules}"
+        );
+        assert!(user.database.process(inbox, "a").await.is_ok());
+        assert!(inbox.forget(id("a")).await.unwrap());
+        inbox.purge_with(Purge::everything(), |_| ()).await.unwrap();
+        user.change("+info").await;
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,58 @@
+//! Keeps checkpoints in the hash slot of the records.
+//!
+//! The string `inbox:checkpoint:NAME:GROUP` contains a row, and the sorted set `inbox:checkpoints:GROUP` the names. Neither
+//! expires. One hash would need commands that the store does not use otherwise, and that a user may therefore lack.
+
+use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Health, Result, async_trait};
+use redis::RedisError;
+
+use crate::store::RedisInbox;
+use crate::{record, script};
+
+#[async_trait]
+impl Checkpoints for RedisInbox {
+    /// Needs the command `INFO`, which alone tells that a server has restarted or was replaced.
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        let read = self.shared.script(&script::CHECKPOINTS, group).arg(("read", prefix));
+        let (now, timeline, rows): (_, String, Vec<(String, String)>) =
+            self.shared.call(&read, "read the checkpoints").await?;
+        self.shared.pool.note_timeline(&timeline);
+        Ok(CheckpointRows::new(rows, record::time(now), timeline))
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        let [expected, new] = [swap.expected, swap.new].map(Option::unwrap_or_default);
+        let call = self.shared.script(&script::CHECKPOINTS, group);
+        let call = call.arg(("swap", swap.name, swap.timeline, expected, new));
+        self.shared.call(&call, "write a checkpoint").await
+    }
+}
+
+impl RedisInbox {
+    /// Warns if consumers cannot keep checkpoints. Changes nothing, because no server has the timeline of its swap.
+    pub(crate) async fn check_checkpoints(&self, health: &mut Health) -> Result<()> {
+        const NAME: &str = "check";
+        let group = ConsumerGroup::new("check")?;
+        let tried = async {
+            let mut read = self.read_checkpoints(&group, NAME).await?;
+            read.timeline.clear();
+            self.swap_checkpoint(&group, read.swap(NAME, Some("{}"))).await
+        };
+        match tried.await {
+            Err(error) if !error.is_retryable() => {
+                let cause = error
+                    .downcast_ref::<RedisError>()
+                    .map_or_else(|| error.to_string(), ToString::to_string);
+                health.warning(
+                    format!("consumers work without checkpoints: {cause}"),
+                    format!(
+                        "allow this user to run INFO, and to read and write all keys that start with `{}:`",
+                        self.shared.keys.prefix
+                    ),
+                );
+                Ok(())
+            }
+            tried => tried.map(drop),
+        }
+    }
+}

@@ -1,0 +1,44 @@
+-- Arguments: `read` and the beginning of the names; or `swap`, the name, the timeline, and the expected and the new text.
+-- An empty text means no row. It needs only its own permissions, and asks for them before it writes.
+local names = key('checkpoints')
+local function row(name) return key('checkpoint:' .. name) end
+
+-- Each start gives a server a new run id, and each promotion a new replication id.
+local function timeline()
+  local info = redis.pcall('INFO', 'server', 'replication')
+  local function field(name) return type(info) == 'string' and string.match(info, '\n' .. name .. ':(%w+)') end
+  local run, history = field('run_id'), field('master_replid')
+  if not (run and history) then error({err = 'NOPERM INFO is rejected, or does not name the server'}) end
+  if field('role') ~= 'master' then error({err = 'READONLY the server is a replica'}) end
+  return run .. '-' .. history
+end
+
+local function read(start)
+  local rows = {}
+  need('ZRANGE', names, 0, 0) need('GET', row(start))
+  -- `~` comes after all characters of names.
+  for _, name in ipairs(redis.call('ZRANGE', names, '[' .. start, '(' .. start .. '~', 'BYLEX')) do
+    local text = redis.call('GET', row(name))
+    if text then rows[#rows + 1] = {name, text} end
+  end
+  return {time, timeline(), rows}
+end
+
+local function swap(name, expected_timeline, expected, new)
+  need('ZSCORE', names, 0) need('ZADD', names, 0, 0) need('ZREM', names, 0)
+  need('GET', row(name)) need('SET', row(name), 0) need('DEL', row(name))
+  -- As in `read`, a row needs both keys. Somebody may have deleted one.
+  local current = redis.call('ZSCORE', names, name) and redis.call('GET', row(name)) or ''
+  if timeline() ~= expected_timeline or current ~= expected then return 0 end
+  if new == '' then
+    redis.call('DEL', row(name))
+    redis.call('ZREM', names, name)
+  else
+    redis.call('SET', row(name), new)
+    redis.call('ZADD', names, 0, name)
+  end
+  return 1
+end
+
+if ARGV[4] == 'read' then return read(ARGV[5]) end
+return swap(unpack(ARGV, 5, 8))
