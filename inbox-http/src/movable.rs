@@ -1,13 +1,16 @@
 //! [`MovableStore`], which lets a handler own the transaction.
 
+#![deny(clippy::missing_trait_methods, reason = "a default would hide what the store can do")]
+
 use std::error::Error as StdError;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use inbox_core::{
-    Claim, ConsumerGroup, Delivery, EarlyEnd, Enqueued, Error, ErrorKind, Inbox, InboxStore, Key, PendingMessage,
-    Result, Transactions,
+    Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Enqueued, Error, ErrorKind, Inbox, InboxStore, Key, Lease,
+    Pending, PendingMessage, Result, Transactions,
 };
 
 /// A store whose transactions can be moved. [`Inbox::process`] only lends a transaction to its handler, but `Tx` must
@@ -30,6 +33,16 @@ impl<S: Transactions> InboxStore for MovableStore<S> {
         self.0.store().try_claim(tx, group, delivery).await
     }
 
+    async fn try_claim_batch(
+        &self,
+        tx: &mut Self::Tx,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        let tx = tx.as_mut().ok_or_else(kept)?;
+        self.0.store().try_claim_batch(tx, group, deliveries).await
+    }
+
     async fn write_answer(&self, tx: &mut Self::Tx, key: &Key, answer: &[u8]) -> Result<()> {
         let tx = tx.as_mut().ok_or_else(kept)?;
         self.0.store().write_answer(tx, key, answer).await
@@ -37,6 +50,10 @@ impl<S: Transactions> InboxStore for MovableStore<S> {
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         self.0.store().find_answer(key).await
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        self.0.store().checkpoints()
     }
 }
 
@@ -90,5 +107,31 @@ impl<S: Transactions> Transactions for MovableStore<S> {
 
     fn longest_wait(&self) -> Duration {
         self.0.store().longest_wait()
+    }
+
+    async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        self.0.store().mark_processed(group, deliveries).await
+    }
+
+    async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        self.0.store().finish_batch(group, leases).await
+    }
+
+    fn can_begin_early(&self) -> bool {
+        self.0.store().can_begin_early()
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.0.store().pool_size()
+    }
+
+    #[allow(deprecated, reason = "older stores implement it")]
+    fn max_transactions(&self) -> Option<NonZeroUsize> {
+        self.0.store().max_transactions()
+    }
+
+    /// Requests are never parked or leased in these transactions, and `enqueue` goes to the store itself.
+    fn pending(&self) -> Option<&dyn Pending<Tx = Self::Tx>> {
+        None
     }
 }
