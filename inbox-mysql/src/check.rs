@@ -86,6 +86,12 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
             "purges or the tools for operators fail until this is fixed",
         );
     }
+    if let Some(error) = refusal(store.try_checkpoints().await)? {
+        health.warning(
+            error.to_string(),
+            "consumers work without checkpoints until this is fixed, so they do not notice replays or lost commits",
+        );
+    }
     unfinished::report(store, &mut health).await?;
     Ok(health)
 }
@@ -107,11 +113,12 @@ fn check_early_commits(health: &mut Health, store: &MySqlInbox) {
             ),
             format!("run ALTER TABLE {table} ADD COLUMN answer MEDIUMBLOB, and restart the consumers"),
         );
-    } else {
-        health.note(
-            "this server cannot refuse a handler's own COMMIT, so the messages that one interrupts become dead letters",
-        );
     }
+    health.note(
+        "this server cannot refuse a handler's own COMMIT or ROLLBACK, so the messages that one interrupts can become \
+         dead letters; if a handler commits after a rollback, and then dies or fails with a deadlock or a missing \
+         savepoint, nothing notices it, and those effects happen again",
+    );
 }
 
 fn check_disk(health: &mut Health, settings: &Variables) {

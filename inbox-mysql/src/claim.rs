@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, InboxStore, Key, Processed, Result,
-    Transactions, async_trait, from_ticks,
+    Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, InboxStore, Key, Processed,
+    Result, Transactions, async_trait, from_ticks,
 };
 use sqlx::{MySql, MySqlConnection, Transaction};
 
@@ -258,6 +258,10 @@ impl InboxStore for MySqlInbox {
         }
         self.rollback(tx).await?;
         Ok(answer)
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
     }
 }
 

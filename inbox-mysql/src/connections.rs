@@ -33,11 +33,11 @@ impl Connections {
             if self.pool.num_idle() > 0 || self.pool.size() < self.pool.options().get_max_connections() {
                 tokio::time::sleep(HEAD_START).await;
             }
-            self.spares().acquire().await
+            acquire_to_the_end(self.spares()).await
         };
         tokio::select! {
             biased;
-            pooled = self.pool.acquire() => pooled,
+            pooled = acquire_to_the_end(&self.pool) => pooled,
             // If the server refuses another connection, the pool may still get one back.
             Ok(spare) = spare => Ok(spare),
         }
@@ -59,4 +59,10 @@ impl Connections {
         spares.set_connect_options(address);
         spares
     }
+}
+
+/// Continues if the caller stops waiting. Otherwise, the pool would close the connection that it is testing or opening.
+async fn acquire_to_the_end(pool: &MySqlPool) -> sqlx::Result<PoolConnection<MySql>> {
+    let acquired = tokio::spawn(pool.acquire()).await;
+    acquired.unwrap_or(Err(sqlx::Error::WorkerCrashed))
 }

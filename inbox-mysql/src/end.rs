@@ -15,6 +15,7 @@ use crate::error::{self, DOES_NOT_EXIST, REFUSED_IN_XA, is_conflict, may_have_ro
 use crate::script::{self, Replies, parse};
 use crate::server::Replication;
 use crate::session::{Kill, Sessions};
+use crate::sql::HAS_COMMITTED_NOTHING;
 use crate::tx::{MySqlTx, State};
 use crate::unfinished;
 use crate::witness::ROLLBACKS;
@@ -37,6 +38,7 @@ SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
 pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
+    let was_lent = tx.state == State::Lent;
     // Never kill a commit: it would stop waiting for the replicas.
     tx.state = State::Open;
     let mut replies = Replies::default();
@@ -72,7 +74,7 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
         Err(error) => return Err(error::of_commit(error)),
     };
     let has_conflicted = number(&error) != DOES_NOT_EXIST;
-    let end = match examine(&mut tx).await {
+    let end = match examine(&mut tx, was_lent && !has_conflicted).await {
         Ok(EarlyEnd::RolledBack) if has_conflicted => return Err(error::of_commit(error)),
         Ok(end) => end,
         Err(error) => return Err(error::outcome_unknown(error)),
@@ -150,8 +152,9 @@ pub(crate) async fn rollback(mut tx: MySqlTx) -> Result<()> {
         // Only a handler can have committed.
         return Ok(());
     }
-    let end = examine(&mut tx).await?;
-    if end != EarlyEnd::RolledBack {
+    let was_stopped = number(&error) != DOES_NOT_EXIST || last_errors.iter().copied().any(may_have_rolled_back);
+    let end = examine(&mut tx, !was_stopped).await?;
+    if end.stores_claims() {
         let _ = timeout(CLEANUP_TIME, dismiss_witnesses(&mut tx)).await;
     }
     // The handler's error may not show the conflict: its type can hide the driver's error, and after a deadlock, the
@@ -170,7 +173,9 @@ pub(crate) async fn rollback(mut tx: MySqlTx) -> Result<()> {
 }
 
 /// Finds out what is stored of a transaction that has ended too early, and ends the one that has followed it.
-async fn examine(tx: &mut MySqlTx) -> Result<EarlyEnd> {
+///
+/// A handler `may_have_continued` after that end, unless the server's rollback is the last thing that has happened.
+async fn examine(tx: &mut MySqlTx, may_have_continued: bool) -> Result<EarlyEnd> {
     // Without traces, the server refuses a handler's commit.
     let Some(traces) = &tx.traces else {
         return Ok(EarlyEnd::RolledBack);
@@ -186,13 +191,25 @@ async fn examine(tx: &mut MySqlTx) -> Result<EarlyEnd> {
         && tx.script(vec!["COMMIT".into()]).await.is_ok();
     let find = vec!["ROLLBACK".into(), "UNLOCK TABLES".into(), proof];
     if tx.script(find).await?.rows.is_empty() && !is_complete {
-        return Ok(EarlyEnd::RolledBack);
+        // A commit after the rollback has stored effects without their records.
+        let is_undone = !may_have_continued || has_committed_nothing(tx).await;
+        return Ok(if is_undone {
+            EarlyEnd::RolledBack
+        } else {
+            EarlyEnd::PartlyRolledBack
+        });
     }
     Ok(if is_complete {
         EarlyEnd::Committed
     } else {
         EarlyEnd::PartlyCommitted
     })
+}
+
+/// Returns `true` if it is certain that no handler has committed anything.
+async fn has_committed_nothing(tx: &mut MySqlTx) -> bool {
+    let replies = tx.script(vec![HAS_COMMITTED_NOTHING.into()]).await;
+    replies.and_then(|replies| parse(&replies.rows[0], 0)).unwrap_or(false)
 }
 
 /// Returns `true` if it is certain that neither a handler nor the server has rolled anything back.

@@ -183,6 +183,19 @@ pub(crate) fn of_setup(error: sqlx::Error, sql: &str) -> Error {
     of_statement(error)
 }
 
+/// Converts the error of a statement on the table of checkpoints.
+pub(crate) fn of_checkpoints(error: sqlx::Error, table: &str) -> Error {
+    // A user who has no privilege for a table is not told whether it exists.
+    if kind_of(&error) == ErrorKind::Denied {
+        let message = format!(
+            "access to the checkpoints was denied: {error}; call `setup` as a privileged user, and grant this user \
+             SELECT, INSERT, UPDATE and DELETE on {table}"
+        );
+        return Error::new(ErrorKind::Denied, message).with_source(error);
+    }
+    of_statement(error)
+}
+
 /// Converts the error of a statement that writes or reads an answer.
 pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
     // ER_BAD_FIELD
@@ -248,6 +261,11 @@ pub(crate) fn ended_early(end: EarlyEnd) -> Error {
         EarlyEnd::RolledBack => {
             "the transaction ended before its commit, and its claims are undone: the handler has sent ROLLBACK, or it \
              has ignored a deadlock; remove this statement or return the error"
+        }
+        EarlyEnd::PartlyRolledBack => {
+            "the transaction ended before its commit, and its claims are undone, but later changes may be stored: the \
+             handler has sent ROLLBACK or ignored a deadlock, and may have committed after that; remove this statement \
+             or return the error, and check what the handler has written"
         }
         _ => {
             "the transaction ended before its commit, so only some of the handler's changes may be stored: the handler \

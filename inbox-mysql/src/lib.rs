@@ -63,11 +63,13 @@
 //! "tls-rustls"] }`. To log in to MySQL with a password but without TLS, also enable `mysql-rsa`.
 
 mod check;
+mod checkpoints;
 mod claim;
 mod connections;
 mod end;
 mod error;
 mod pending;
+mod purge;
 mod random;
 mod replicas;
 mod row;

@@ -21,7 +21,7 @@ WHERE table_schema = DATABASE() AND table_type = 'BASE TABLE' AND engine <> 'Inn
 
 /// How long each attempt of a migration waits for transactions that use pending messages, in seconds. New ones wait
 /// behind it, so the first attempts give up soon.
-const MIGRATION_WAITS: [u32; 8] = [1, 1, 2, 2, 4, 8, 16, 32];
+const MIGRATION_WAITS: [u64; 8] = [1, 1, 2, 2, 4, 8, 16, 32];
 
 /// The time between these attempts, in which consumers catch up.
 const MIGRATION_PAUSE: Duration = Duration::from_millis(500);
@@ -35,10 +35,20 @@ impl MySqlInbox {
     /// Use it if the application's user may not create or alter tables: run it as a privileged user, then grant the
     /// application's user SELECT, INSERT, UPDATE and DELETE on the new tables.
     pub fn setup_sql(&self) -> String {
-        self.sql.schema.create() + &self.sql.schema.migrate_once()
+        self.sql.schema.create() + &self.sql.checkpoints.create() + &self.sql.schema.migrate_once()
     }
 
-    pub(crate) async fn create_or_migrate(&self, progress: Progress<'_>) -> Result<()> {
+    pub(crate) async fn set_up(&self, progress: Progress<'_>) -> Result<()> {
+        self.create_or_migrate(progress).await?;
+        if self.try_checkpoints().await.is_err() {
+            // Consumers work without this table, so the user need not be able to create it. `check` reports it.
+            let create = || self.change_schema(self.sql.checkpoints.create(), self.sessions.longest_wait);
+            let _ = repeat_after_conflict(create).await;
+        }
+        Ok(())
+    }
+
+    async fn create_or_migrate(&self, progress: Progress<'_>) -> Result<()> {
         if let Some(version) = self.schema_version().await? {
             version.require_known()?;
             if version < SchemaVersion::CURRENT {
@@ -68,7 +78,7 @@ impl MySqlInbox {
     async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
         for wait in MIGRATION_WAITS {
             progress(SetupProgress::new("indexing pending messages", 0));
-            let Err(error) = self.try_migration(wait).await else {
+            let Err(error) = self.change_schema(self.sql.schema.migrate(), wait).await else {
                 return Ok(());
             };
             // Another process may have been faster.
@@ -87,12 +97,12 @@ impl MySqlInbox {
         Err(Error::new(ErrorKind::Busy, message))
     }
 
-    async fn try_migration(&self, wait: u32) -> Result<()> {
+    /// Runs a statement that waits at most this many seconds for its locks.
+    async fn change_schema(&self, statement: String, wait: u64) -> Result<()> {
         let mut conn = self.pool.acquire().await.map_err(error::of_begin)?;
         conn.close_on_drop(); // so that the setting does not stay
-        let migration = vec![format!("SET lock_wait_timeout = {wait}"), self.sql.schema.migrate()];
-        let migrated = script::run(&mut conn, migration).await;
-        migrated
+        let changed = script::run(&mut conn, vec![format!("SET lock_wait_timeout = {wait}"), statement]).await;
+        changed
             .map(drop)
             .map_err(|error| error::of_setup(error, &self.setup_sql()))
     }

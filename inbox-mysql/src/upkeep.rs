@@ -2,44 +2,23 @@
 
 use std::time::Duration;
 
-use inbox_core::uuid::Uuid;
 use inbox_core::{
-    ConsumerGroup, Health, Key, Purge, Purged, Record, RecordCounts, Result, SchemaVersion, SetupProgress,
+    ConsumerGroup, Health, Key, Purge, Purged, Record, RecordAges, RecordCounts, Result, SchemaVersion, SetupProgress,
     Transactions, Upkeep, async_trait, duration_to_micros, from_ticks,
 };
-use sqlx::{Row, SqlStr};
+use sqlx::Row;
 
 use crate::claim::find_records;
-use crate::script::get;
+use crate::script::{get, parse};
 use crate::sql::{ReadLock, grouped, keyed, query};
 use crate::store::{MySqlInbox, repeat_after_conflict};
 use crate::tx::MySqlTx;
-use crate::{check, error, unfinished};
+use crate::{check, error, purge, unfinished};
 
 /// The number of records that the server can count in much less than a second.
 const MAX_COUNT: u64 = 200_000;
 
-/// Locks the rows for one step of a purge, and returns their ids. Skips rows that other transactions have locked.
-async fn lock_old(tx: &mut MySqlTx, sql: &SqlStr, group: &ConsumerGroup, purge: &Purge) -> Result<Vec<Uuid>> {
-    let find = grouped(sql, group).bind(duration_to_micros(purge.older_than));
-    let rows = tx.rows(find.bind(purge.step.get())).await?;
-    rows.iter().map(|row| get(row, 0)).collect()
-}
-
 impl MySqlInbox {
-    async fn purge_group(&self, group: &ConsumerGroup, purge: &Purge) -> Result<u64> {
-        let mut tx = self.begin().await?;
-        let ended = lock_old(&mut tx, &self.sql.pending.lock_ended, group, purge).await?;
-        let delete = ended.iter().map(|id| self.sql.pending.delete(group, *id)).collect();
-        tx.script(delete).await?;
-        let old = lock_old(&mut tx, &self.sql.records.lock_old, group, purge).await?;
-        let delete = old.iter().map(|id| self.sql.records.delete(group, *id)).collect();
-        let removed = tx.script(delete).await?.changed.iter().sum();
-        unfinished::purge(&mut tx, &self.sql.records, purge).await?;
-        self.commit(tx).await?;
-        Ok(removed)
-    }
-
     async fn delete_record(&self, key: &Key) -> Result<bool> {
         let (group, id) = (key.group(), key.id().as_uuid());
         let mut tx = self.begin().await?;
@@ -82,16 +61,17 @@ impl MySqlInbox {
 #[async_trait]
 impl Upkeep for MySqlInbox {
     /// Creates the tables if they do not exist, and migrates older ones. Then tries a claim, to report existing tables
-    /// that are not suitable.
+    /// that are not suitable. It is no error if only the table of checkpoints cannot be created: [`check`](Self::check)
+    /// warns of that.
     ///
     /// A migration changes only the table of pending messages. If other transactions keep that table in use for a
     /// minute, it fails with [`ErrorKind::Busy`](inbox_core::ErrorKind::Busy).
     async fn setup(&self) -> Result<()> {
-        self.create_or_migrate(&|_| {}).await
+        self.set_up(&|_| {}).await
     }
 
     async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
-        self.create_or_migrate(progress).await
+        self.set_up(progress).await
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
@@ -130,21 +110,31 @@ impl Upkeep for MySqlInbox {
         repeat_after_conflict(|| self.delete_record(key)).await
     }
 
+    /// Each transaction looks at no more than [`Purge::step`] records. A step without a cursor runs as many as it needs to
+    /// delete a record, so a caller can also ignore the cursors.
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
-        let groups = match &purge.group {
-            Some(group) => vec![group.clone()],
-            None => self.groups().await?,
-        };
-        for group in groups {
-            let removed = repeat_after_conflict(|| self.purge_group(&group, purge)).await?;
+        if let Some(group) = &purge.group {
+            return purge::step(self, group, purge, purge.cursor).await;
+        }
+        // A cursor does not know its group.
+        for group in self.groups().await? {
+            let removed = purge::step(self, &group, purge, None).await?.removed;
             if removed > 0 {
-                return Ok(Purged::new(
-                    removed,
-                    purge.group.is_none() || removed >= u64::from(purge.step.get()),
-                ));
+                return Ok(Purged::new(removed, true));
             }
         }
         Ok(Purged::default())
+    }
+
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        let mut tx = self.begin().await?;
+        let rows = tx.script(vec![self.sql.old.ages(group)]).await?.rows;
+        self.rollback(tx).await?;
+        let age = |column| -> Result<Duration> {
+            let micros: Option<i64> = parse(&rows[0], column)?;
+            Ok(Duration::from_micros(micros.unwrap_or(0).max(0).unsigned_abs()))
+        };
+        Ok(RecordAges::new(age(0)?, age(1)?))
     }
 
     async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {

@@ -6,7 +6,9 @@
 //! A statement that locks rows selects one row by its primary key. For a list of ids, the server may read the whole
 //! table, and wait for rows that other transactions have locked.
 
+mod checkpoints;
 mod fragments;
+mod old;
 mod operators;
 mod pending;
 mod qualified;
@@ -20,7 +22,7 @@ pub(crate) use qualified::Qualified;
 pub(crate) use queue::Cursor;
 pub(crate) use records::{Clock, ReadLock, Records};
 pub(crate) use schema::VERSION_COMMENT;
-pub(crate) use witnesses::{List, witness_id, witness_variables};
+pub(crate) use witnesses::{HAS_COMMITTED_NOTHING, List, witness_id, witness_variables};
 
 /// The maximum number of values after `IN`. Servers stop using the index for very long lists.
 pub(crate) const LIST_SIZE: usize = 100;
@@ -32,6 +34,8 @@ pub(crate) struct Statements {
     pub(crate) pending: pending::Pending,
     pub(crate) operators: operators::Operators,
     pub(crate) queue: queue::Queue,
+    pub(crate) old: old::Old,
+    pub(crate) checkpoints: checkpoints::Checkpoints,
 }
 
 impl Statements {
@@ -43,6 +47,8 @@ impl Statements {
             pending: pending::Pending::new(&schema.pending),
             operators: operators::Operators::new(&schema.pending),
             queue: queue::Queue::new(&schema.pending),
+            old: old::Old::new(&schema),
+            checkpoints: checkpoints::Checkpoints::new(&schema),
             schema,
         }
     }

@@ -26,9 +26,6 @@ pub(crate) struct Pending {
     pub(crate) retry: SqlStr,
     pub(crate) discard: SqlStr,
     pub(crate) forget_discarded: SqlStr,
-    /// Finds discarded messages, whose records can then be deleted, too. After them, finds leases of messages that were
-    /// never redelivered.
-    pub(crate) lock_ended: SqlStr,
     pub(crate) find: SqlStr,
     pub(crate) list: SqlStr,
     pub(crate) count: SqlStr,
@@ -67,12 +64,6 @@ impl Pending {
                  WHERE {IS_KEY} AND state IN ('waiting', 'dead')"
             )),
             forget_discarded: shared(format!("DELETE p FROM {row} WHERE {IS_KEY} AND state = 'discarded'")),
-            lock_ended: shared(format!(
-                "SELECT event_id FROM {table} FORCE INDEX (by_due_time) \
-                 WHERE consumer_group = ? AND state IN ('discarded', 'leased') \
-                     AND available_at < {NOW} - INTERVAL ? MICROSECOND \
-                 ORDER BY state LIMIT ? FOR UPDATE SKIP LOCKED"
-            )),
             find: shared(format!("SELECT {columns}, headers, payload FROM {row} WHERE {IS_KEY}")),
             list: shared(format!(
                 "SELECT {columns}, '[]', x'' FROM {table} WHERE consumer_group = ? AND state = COALESCE(?, state) \
@@ -110,7 +101,7 @@ impl Pending {
         format!("{delete} AND (state IN ('waiting', 'dead') OR token = {token} OR available_at <= {NOW})")
     }
 
-    pub(crate) fn delete(&self, group: &ConsumerGroup, id: Uuid) -> String {
+    fn delete(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!("DELETE p FROM {} WHERE {}", self.row, is_message(group, id))
     }
 

@@ -57,7 +57,6 @@ pub(crate) struct Records {
     claim: SqlStr,
     pub(crate) write_answer: SqlStr,
     pub(crate) find_answer: SqlStr,
-    pub(crate) lock_old: SqlStr,
     /// Counts the records that a purge would delete.
     pub(crate) count_old: SqlStr,
     pub(crate) groups: SqlStr,
@@ -77,10 +76,6 @@ impl Records {
             claim: shared(format!("INSERT {into} VALUES (?, ?, ?, {TIME})")),
             write_answer: shared(format!("UPDATE {table} SET answer = {BYTES} WHERE {IS_KEY}")),
             find_answer: shared(format!("SELECT answer, {PRIMARY} FROM {table} WHERE {IS_KEY}")),
-            lock_old: shared(format!(
-                "SELECT r.event_id FROM {table} r FORCE INDEX (by_age) WHERE {is_old} AND NOT EXISTS ({its_row}) \
-                 ORDER BY r.processed_at LIMIT ? FOR UPDATE SKIP LOCKED"
-            )),
             count_old: shared(format!(
                 "SELECT COUNT(*) FROM {table} r WHERE {is_old} AND NOT EXISTS ( \
                      {its_row} AND (p.state <> 'discarded' OR p.available_at >= {NOW} - INTERVAL ? MICROSECOND))"

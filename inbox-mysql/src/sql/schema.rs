@@ -18,24 +18,28 @@ pub(crate) struct Schema {
     pub(crate) table: String,
     /// The table of pending messages, quoted.
     pub(crate) pending: String,
+    /// The table of checkpoints, quoted.
+    pub(crate) checkpoints: String,
     /// Selects the table of records in `information_schema`.
-    is_table: String,
+    pub(super) is_table: String,
     /// The same for the table of pending messages.
     is_pending: String,
 }
 
 impl Schema {
     pub(super) fn new(table: &str) -> Self {
-        let pending = format!("{}_pending", table.strip_suffix("_events").unwrap_or(table));
+        let stem = table.strip_suffix("_events").unwrap_or(table);
+        let pending = format!("{stem}_pending");
         Self {
             table: quoted(table),
             pending: quoted(&pending),
+            checkpoints: quoted(&format!("{stem}_checkpoints")),
             is_table: format!("table_schema = DATABASE() AND table_name = {}", text(table)),
             is_pending: format!("table_schema = DATABASE() AND table_name = {}", text(&pending)),
         }
     }
 
-    /// Creates the tables that are missing.
+    /// Creates the tables of records and of pending messages, if they are missing.
     pub(crate) fn create(&self) -> String {
         let Self { table, pending, .. } = self;
         let version = SchemaVersion::CURRENT;

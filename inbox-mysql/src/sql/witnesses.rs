@@ -24,8 +24,16 @@ pub(crate) fn witness_id(transaction: Uuid, number: usize) -> Uuid {
 /// Returns the assignments that a transaction needs before it writes witnesses.
 pub(crate) fn witness_variables(transaction: Uuid) -> String {
     let shared = literal(&transaction.as_bytes()[..SHARED_BYTES]);
-    format!("{} = {TIME}, @inbox_witnesses = {shared}", Clock::Transaction.time())
+    format!(
+        "{} = {TIME}, @inbox_witnesses = {shared} /*M! , @inbox_commit = @@last_gtid */",
+        Clock::Transaction.time()
+    )
 }
+
+/// Selects whether it is certain that the connection has committed nothing since [`witness_variables`]. Only MariaDB tells
+/// that cheaply, and only by its binary log.
+pub(crate) const HAS_COMMITTED_NOTHING: &str =
+    "SELECT 0 /*M! OR (@@log_bin AND @@sql_log_bin AND @inbox_commit <=> @@last_gtid) */";
 
 /// The messages of a witness. Its column `answer` has the group, a zero byte, and the ids.
 pub(crate) struct List {

@@ -9,7 +9,7 @@ pub(crate) use inbox_mysql::{Builder, MySqlInbox as Store, MySqlTx};
 pub(crate) use inbox_test_servers::MySql as Server;
 use inbox_test_servers::{mysql_url, unique_name};
 use sqlx::mysql::MySqlSslMode;
-use sqlx::{AssertSqlSafe, raw_sql};
+use sqlx::{AssertSqlSafe, Row, raw_sql};
 
 pub(crate) use crate::sql::{id, ids, pool, process, proxy};
 
@@ -70,6 +70,25 @@ impl Database {
 
     pub(crate) async fn is_mariadb(&self) -> bool {
         self.number("SELECT VERSION() LIKE '%MariaDB%'").await == 1
+    }
+
+    /// Returns how many rows the pool's only connection has read.
+    pub(crate) async fn rows_read(&self) -> u64 {
+        let show = "SHOW SESSION STATUS WHERE variable_name LIKE 'Handler_read%' OR variable_name LIKE '%icp_att%'";
+        let counters = raw_sql(show).fetch_all(&self.pool).await.unwrap();
+        counters.iter().map(|row| row.get_unchecked::<u64, _>(1)).sum()
+    }
+
+    /// Creates a user who may read and write these tables, and returns its name.
+    pub(crate) async fn create_user(&self, tables: &[&str]) -> String {
+        // MySQL allows 32 characters.
+        let user = format!("u{}", &self.name[self.name.len() - 20..]);
+        self.run(&format!("CREATE USER {user}")).await;
+        for table in tables {
+            self.run(&format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {user}"))
+                .await;
+        }
+        user
     }
 
     pub(crate) async fn open_transactions(&self) -> i64 {

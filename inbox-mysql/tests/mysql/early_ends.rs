@@ -22,6 +22,16 @@ pub(crate) async fn with_accounts(database: Database) -> (Database, Inbox<MySqlI
     (database, inbox)
 }
 
+/// Returns the end of a transaction whose handler has rolled back, and has committed nothing. MySQL cannot tell that.
+pub(crate) async fn after_rollback(database: &Database) -> Option<EarlyEnd> {
+    let knows = database.is_mariadb().await;
+    Some(if knows {
+        EarlyEnd::RolledBack
+    } else {
+        EarlyEnd::PartlyRolledBack
+    })
+}
+
 /// The server rolls back `tx`, because it has changed fewer rows than the other transaction.
 pub(crate) async fn lose_deadlock(database: &Database, tx: &mut MySqlTx) -> sqlx::Error {
     const FIRST: &str = "UPDATE accounts SET cents = cents + 1 WHERE id = 1";
@@ -75,7 +85,7 @@ async fn record_that_another_consumer_wrote_in_the_same_microsecond_is_no_proof(
         raw_sql("ROLLBACK").execute(&mut **tx).await.unwrap();
         process(&theirs, "a").await
     });
-    assert_eq!(outcome.await.unwrap_err().early_end(), Some(EarlyEnd::RolledBack));
+    assert_eq!(outcome.await.unwrap_err().early_end(), after_rollback(&database).await);
 }
 
 #[tokio::test]
@@ -119,13 +129,34 @@ async fn early_commits_say_whether_later_changes_are_undone() {
 }
 
 #[tokio::test]
+async fn commit_after_a_rollback_may_have_effects() {
+    let (database, inbox) = with_accounts(Database::new(3).await).await;
+    for (has_deadlock, fails) in [(false, false), (false, true), (true, false), (true, true)] {
+        let outcome = inbox.process(id("a"), async |tx| {
+            if has_deadlock {
+                lose_deadlock(&database, tx).await;
+            } else {
+                raw_sql("ROLLBACK").execute(&mut **tx).await?;
+            }
+            write_effect(tx, "a").await?;
+            raw_sql("COMMIT").execute(&mut **tx).await?;
+            if fails { Err(sqlx::Error::RowNotFound) } else { Ok(()) }
+        });
+        let error = outcome.await.unwrap_err();
+        assert_eq!(error.early_end(), Some(EarlyEnd::PartlyRolledBack), "{error}");
+        assert!(error.may_have_effects(), "{error}");
+    }
+    assert_eq!(database.counts().await, (0, 4));
+}
+
+#[tokio::test]
 async fn own_records_that_are_not_committed_are_no_proof() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
     let outcome = inbox.process(id("a"), async |tx| {
         raw_sql("RELEASE SAVEPOINT inbox").execute(&mut **tx).await
     });
-    assert_eq!(outcome.await.unwrap_err().early_end(), Some(EarlyEnd::RolledBack));
+    assert_eq!(outcome.await.unwrap_err().early_end(), after_rollback(&database).await);
     assert_eq!(database.counts().await, (0, 0));
 }
 
@@ -166,7 +197,7 @@ async fn identical_record_of_an_older_program_is_no_proof() {
         let copy = "INSERT INTO inbox_events (event_id, consumer_group, processed_at) VALUES (?, 'billing', ?)";
         sqlx::query(copy).bind(id).bind(time).execute(&database.pool).await
     });
-    assert_eq!(outcome.await.unwrap_err().early_end(), Some(EarlyEnd::RolledBack));
+    assert_eq!(outcome.await.unwrap_err().early_end(), after_rollback(&database).await);
 }
 
 #[tokio::test]

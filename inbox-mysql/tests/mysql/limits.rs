@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_core::{ErrorKind, Inbox, InboxStore, Outcome, Pending, Transactions};
 use inbox_mysql::{MySqlInbox, sqlx};
 use sqlx::{AssertSqlSafe, raw_sql};
+use tokio::sync::watch;
 
 use crate::database::{Database, PoolOptions, Server, id, process};
 use crate::messages::{HOUR, park, waiting, work};
@@ -53,6 +54,28 @@ async fn leases_are_renewed_while_handlers_occupy_the_pool() {
     assert!(inbox.store().renew(&inbox.key(id("a")), token, HOUR).await.unwrap());
     let minutes = "SELECT TIMESTAMPDIFF(MINUTE, UTC_TIMESTAMP(), available_at) FROM inbox_pending";
     assert!(database.number(minutes).await > 30);
+}
+
+#[tokio::test]
+async fn pool_keeps_its_connection_if_a_spare_one_is_faster() {
+    let database = Database::new(1).await;
+    let token = lease(&database.inbox().await, id("a")).await;
+    let (answer, answers) = watch::channel(true);
+    let pool = PoolOptions::new().max_connections(1).before_acquire(move |_, _| {
+        let mut answers = answers.clone();
+        Box::pin(async move { Ok(answers.wait_for(|answers| *answers).await.is_ok()) })
+    });
+    let slow = Database {
+        pool: pool.connect_lazy_with(database.options()),
+        name: database.name,
+    };
+    let inbox = slow.inbox().await;
+    let connection = slow.number("SELECT CONNECTION_ID()").await;
+    eventually("the connection is back", async || slow.pool.num_idle() == 1).await;
+    answer.send_replace(false);
+    assert!(inbox.store().renew(&inbox.key(id("a")), token, HOUR).await.unwrap());
+    answer.send_replace(true);
+    assert_eq!(slow.number("SELECT CONNECTION_ID()").await, connection);
 }
 
 #[tokio::test]

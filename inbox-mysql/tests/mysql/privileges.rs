@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{ErrorKind, Inbox, Upkeep};
 use inbox_mysql::{MySqlInbox, sqlx};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use sqlx::{AssertSqlSafe, raw_sql};
 
-use crate::consumer::{broker, dead_letters, run_during};
+use crate::consumer::{broker, run_during};
 use crate::database::{Database, PoolOptions, assert_nothing_to_fix, write_effect};
 use crate::sql::eventually;
 
@@ -42,11 +41,8 @@ struct Case {
 impl Case {
     async fn new(database: Database, privilege: &'static str) -> Self {
         database.inbox().await;
-        // MySQL allows 32 characters.
-        let user = format!("u{}", &database.name[database.name.len() - 20..]);
-        let all = "GRANT SELECT, INSERT, UPDATE, DELETE ON";
-        let grants = ["effects", "inbox_events", "inbox_pending"].map(|table| format!("{all} {table} TO {user}"));
-        database.run(&format!("CREATE USER {user}; {}", grants.join(";"))).await;
+        let tables = ["effects", "inbox_events", "inbox_pending", "inbox_checkpoints"];
+        let user = database.create_user(&tables).await;
         let pool = PoolOptions::new().max_connections(2);
         let pool = pool.connect_lazy_with(database.options().username(&user));
         Self {
@@ -122,7 +118,14 @@ impl Case {
     }
 
     async fn wait_for_effects(&self, count: i64) {
-        eventually(self.privilege, async || self.database.counts().await == (count, count)).await;
+        eventually(&format!("{count} effects, {}", self.privilege), async || {
+            let dead = self
+                .database
+                .number("SELECT COUNT(*) FROM inbox_pending WHERE state = 'dead'");
+            assert_eq!(dead.await, 0, "dead letters, {}", self.privilege);
+            self.database.counts().await == (count, count)
+        })
+        .await;
     }
 
     fn is_waiting(&self, metrics: &PrometheusHandle) -> bool {
@@ -160,20 +163,19 @@ impl Case {
             eventually("the outage ends", async || !self.is_waiting(metrics)).await;
         })
         .await;
-        assert_eq!(dead_letters(&self.inbox).await, [""; 0], "{}", self.privilege);
     }
 }
 
+/// The cases take turns. In one task, those that poll the metrics would starve the consumers of the others.
 #[tokio::test]
 async fn consumer_stops_with_the_cause_or_waits_for_the_repair() {
-    let recorder = PrometheusBuilder::new().build_recorder();
-    let (metrics, _recording) = (recorder.handle(), metrics::set_default_local_recorder(&recorder));
-    join_all(PRIVILEGES.map(async |privilege| {
+    for privilege in PRIVILEGES {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let (metrics, _recording) = (recorder.handle(), metrics::set_default_local_recorder(&recorder));
         let case = Case::new(Database::new(1).await, privilege).await;
         case.before_the_start().await;
         case.while_running(&metrics).await;
-    }))
-    .await;
+    }
 }
 
 #[tokio::test]

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::{Inbox, Pending, PendingMessage, Transactions};
-use inbox_mysql::{MySqlInbox, sqlx};
-use sqlx::{Row, raw_sql};
+use inbox_mysql::MySqlInbox;
 
 use crate::database::{Database, id};
 use crate::messages::{HOUR, park, take, waiting, work};
@@ -16,17 +15,9 @@ fn messages(prefix: &str, count: usize, keys: usize) -> Vec<PendingMessage> {
     (0..count).map(message).collect()
 }
 
-/// Returns how many rows the pool's only connection has read.
-async fn rows_read(database: &Database) -> u64 {
-    let show =
-        raw_sql("SHOW SESSION STATUS WHERE variable_name LIKE 'Handler_read%' OR variable_name LIKE '%icp_att%'");
-    let counters = show.fetch_all(&database.pool).await.unwrap();
-    counters.iter().map(|row| row.get_unchecked::<u64, _>(1)).sum()
-}
-
 /// Checks that parking, looking up, taking and settling a few messages reads much less than the backlog of 5,000.
 async fn assert_is_cheap(database: &Database, inbox: &Inbox<MySqlInbox>) {
-    let before = rows_read(database).await;
+    let before = database.rows_read().await;
     park(inbox, &messages("more", 1, 1), Duration::ZERO).await;
     let mut tx = inbox.store().begin().await.unwrap();
     let blocked = inbox
@@ -36,7 +27,7 @@ async fn assert_is_cheap(database: &Database, inbox: &Inbox<MySqlInbox>) {
     assert_eq!(blocked.unwrap().len(), 1);
     inbox.store().rollback(tx).await.unwrap();
     assert!(!work(inbox, 10, 5).await.is_empty());
-    let rows = rows_read(database).await - before;
+    let rows = database.rows_read().await - before;
     assert!(rows < 2_400, "{rows} rows");
 }
 

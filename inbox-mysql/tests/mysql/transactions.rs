@@ -31,8 +31,8 @@ async fn handler_that_ends_the_transaction_is_reported() {
                 if fails { Err(sqlx::Error::RowNotFound) } else { Ok(()) }
             });
             let error = outcome.await.unwrap_err();
-            // A failed handler that has only rolled back has stored nothing.
-            let is_harmless = fails && sql.starts_with("ROLLBACK");
+            // A failed handler that has only rolled back has stored nothing. MySQL cannot tell that.
+            let is_harmless = fails && sql.starts_with("ROLLBACK") && database.is_mariadb().await;
             let kinds = [ErrorKind::TransactionEnded, ErrorKind::Handler];
             assert_eq!(error.kind(), kinds[usize::from(is_harmless)], "{sql}, {fails}: {error}");
         }

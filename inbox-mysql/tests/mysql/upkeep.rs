@@ -15,11 +15,7 @@ const DAY: Duration = Duration::from_hours(24);
 async fn user_without_privileges_gets_the_sql_to_run() {
     let database = Database::new(1).await;
     let name = &database.name;
-    // MySQL allows 32 characters.
-    let user = &format!("u{}", &name[name.len() - 20..]);
-    database
-        .run(&format!("CREATE USER {user}; GRANT SELECT ON {name}.effects TO {user}"))
-        .await;
+    let user = &database.create_user(&["effects"]).await;
     let restricted = MySqlInbox::new(pool(database.options().username(user), 1).await);
     let error = restricted.setup().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
@@ -159,6 +155,40 @@ async fn purges_do_not_wait_for_consumers() {
     );
     fill(&database, "billing", 1, "8 DAY").await;
     assert_eq!(inbox.purge(7 * DAY).await.unwrap(), 1);
+}
+
+/// All records have the same time, as those of a batch do. The first 2,000 have dead letters, and 250 were discarded.
+#[tokio::test]
+async fn steps_of_a_purge_read_neither_kept_nor_deleted_records_again() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    let fill = "INSERT INTO inbox_events (event_id, consumer_group, processed_at) \
+                WITH RECURSIVE numbers AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM numbers WHERE n < 60) \
+                SELECT UNHEX(LPAD(HEX(a.n * 100 + b.n), 32, '0')), 'billing', '2020-01-01' \
+                FROM numbers a CROSS JOIN numbers b; \
+                INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token) \
+                SELECT event_id, consumer_group, 'dead', 1, 0 FROM inbox_events ORDER BY event_id LIMIT 2000; \
+                UPDATE inbox_pending SET state = 'discarded', available_at = '2020-01-02' ORDER BY event_id LIMIT 250";
+    database.run(fill).await;
+    let purge = Purge::older_than(DAY).of_group(inbox.group().clone());
+    let mut purge = purge.in_steps_of(100.try_into().unwrap());
+    let mut removed = 0;
+    loop {
+        let before = database.rows_read().await;
+        let step = inbox.store().purge(&purge).await.unwrap();
+        let rows = database.rows_read().await - before;
+        assert!(purge.cursor.is_none() || rows < 1_200, "{rows} rows after {removed}");
+        (removed, purge.cursor) = (removed + step.removed, step.cursor);
+        if !step.more {
+            break;
+        }
+    }
+    assert_eq!((removed, database.counts().await.0), (1_850, 1_750));
+
+    // A caller that ignores the cursors also gets past the dead letters.
+    self::fill(&database, "billing", 1, "8 DAY").await;
+    purge.cursor = None;
+    assert_eq!(inbox.store().purge(&purge).await.unwrap().removed, 1);
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use inbox_core::{Acquired, Delivery, Inbox, Outcome, Pending, Transactions, Upkeep};
+use inbox_core::{Acquired, Checkpoints, Delivery, Inbox, Outcome, Pending, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{Galera, Stop};
 use sqlx::{MySqlPool, raw_sql};
@@ -120,6 +120,12 @@ async fn node_can_crash_and_check_reports_what_is_unsafe() {
     let health = nodes[0].store().check().await.unwrap();
     assert!(health.findings().is_empty(), "{health}");
     assert_eq!(process(&nodes[2], "a").await.unwrap(), Outcome::Processed(()));
+    let timeline = async |node: &Node| node.store().read_checkpoints(node.group(), "").await.unwrap().timeline;
+    let whole = timeline(&nodes[0]).await;
+    assert_eq!(
+        [timeline(&nodes[1]).await, timeline(&nodes[2]).await],
+        [whole.as_str(); 2]
+    );
     cluster.stop(2, Stop::Immediate);
     eventually("the others continue", async || match process(&nodes[0], "b").await {
         Err(error) if error.is_retryable() => false,
@@ -128,6 +134,7 @@ async fn node_can_crash_and_check_reports_what_is_unsafe() {
     .await;
     assert!(matches!(process(&nodes[0], "a").await, Ok(Outcome::Duplicate(_))));
     assert_eq!(effects(&nodes[1]).await, ["a", "b"]);
+    assert_ne!(timeline(&nodes[0]).await, whole);
 
     run(&nodes[0], "SET GLOBAL wsrep_provider_options = 'pc.ignore_sb=true'").await;
     run(&nodes[0], "SET GLOBAL wsrep_auto_increment_control = OFF").await;

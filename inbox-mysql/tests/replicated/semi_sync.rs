@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
+use inbox_core::{Checkpoints, ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{MySql, Stop};
 use sqlx::MySqlPool;
@@ -78,6 +78,12 @@ impl Pair {
 #[tokio::test]
 async fn record_that_no_replica_has_is_not_a_duplicate() {
     let mut pair = Pair::start().await;
+    let checkpoints = pair
+        .primary
+        .store()
+        .read_checkpoints(pair.primary.group(), "")
+        .await
+        .unwrap();
     run(&pair.replica, "STOP REPLICA").await;
     tokio::select! {
         outcome = process(&pair.primary, "a") => panic!("{outcome:?}"),
@@ -122,6 +128,9 @@ async fn record_that_no_replica_has_is_not_a_duplicate() {
     })
     .await;
     assert_eq!(effects(&pair.replica).await, ["a"]);
+    let (promoted, group) = (pair.replica.store(), pair.replica.group());
+    let swapped = promoted.swap_checkpoint(group, checkpoints.swap("a", Some("{}")));
+    assert!(!swapped.await.unwrap(), "a failover changes the timeline");
 }
 
 #[tokio::test]

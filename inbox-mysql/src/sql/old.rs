@@ -1,0 +1,94 @@
+//! Statements that find and delete old rows.
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Purge, PurgeCursor, duration_to_micros};
+
+use super::LIST_SIZE;
+use super::fragments::{EPOCH, NOW, is_group, literal, time};
+use super::schema::Schema;
+
+pub(crate) struct Old {
+    table: String,
+    pending: String,
+    /// Whether the record `r` has no pending message. For `NOT EXISTS`, the server may read all of them.
+    is_free: String,
+}
+
+impl Old {
+    pub(super) fn new(Schema { table, pending, .. }: &Schema) -> Self {
+        Self {
+            table: table.clone(),
+            pending: pending.clone(),
+            is_free: format!(
+                "(SELECT 1 FROM {pending} p FORCE INDEX (PRIMARY) \
+                  WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group) IS NULL"
+            ),
+        }
+    }
+
+    /// Selects the ages in microseconds of the oldest record without a pending message, and of the newest record.
+    pub(crate) fn ages(&self, group: &ConsumerGroup) -> String {
+        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
+        let age = format!(
+            "SELECT TIMESTAMPDIFF(MICROSECOND, processed_at, {NOW}) FROM {table} r \
+             WHERE {is_group} AND processed_at IS NOT NULL"
+        );
+        format!(
+            "SELECT ({age} AND {is_free} ORDER BY processed_at LIMIT 1), ({age} ORDER BY processed_at DESC LIMIT 1)"
+        )
+    }
+
+    /// Locks discarded messages, and leases of messages that were never redelivered.
+    pub(crate) fn lock_ended(&self, group: &ConsumerGroup, purge: &Purge) -> String {
+        let (pending, is_group, cutoff, limit) = (&self.pending, is_group(group), cutoff(purge), purge.step);
+        format!(
+            "SELECT event_id FROM {pending} FORCE INDEX (by_due_time) \
+             WHERE {is_group} AND state IN ('discarded', 'leased') AND available_at < {cutoff} \
+             LIMIT {limit} FOR UPDATE SKIP LOCKED"
+        )
+    }
+
+    /// Locks the next old records. Selects their ids, their times in microseconds since 1970, and whether they have no
+    /// pending message. Every index ends with the primary key, so `by_age` has this order.
+    pub(crate) fn lock_page(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> String {
+        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
+        let is_next = after.map_or("TRUE".into(), |last| {
+            let (time, id) = (time(last.time), literal(last.position.to_be_bytes()));
+            format!("(processed_at > {time} OR (processed_at = {time} AND event_id > {id}))")
+        });
+        format!(
+            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), {is_free} \
+             FROM {table} r FORCE INDEX (by_age) WHERE {is_group} AND processed_at < {} AND {is_next} \
+             ORDER BY processed_at, event_id LIMIT {} FOR UPDATE SKIP LOCKED",
+            cutoff(purge),
+            purge.step
+        )
+    }
+
+    pub(crate) fn delete_pending(&self, group: &ConsumerGroup, ids: &[Uuid]) -> Vec<String> {
+        delete(&self.pending, group, ids, "TRUE")
+    }
+
+    /// Keeps a record if its message has just become pending: a redelivery would then be new.
+    pub(crate) fn delete_records(&self, group: &ConsumerGroup, ids: &[Uuid]) -> Vec<String> {
+        delete(&self.table, group, ids, &self.is_free)
+    }
+}
+
+fn cutoff(purge: &Purge) -> String {
+    format!("{NOW} - INTERVAL {} MICROSECOND", duration_to_micros(purge.older_than))
+}
+
+/// A join is as fast as a list after `IN`, but it never reads other rows, and so never waits for a consumer.
+fn delete(table: &str, group: &ConsumerGroup, ids: &[Uuid], condition: &str) -> Vec<String> {
+    let statement = |ids: &[Uuid]| {
+        let ids: Vec<String> = ids.iter().map(|id| format!("SELECT {} AS id", literal(id))).collect();
+        format!(
+            "DELETE r FROM ({}) ids STRAIGHT_JOIN {table} r FORCE INDEX (PRIMARY) ON r.event_id = ids.id AND r.{} \
+             WHERE {condition}",
+            ids.join(" UNION ALL "),
+            is_group(group)
+        )
+    };
+    ids.chunks(LIST_SIZE).map(statement).collect()
+}
