@@ -161,6 +161,7 @@ impl Consumer {
 
     /// Runs one step of a purge, and moves its cursor.
     pub(crate) async fn purge_step(&self, purge: &mut Purge) -> Check<Purged> {
+        purge.follows_cursors = true;
         let step = self.cx.retry(|| self.store.purge(purge)).await?;
         purge.cursor = step.cursor;
         Ok(step)

@@ -35,14 +35,20 @@ impl SqliteTable {
     }
 
     /// Returns the next old records, each with the cursor that continues after it.
-    ///
-    /// Without a cursor, this reads past the records that must be kept. A caller that ignores cursors would otherwise
-    /// repeat the same step forever.
     fn find_old(&self, connection: &Connection, purge: &Purge) -> rusqlite::Result<Vec<(RowKey, Option<PurgeCursor>)>> {
         let group = purge.group.as_ref().map(ConsumerGroup::as_str);
         let after = group.and(purge.cursor);
         let (time, id) = after.map(|after| (after.time, after.position.to_be_bytes())).unzip();
-        let params = (group, age_in_millis(purge.older_than), purge.step.get(), time, id);
+        // Otherwise, the next step starts at the same records, so this one must read past those that are kept.
+        let is_continued = group.is_some() && purge.follows_cursors;
+        let params = (
+            group,
+            age_in_millis(purge.older_than),
+            purge.step.get(),
+            time,
+            id,
+            is_continued,
+        );
         query(connection, &self.purge_sql(purge).records, params, |row| {
             Ok((key_of(row)?, cursor_of(row)))
         })

@@ -6,24 +6,29 @@ use std::time::Duration;
 use inbox_core::{MessageId, PendingState, Purge};
 
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, expect};
+use crate::context::{Because, Check, Context, Problem, expect};
 use crate::pending::Change;
 
 const STEP: NonZeroU32 = NonZeroU32::MIN.saturating_add(2);
 
 pub(super) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("long_purge").await?;
+    with_cursors(cx, &consumer).await?;
+    without_cursors(cx, &consumer.of_group("no_cursors")).await
+}
+
+async fn with_cursors(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         format!("dead letters before and between processed messages, and a purge in steps of {STEP}"),
         "a step that finds only records to keep ends the purge, or its cursor does not move; or the cursor skips \
          records that have the same time",
     );
-    let consumer = cx.consumer("long_purge").await?;
     let [first, mixed, last] = [cx.scale(10, 500), 20, 4].map(|count| cx.new_ids(count));
     let between: Vec<MessageId> = mixed.iter().copied().step_by(2).collect();
     let done: Vec<MessageId> = mixed.iter().copied().skip(1).step_by(2).chain(last.clone()).collect();
-    commit_together(&consumer, &first, &first).await?;
-    commit_together(&consumer, &mixed, &between).await?;
-    commit_together(&consumer, &last, &[]).await?;
+    commit_together(consumer, &first, &first).await?;
+    commit_together(consumer, &mixed, &between).await?;
+    commit_together(consumer, &last, &[]).await?;
     let (discarded, dead) = first.split_at(4);
     for &id in discarded {
         consumer.change(Change::Discard(id), true).await?;
@@ -31,7 +36,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     // Some stores measure time in milliseconds.
     tokio::time::sleep(Duration::from_millis(2)).await;
 
-    let removed = purge(&consumer).await?;
+    let removed = purge(consumer).await?;
     consumer.expect_records(&done, 0).await?;
     let checked = consumer.expect_records(discarded, 0).await;
     checked.because("the cursor passes the record of a discarded message before the message is deleted")?;
@@ -42,6 +47,27 @@ pub(super) async fn law(cx: &Context) -> Check {
     let expected = (done.len() + discarded.len()) as u64;
     expect(removed == expected, format!("{expected} records removed"), removed)
         .because("`Purged::removed` counts other rows, or records that were only looked at")
+}
+
+async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {
+    const ENOUGH_STEPS: usize = 10;
+    cx.case(
+        format!("dead letters before processed messages, and a caller that only repeats a step of {STEP}"),
+        "a step stops early although `Purge::follows_cursors` is false, so such a caller never gets further",
+    );
+    let [dead, done] = [10, 4].map(|count| cx.new_ids(count));
+    commit_together(consumer, &dead, &dead).await?;
+    commit_together(consumer, &done, &[]).await?;
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    let purge = Purge::everything().of_group(consumer.group.clone()).in_steps_of(STEP);
+    for _ in 0..ENOUGH_STEPS {
+        let step = cx.retry(|| consumer.store.purge(&purge)).await?;
+        cx.step(format!("purged one step: {step:?}"));
+        if !step.more {
+            return consumer.expect_records(&done, 0).await;
+        }
+    }
+    Err(Problem::new("the purge ends", "`more` is still true"))
 }
 
 /// Claims messages in one transaction, so that many stores give them the same time. Some become dead letters.

@@ -89,6 +89,7 @@ broken_stores! {
     release_that_counts: ReleaseCountsAttempt breaks PendingBatches, "not every lease is changed";
     purge_that_ends_at_dead_letters: PurgeEndsAtKeptRecords breaks LongPurge, "ends the purge";
     purge_with_a_stuck_cursor: CursorDoesNotMove breaks LongPurge, "its cursor does not move";
+    purge_that_needs_cursors: PurgeNeedsCursors breaks LongPurge, "`Purge::follows_cursors` is false";
     ages_of_another_group: AgesIgnoreGroup breaks RecordAges, "records of other groups";
     age_of_a_dead_letter: OldestIsPending breaks RecordAges, "no purge can delete it";
     swap_that_compares_nothing: SwapIgnoresText breaks Checkpoints, "the old text is not compared";

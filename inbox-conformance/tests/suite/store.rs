@@ -63,6 +63,7 @@ pub(crate) enum Mistake {
     ReleaseCountsAttempt,
     PurgeEndsAtKeptRecords,
     CursorDoesNotMove,
+    PurgeNeedsCursors,
     AgesIgnoreGroup,
     OldestIsPending,
     SwapIgnoresText,
@@ -351,7 +352,8 @@ impl Upkeep for Store {
         let is_crowded = self.memory.count_pending(&group).await?.dead >= purge.step.get().into();
         match self.mistake {
             // The laws must accept a step that only moves the cursor.
-            Mistake::None if purge.cursor.is_none() => return Ok(empty_step),
+            Mistake::None if purge.follows_cursors && purge.cursor.is_none() => return Ok(empty_step),
+            Mistake::PurgeNeedsCursors if purge.cursor.is_none() => return Ok(empty_step),
             Mistake::CursorDoesNotMove if is_crowded => return Ok(empty_step),
             Mistake::PurgeEndsAtKeptRecords if is_crowded => return Ok(Purged::default()),
             Mistake::PurgeDeletesCheckpoints => {

@@ -83,7 +83,7 @@ impl Upkeep {
 pub(crate) struct Purge {
     /// Deletes discarded messages. After them, deletes leases of messages that were never redelivered.
     pub(crate) pending: String,
-    /// Also takes the time and the id of a cursor. With these, it includes records that must be kept.
+    /// Also takes the time and the id of a cursor, and whether to include records that must be kept.
     pub(crate) records: String,
 }
 
@@ -100,7 +100,7 @@ impl Purge {
                  UNION ALL
                  SELECT event_id, consumer_group, processed_at FROM {table} record
                  WHERE consumer_group = ?1 AND processed_at > coalesce(?4, -1e19) AND processed_at < {NOW} - ?2
-                     AND (?4 IS NOT NULL OR {is_not_pending})
+                     AND (?6 OR {is_not_pending})
                  ORDER BY processed_at, event_id LIMIT ?3"
             ),
         }
@@ -113,7 +113,8 @@ impl Purge {
             // A cursor has no room for a group.
             records: format!(
                 "SELECT event_id, consumer_group, NULL FROM {table} record
-                 WHERE coalesce(?1, ?4, ?5) IS NULL AND processed_at < {NOW} - ?2 AND {is_not_pending} LIMIT ?3"
+                 WHERE coalesce(?1, ?4, ?5) IS NULL AND processed_at < {NOW} - ?2 AND (?6 OR {is_not_pending})
+                 LIMIT ?3"
             ),
         }
     }

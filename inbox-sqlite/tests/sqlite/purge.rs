@@ -11,7 +11,7 @@ use inbox_sqlite::rusqlite::Connection;
 
 use crate::Database;
 
-/// Opens an inbox with `count` dead letters between two sets of `count` old records. Many records have the same time.
+/// Opens an inbox with `count` dead letters and twice as many later records. Many records have the same time.
 async fn crowded(database: &Database, count: u32, instructions: &Arc<AtomicU64>) -> Inbox<SqliteInbox> {
     let instructions = Arc::clone(instructions);
     let builder = SqliteInbox::builder().on_connect(move |connection: &Connection| {
@@ -27,7 +27,7 @@ async fn crowded(database: &Database, count: u32, instructions: &Arc<AtomicU64>)
         "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i + 1 < 3 * {count})
          INSERT INTO inbox_events (event_id, consumer_group, processed_at) SELECT randomblob(16), 'group', i / {count} FROM n;
          INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token)
-         SELECT event_id, consumer_group, 'dead', 1, 0 FROM inbox_events WHERE processed_at = 1"
+         SELECT event_id, consumer_group, 'dead', 1, 0 FROM inbox_events WHERE processed_at = 0"
     );
     database.connect().execute_batch(&fill).unwrap();
     inbox
