@@ -1,12 +1,17 @@
 //! [`Assignment`]: the partitions that this member of the group owns.
 
 use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use inbox_consumer::FetchLimit;
+use inbox_consumer::broker::{LogPosition, LogProgress};
 
-use crate::partition::{Checkpoint, Delivery, Partition, Position};
+use crate::commit::Commit;
+use crate::message::check_topic;
+use crate::partition::{Delivery, Partition, Position, Progress};
 
 /// How much memory the messages may use that wait for a fetch.
 const BUFFER_BYTES: usize = 8 << 20;
@@ -33,12 +38,36 @@ impl Tenure {
 pub(crate) struct PartitionName {
     pub(crate) topic: String,
     pub(crate) number: i32,
+    /// Both, as checkpoints name the partition.
+    text: Arc<str>,
+}
+
+impl PartitionName {
+    fn new(topic: &str, number: i32) -> Self {
+        let (topic, text) = (topic.into(), format!("{topic}/{number}").into());
+        Self { topic, number, text }
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (topic, number) = text.split_once('/')?;
+        check_topic(topic).ok()?;
+        Some(Self::new(topic, number.parse().ok().filter(|number| *number >= 0)?))
+    }
+}
+
+/// What remains of a partition that was revoked.
+#[derive(Debug)]
+struct Former {
+    progress: Progress,
+    /// `false` while its last commit is on its way.
+    is_over: bool,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Assignment {
     partitions: BTreeMap<Tenure, (PartitionName, Partition)>,
     tenures: BTreeMap<String, BTreeMap<i32, Tenure>>,
+    former: BTreeMap<Arc<str>, Former>,
     /// Where the next fetch begins, so that a busy partition does not starve the others.
     turn: Tenure,
 }
@@ -47,16 +76,58 @@ impl Assignment {
     pub(crate) fn assign(&mut self, topic: &str, number: i32) {
         let tenures = self.tenures.entry(topic.into()).or_default();
         let tenure = *tenures.entry(number).or_insert_with(Tenure::next);
-        let topic = topic.into();
-        let new = (PartitionName { topic, number }, Partition::default());
+        let new = (PartitionName::new(topic, number), Partition::default());
         self.partitions.entry(tenure).or_insert(new);
     }
 
-    /// Forgets a partition and its messages. Returns what remains to be committed.
-    pub(crate) fn revoke(&mut self, topic: &str, number: i32) -> Option<(PartitionName, Checkpoint)> {
+    /// Forgets a partition and its messages. Returns what remains to be committed. Then call [`part`](Self::part).
+    pub(crate) fn revoke(&mut self, topic: &str, number: i32) -> Option<(PartitionName, Commit)> {
         let tenure = self.tenures.get_mut(topic)?.remove(&number)?;
         let (name, partition) = self.partitions.remove(&tenure)?;
-        Some((name, partition.parting_checkpoint()?))
+        let commit = partition.parting_commit();
+        self.retire(&name, partition);
+        Some((name, commit?))
+    }
+
+    /// Forgets all partitions and their messages. Then call [`part`](Self::part).
+    pub(crate) fn revoke_all(&mut self) {
+        self.tenures.clear();
+        for (name, partition) in mem::take(&mut self.partitions).into_values() {
+            self.retire(&name, partition);
+        }
+    }
+
+    fn retire(&mut self, name: &PartitionName, partition: Partition) {
+        let former = Former {
+            progress: partition.progress,
+            is_over: false,
+        };
+        self.former.insert(Arc::clone(&name.text), former);
+    }
+
+    /// Ends the progress of the revoked partitions, with those of their last commits that Kafka has confirmed.
+    pub(crate) fn part(&mut self, confirmed: &[(PartitionName, Commit)]) {
+        for (name, commit) in confirmed {
+            if let Some(former) = self.former.get_mut(&name.text) {
+                former.progress.confirm(*commit);
+            }
+        }
+        self.former.values_mut().for_each(|former| former.is_over = true);
+    }
+
+    /// Returns the latest progress of each partition that this member has, or had.
+    pub(crate) fn progress(&self) -> Vec<LogProgress> {
+        let former = self.former.iter().filter_map(|(name, former)| {
+            let mut report = former.progress.report(name)?;
+            report.is_over = former.is_over;
+            Some(report)
+        });
+        let current = (self.partitions.values()).filter_map(|(name, partition)| partition.progress.report(&name.text));
+        let mut latest = BTreeMap::new();
+        for report in former.chain(current) {
+            latest.insert(Arc::clone(&report.partition), report);
+        }
+        latest.into_values().collect()
     }
 
     pub(crate) fn named(&mut self, topic: &str, number: i32) -> Option<&mut Partition> {
@@ -95,21 +166,29 @@ impl Assignment {
         room > BUFFER_BYTES / 2 || (room > 0 && !self.partitions().any(Partition::has_fresh))
     }
 
-    pub(crate) fn deliver(&mut self, now: Instant, mut limit: FetchLimit) -> Vec<(Tenure, Delivery)> {
+    pub(crate) fn deliver(
+        &mut self,
+        now: Instant,
+        mut limit: FetchLimit,
+    ) -> Vec<(Tenure, Option<LogPosition>, Delivery)> {
         let mut deliveries = Vec::new();
         for range in [self.turn..Tenure(u64::MAX), Tenure(0)..self.turn] {
-            for (&tenure, (_, partition)) in self.partitions.range_mut(range) {
+            for (&tenure, (name, partition)) in self.partitions.range_mut(range) {
                 while deliveries.len() < limit.messages {
                     let max_size = if deliveries.is_empty() { usize::MAX } else { limit.bytes };
                     let Some(delivery) = partition.deliver(now, max_size) else {
                         break;
                     };
                     limit.bytes = limit.bytes.saturating_sub(delivery.received.size());
-                    deliveries.push((tenure, delivery));
+                    let in_log = delivery.offset.map(|position| LogPosition {
+                        partition: Arc::clone(&name.text),
+                        position,
+                    });
+                    deliveries.push((tenure, in_log, delivery));
                 }
             }
         }
-        if let Some((Tenure(first), _)) = deliveries.first() {
+        if let Some((Tenure(first), ..)) = deliveries.first() {
             self.turn = Tenure(first + 1);
         }
         deliveries

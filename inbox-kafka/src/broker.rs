@@ -1,10 +1,11 @@
 //! [`Kafka`], the [`Broker`] for a consumer group.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fmt, thread};
 
 use async_trait::async_trait;
+use inbox_consumer::broker::Log;
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
 use inbox_core::{BoxError, Error, ErrorKind, Result};
 use rdkafka::ClientConfig;
@@ -13,12 +14,14 @@ use tokio::time::sleep;
 
 use crate::assignment::{Assignment, Receipt};
 use crate::clients::Clients;
+use crate::log::KafkaLog;
 use crate::message::ID_HEADER;
 use crate::oauth::{Token, Tokens};
 use crate::openssl::init_openssl;
 use crate::partition::Partition;
+use crate::reader::Reader;
 use crate::settings;
-use crate::shared::{Phase, Shared};
+use crate::shared::{Phase, Shared, spawn};
 use crate::subscription::Subscription;
 
 /// How long a fetch waits for the first message.
@@ -40,11 +43,16 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// partitions can be reached. A client with a fatal error is replaced. The broker itself stops only if another process
 /// has taken its `group.instance.id`, or if continuing would skip messages.
 ///
+/// It has a [log](Broker::log), so the consumer keeps [checkpoints](inbox_consumer::Consumer::checkpoints). They need no
+/// further permission.
+///
 /// Fetching is cancel safe, and dropping the broker does not block.
 pub struct Kafka {
     shared: Arc<Shared>,
     ids: IdSource,
+    group: String,
     source: String,
+    reader: Arc<Reader>,
     /// The result of the thread, once it has ended.
     outcome: watch::Receiver<Option<Result<()>>>,
 }
@@ -94,19 +102,22 @@ impl Kafka {
             tokens,
             shared: Arc::default(),
         };
-        let (member, inspector) = (clients.member()?, clients.inspector()?);
+        let (member, inspector) = (clients.member()?, Arc::new(clients.inspector()?));
+        let group = config.get("group.id").unwrap_or_default();
         let (ended, outcome) = watch::channel(None);
         // First, so that its drop ends one thread if the other cannot start.
         let broker = Self {
             shared: Arc::clone(&clients.shared),
             ids: IdSource::header(ID_HEADER),
-            source: clients
-                .subscription
-                .describe(config.get("group.id").unwrap_or_default()),
+            group: group.into(),
+            source: clients.subscription.describe(group),
+            reader: Arc::new(clients.reader()),
             outcome,
         };
+        // So that closing does not wait for the end of its client.
+        let weak_inspector = Arc::downgrade(&inspector);
         spawn("inbox-kafka", move || {
-            ended.send_replace(Some(clients.run(member)));
+            ended.send_replace(Some(clients.run(member, &weak_inspector)));
         })?;
         spawn("inbox-inspector", move || inspector.run())?;
         Ok(broker)
@@ -121,11 +132,12 @@ impl Kafka {
 
     fn take_buffered(&self, limit: FetchLimit) -> Vec<Fetched<Receipt>> {
         let deliveries = self.shared.assignment.lock().deliver(Instant::now(), limit);
-        let fetched = deliveries.into_iter().map(|(tenure, delivery)| {
+        let fetched = deliveries.into_iter().map(|(tenure, in_log, delivery)| {
             let position = delivery.position;
             let mut fetched = delivery.received.identify(&self.ids, Receipt { tenure, position });
             fetched.deliveries = delivery.count;
             fetched.is_suspect = delivery.is_suspect;
+            fetched.position = in_log;
             fetched
         });
         fetched.collect()
@@ -228,6 +240,15 @@ impl Broker for Kafka {
         self.shared.assignment.lock().during(delivery.tenure).is_some()
     }
 
+    fn log(&self) -> Option<Arc<dyn Log>> {
+        Some(Arc::new(KafkaLog {
+            group: self.group.clone(),
+            shared: Arc::clone(&self.shared),
+            reader: Arc::clone(&self.reader),
+            ids: self.ids.clone(),
+        }))
+    }
+
     /// Commits and leaves the group. If the future is dropped, that continues in the background.
     async fn close(&self) -> Result<()> {
         self.shared.advance_to(Phase::Closed);
@@ -257,12 +278,6 @@ fn ack(assignment: &mut Assignment, delivery: &Committed<Receipt>) -> Result<()>
     };
     partition.ack(receipt.position);
     Ok(())
-}
-
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
-    let thread = thread::Builder::new().name(name.into()).spawn(work);
-    let failure = |error| Error::new(ErrorKind::Broker, "cannot start a thread for Kafka").with_source(error);
-    thread.map(drop).map_err(failure)
 }
 
 fn stopped() -> Error {

@@ -1,10 +1,9 @@
 //! [`Clients`]: creates the client of a consumer, and replaces it after a fatal error.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Result};
-use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::BaseConsumer;
 
 use crate::context::Member;
@@ -12,7 +11,8 @@ use crate::error::{self, Failure};
 use crate::inspector::Inspector;
 use crate::oauth::Tokens;
 use crate::poller::{End, Poller};
-use crate::settings::ConsumerSettings;
+use crate::reader::Reader;
+use crate::settings::{self, ConsumerSettings};
 use crate::shared::{Phase, Shared};
 use crate::subscription::Subscription;
 
@@ -34,9 +34,7 @@ impl Clients {
     }
 
     pub(crate) fn inspector(&self) -> Result<Inspector> {
-        let mut config = self.settings.config.clone();
-        // Its logs would repeat those of the member.
-        config.set_log_level(RDKafkaLogLevel::Emerg).remove("debug");
+        let config = settings::for_onlooker(&self.settings.config);
         let client = config.create_with_context(Member::new(Arc::default(), self.tokens.clone()));
         Ok(Inspector {
             client: client.map_err(error::of_settings)?,
@@ -46,13 +44,18 @@ impl Clients {
         })
     }
 
+    pub(crate) fn reader(&self) -> Reader {
+        Reader::new(settings::for_reader(&self.settings.config), self.tokens.clone())
+    }
+
     /// Runs one client after another, until the broker is closed or dropped, or cannot continue.
-    pub(crate) fn run(self, first: BaseConsumer<Member>) -> Result<()> {
+    pub(crate) fn run(self, first: BaseConsumer<Member>, inspector: &Weak<Inspector>) -> Result<()> {
         self.shared.block_while_unused();
         let topics = self.subscription.for_client(self.settings.protocol);
         let mut next = Some(first);
         while let Some(client) = next {
-            next = match Poller::new(client, self.settings.commit_interval).run(&topics) {
+            let poller = Poller::new(client, Weak::clone(inspector), self.settings.commit_interval);
+            next = match poller.run(&topics) {
                 End::ClientIsDead => self.replacement(),
                 End::Stopped(result) => {
                     self.shared.advance_to(Phase::Closed);

@@ -10,7 +10,6 @@ use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, TopicPartitionList};
 
-use crate::assignment::Assignment;
 use crate::error::ClientError;
 use crate::oauth::Tokens;
 use crate::offsets;
@@ -85,7 +84,7 @@ impl Member {
     /// Does not wait for running handlers. Their claims keep the next owner from repeating or overtaking them.
     fn revoke(&self, client: &BaseConsumer<Self>, partitions: &TopicPartitionList) {
         tracing::info!(partitions = partitions.count(), "Kafka has revoked partitions");
-        let checkpoints: Vec<_> = partitions
+        let mut commits: Vec<_> = partitions
             .elements()
             .iter()
             .filter_map(|element| {
@@ -97,9 +96,9 @@ impl Member {
             .collect();
         // Another member may own lost partitions already, and an abandoned broker must not report a clean stop.
         if client.assignment_lost() || self.shared.phase() == Phase::Abandoned {
-            return;
+            commits.clear();
         }
-        if let Err(error) = offsets::commit(client, &checkpoints) {
+        if let Err(error) = offsets::part(client, &self.shared.assignment, &commits) {
             tracing::warn!(%error, "cannot commit revoked partitions; their next owner will skip duplicates");
         }
     }
@@ -127,7 +126,11 @@ impl ConsumerContext for Member {
             Rebalance::Assign(partitions) => self.assign(partitions),
             Rebalance::Revoke(partitions) => self.revoke(client, partitions),
             // The client gives up all partitions.
-            Rebalance::Error(_) => *self.shared.assignment.lock() = Assignment::default(),
+            Rebalance::Error(_) => {
+                let mut assignment = self.shared.assignment.lock();
+                assignment.revoke_all();
+                assignment.part(&[]);
+            }
         }
     }
 }

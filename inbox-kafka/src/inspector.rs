@@ -41,11 +41,11 @@ pub(crate) struct Inspector {
 }
 
 /// The partitions of this member, each with its gap from before the inspection.
-type Owned = Vec<(PartitionName, Option<Gap>)>;
+pub(crate) type Owned = Vec<(PartitionName, Option<Gap>)>;
 
 impl Inspector {
     /// Runs until the broker has stopped.
-    pub(crate) fn run(self) {
+    pub(crate) fn run(&self) {
         self.shared.block_while_unused();
         let (mut ended_at, mut inspected, mut has_failed) = (None::<Instant>, Owned::new(), false);
         while self.shared.phase() == Phase::Running {
@@ -86,7 +86,7 @@ impl Inspector {
             self.find(topic)
                 .map_err(|error| failure(&format!("cannot look up the topic {topic}"), error))?;
         }
-        self.pass_deleted_messages(owned)
+        self.pass_deleted_messages(owned, TIMEOUT)
             .map_err(|error| failure("cannot reach all assigned partitions", error))?;
         offsets::find_coordinator(&self.client, TIMEOUT)
             .map_err(|error| failure("cannot reach the group's coordinator", error))
@@ -99,7 +99,7 @@ impl Inspector {
     }
 
     /// Asks each partition's leader where its log starts.
-    fn pass_deleted_messages(&self, owned: &Owned) -> KafkaResult<()> {
+    pub(crate) fn pass_deleted_messages(&self, owned: &Owned, timeout: Duration) -> KafkaResult<()> {
         if owned.is_empty() {
             return Ok(());
         }
@@ -107,8 +107,8 @@ impl Inspector {
         for (name, _) in owned {
             request.add_partition_offset(&name.topic, name.number, Offset::Beginning)?;
         }
-        let starts = self.client.offsets_for_times(request, TIMEOUT)?;
-        for ((PartitionName { topic, number }, gap), element) in owned.iter().zip(starts.elements()) {
+        let starts = self.client.offsets_for_times(request, timeout)?;
+        for ((PartitionName { topic, number, .. }, gap), element) in owned.iter().zip(starts.elements()) {
             element.error()?;
             let (Offset::Offset(start), OffsetReset::Earliest) = (element.offset(), self.offset_reset) else {
                 continue;

@@ -30,15 +30,17 @@
 
 // `Kafka` (broker.rs), a thread that owns the client (clients.rs, poller.rs) and one that looks for silent faults
 // (inspector.rs) share the assigned partitions. The bookkeeping (assignment.rs, partition/, crashes.rs, health.rs) does
-// no I/O.
+// no I/O. For checkpoints (log.rs), a third thread reads messages again (reader.rs).
 mod assignment;
 mod broker;
 mod clients;
+mod commit;
 mod context;
 mod crashes;
 mod error;
 mod health;
 mod inspector;
+mod log;
 mod message;
 mod oauth;
 mod offsets;
@@ -46,6 +48,7 @@ mod openssl;
 mod partition;
 mod poller;
 mod publisher;
+mod reader;
 mod received;
 mod settings;
 mod shared;

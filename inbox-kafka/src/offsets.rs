@@ -11,8 +11,7 @@ use rdkafka::error::KafkaResult;
 use rdkafka::{Offset, TopicPartitionList};
 
 use crate::assignment::{Assignment, PartitionName};
-use crate::crashes::Note;
-use crate::partition::Checkpoint;
+use crate::commit::Commit;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -34,12 +33,13 @@ pub(crate) fn read_notes(
     for element in client.committed_offsets(list, READ_TIMEOUT)?.elements() {
         element.error()?;
         // rdkafka panics if another program has written metadata that is not UTF-8.
-        let note = catch_unwind(AssertUnwindSafe(|| Note::parse(element.metadata())));
+        let metadata = catch_unwind(AssertUnwindSafe(|| element.metadata())).unwrap_or_default();
+        let found = match element.offset() {
+            Offset::Offset(offset) => Some(Commit::parse(offset, metadata)),
+            _ => None,
+        };
         if let Some(partition) = assignment.lock().named(element.topic(), element.partition()) {
-            partition.inherit(note.unwrap_or_default());
-            if let Offset::Offset(committed) = element.offset() {
-                partition.begin_at(committed);
-            }
+            partition.inherit(found);
         }
     }
     Ok(())
@@ -65,18 +65,27 @@ pub(crate) fn skip_markers(client: &BaseConsumer<impl ConsumerContext>, assignme
 
 pub(crate) fn commit(
     client: &BaseConsumer<impl ConsumerContext>,
-    checkpoints: &[(PartitionName, Checkpoint)],
+    commits: &[(PartitionName, Commit)],
 ) -> KafkaResult<()> {
-    if checkpoints.is_empty() {
+    if commits.is_empty() {
         return Ok(());
     }
     let mut list = TopicPartitionList::new();
-    for (name, checkpoint) in checkpoints {
+    for (name, commit) in commits {
         let mut element = list.add_partition(&name.topic, name.number);
-        element.set_offset(Offset::Offset(checkpoint.offset))?;
-        if let Some(note) = checkpoint.note {
-            element.set_metadata(note.to_string());
-        }
+        element.set_offset(Offset::Offset(commit.offset))?;
+        element.set_metadata(commit.metadata());
     }
     client.commit(&list, CommitMode::Sync)
+}
+
+/// Sends the last commits of revoked partitions.
+pub(crate) fn part(
+    client: &BaseConsumer<impl ConsumerContext>,
+    assignment: &Mutex<Assignment>,
+    commits: &[(PartitionName, Commit)],
+) -> KafkaResult<()> {
+    let result = commit(client, commits);
+    assignment.lock().part(if result.is_ok() { commits } else { &[] });
+    result
 }

@@ -1,7 +1,7 @@
 //! [`Poller`]: the thread that owns the client. It reads ahead, commits, and stays in the group while nobody fetches.
 
 use std::mem;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -11,9 +11,11 @@ use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::{Message as _, TopicPartitionList};
 
 use crate::assignment::PartitionName;
+use crate::commit::Commit;
 use crate::context::Member;
 use crate::error::Failure;
-use crate::partition::{Checkpoint, Partition};
+use crate::inspector::{Inspector, Owned};
+use crate::partition::Partition;
 use crate::received::Received;
 use crate::shared::{Phase, Shared};
 use crate::{error, offsets};
@@ -47,6 +49,9 @@ pub(crate) struct Poller {
     had_room_at: Instant,
     /// Includes revoked partitions, because the client keeps them paused when they come back.
     paused: TopicPartitionList,
+    inspector: Weak<Inspector>,
+    /// The gaps at the previous commit.
+    known_gaps: Owned,
 }
 
 /// Why a client has ended.
@@ -65,7 +70,7 @@ enum NextCommit {
 }
 
 impl Poller {
-    pub(crate) fn new(client: BaseConsumer<Member>, commit_interval: Duration) -> Self {
+    pub(crate) fn new(client: BaseConsumer<Member>, inspector: Weak<Inspector>, commit_interval: Duration) -> Self {
         Self {
             shared: Arc::clone(&client.context().shared),
             client,
@@ -73,6 +78,8 @@ impl Poller {
             next_commit: NextCommit::By(Instant::now()),
             had_room_at: Instant::now(),
             paused: TopicPartitionList::new(),
+            inspector,
+            known_gaps: Owned::new(),
         }
     }
 
@@ -80,13 +87,16 @@ impl Poller {
     /// group's session lasts.
     pub(crate) fn run(mut self, topics: &[String]) -> End {
         let consumed = self.consume(topics);
-        let checkpoint = match self.shared.phase() {
-            Phase::Abandoned => Partition::checkpoint,
-            _ => Partition::parting_checkpoint,
+        let last_commit = match self.shared.phase() {
+            Phase::Abandoned => Partition::running_commit,
+            _ => Partition::parting_commit,
         };
         // The client discards messages while it leaves, so nothing may be committed after this.
-        let assignment = mem::take(&mut *self.shared.assignment.lock());
-        let committed = offsets::commit(&self.client, &assignment.select(checkpoint));
+        let mut assignment = self.shared.assignment.lock();
+        let commits = assignment.select(last_commit);
+        assignment.revoke_all();
+        drop(assignment);
+        let committed = offsets::part(&self.client, &self.shared.assignment, &commits);
         consumed
             .err()
             .unwrap_or_else(|| End::Stopped(committed.map_err(error::of_commit)))
@@ -195,7 +205,7 @@ impl Poller {
 
     /// Commits even the partitions that have not moved. Kafka accepts that only from a member of the group who may
     /// read their topics, so it shows what an empty fetch does not.
-    fn prove_health(&self) -> KafkaResult<()> {
+    fn prove_health(&mut self) -> KafkaResult<()> {
         offsets::find_coordinator(&self.client, PROBE_TIMEOUT)?;
         (self.shared.assignment.lock().partitions_mut()).for_each(Partition::commit_again);
         self.commit()?;
@@ -204,27 +214,47 @@ impl Poller {
         Ok(())
     }
 
-    fn commit(&self) -> KafkaResult<()> {
-        let assignment = &self.shared.assignment;
-        offsets::read_notes(&self.client, assignment)?;
-        offsets::skip_markers(&self.client, assignment);
-        let mut checkpoints = assignment.lock().select(Partition::checkpoint);
-        let result = self.commit_and_confirm(&checkpoints);
+    fn commit(&mut self) -> KafkaResult<()> {
+        offsets::read_notes(&self.client, &self.shared.assignment)?;
+        offsets::skip_markers(&self.client, &self.shared.assignment);
+        self.explain_gaps();
+        let mut commits = self.shared.assignment.lock().select(Partition::running_commit);
+        let result = self.commit_and_confirm(&commits);
         if !result.as_ref().is_err_and(error::concerns_one_topic) {
             return result;
         }
         // The client reports one error for all partitions, and the other topics must not wait for this one.
-        checkpoints.sort_by(|(a, _), (b, _)| a.topic.cmp(&b.topic));
-        let topics = checkpoints.chunk_by(|(a, _), (b, _)| a.topic == b.topic);
+        commits.sort_by(|(a, _), (b, _)| a.topic.cmp(&b.topic));
+        let topics = commits.chunk_by(|(a, _), (b, _)| a.topic == b.topic);
         let results: Vec<_> = topics.map(|topic| self.commit_and_confirm(topic)).collect();
         results.into_iter().collect()
     }
 
-    fn commit_and_confirm(&self, checkpoints: &[(PartitionName, Checkpoint)]) -> KafkaResult<()> {
-        offsets::commit(&self.client, checkpoints)?;
-        for (name, checkpoint) in checkpoints {
+    /// Asks whether new gaps are deleted messages, which the next commit must not pass as acknowledged. It asks once per gap,
+    /// so that a partition without a leader does not hold up the others.
+    fn explain_gaps(&mut self) {
+        let gaps = self
+            .shared
+            .assignment
+            .lock()
+            .select(|partition| partition.gap().map(Some));
+        let new: Owned = gaps
+            .iter()
+            .filter(|gap| !self.known_gaps.contains(gap))
+            .cloned()
+            .collect();
+        self.known_gaps = gaps;
+        if let Some(inspector) = self.inspector.upgrade() {
+            // Its own thread asks again, and reports a failure.
+            inspector.pass_deleted_messages(&new, PROBE_TIMEOUT).ok();
+        }
+    }
+
+    fn commit_and_confirm(&self, commits: &[(PartitionName, Commit)]) -> KafkaResult<()> {
+        offsets::commit(&self.client, commits)?;
+        for (name, commit) in commits {
             if let Some(partition) = self.shared.assignment.lock().named(&name.topic, name.number) {
-                partition.confirm(*checkpoint);
+                partition.confirm(*commit);
             }
         }
         Ok(())

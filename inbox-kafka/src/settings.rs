@@ -86,6 +86,36 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
     })
 }
 
+/// Changes a consumer's settings for a client that does not join the group.
+pub(crate) fn for_onlooker(consumer: &ClientConfig) -> ClientConfig {
+    let mut config = consumer.clone();
+    // Its logs would repeat those of the member.
+    config.set_log_level(RDKafkaLogLevel::Emerg).remove("debug");
+    config
+}
+
+/// The same for a client that reads short ranges.
+pub(crate) fn for_reader(consumer: &ClientConfig) -> ClientConfig {
+    let mut settings = Settings(for_onlooker(consumer));
+    for (name, value) in [
+        // It reads what is asked for, from the leader, or fails.
+        ("auto.offset.reset", "error"),
+        ("allow.auto.create.topics", "false"),
+        ("client.rack", ""),
+        // It never waits for messages.
+        ("enable.partition.eof", "true"),
+        ("fetch.wait.max.ms", "0"),
+        ("fetch.error.backoff.ms", "50"),
+        // It hardly reads ahead, because most ranges have one message. Kafka sends a larger batch all the same.
+        ("max.partition.fetch.bytes", "65536"),
+        ("queued.min.messages", "1"),
+        ("fetch.queue.backoff.ms", "1"),
+    ] {
+        settings.replace(name, value);
+    }
+    settings.0
+}
+
 pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
     let mut settings = Settings::new(config)?;
     settings.restrict("acks", &["all", "-1"], "loses confirmed messages when a node fails")?;
@@ -154,6 +184,14 @@ impl Settings {
         }
     }
 
+    fn replace(&mut self, name: &str, value: &str) {
+        let aliases: Vec<String> = self.entries(name).map(|(alias, _)| alias.into()).collect();
+        for alias in aliases {
+            self.0.remove(&alias);
+        }
+        self.0.set(name, value);
+    }
+
     fn require(&self, name: &str, meaning: &str) -> Result<()> {
         if self.entries(name).any(|(_, value)| !value.trim().is_empty()) {
             return Ok(());
@@ -185,6 +223,7 @@ fn canonical(name: &str) -> &str {
     match name.strip_prefix("topic.").unwrap_or(name) {
         "metadata.broker.list" => "bootstrap.servers",
         "sasl.mechanisms" => "sasl.mechanism",
+        "fetch.message.max.bytes" => "max.partition.fetch.bytes",
         "request.required.acks" => "acks",
         "delivery.timeout.ms" => "message.timeout.ms",
         // With the prefix, this is another setting, which must not replace the default.

@@ -1,7 +1,9 @@
 //! [`Shared`]: what the broker and its threads have in common.
 
+use std::thread;
 use std::time::{Duration, Instant};
 
+use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
@@ -70,4 +72,10 @@ impl Shared {
     pub(crate) fn phase(&self) -> Phase {
         *self.phase.lock()
     }
+}
+
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
+    let thread = thread::Builder::new().name(name.into()).spawn(work);
+    let failure = |error| Error::new(ErrorKind::Broker, "cannot start a thread for Kafka").with_source(error);
+    thread.map(drop).map_err(failure)
 }

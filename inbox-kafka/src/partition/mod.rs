@@ -1,12 +1,15 @@
 //! [`Partition`]: the unfinished messages of one partition, and the offset that is safe to commit.
 
+mod progress;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use crate::crashes::{CrashWatch, Note, STEP};
+pub(crate) use self::progress::Progress;
+use crate::commit::Commit;
+use crate::crashes::{CrashWatch, STEP};
 use crate::received::Received;
 
 /// Identifies a message in its partition. The offset is not enough, because it repeats if Kafka truncates the log.
@@ -14,14 +17,6 @@ use crate::received::Received;
 pub(crate) struct Position {
     offset: i64,
     arrival: u64,
-}
-
-/// What Kafka keeps for the next owner of a partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Checkpoint {
-    /// All messages below this offset are acknowledged.
-    pub(crate) offset: i64,
-    pub(crate) note: Option<Note>,
 }
 
 /// Offsets that the client has passed without a message: transaction markers, or compacted or deleted messages.
@@ -35,6 +30,8 @@ pub(crate) struct Gap {
 #[derive(Debug)]
 pub(crate) struct Delivery {
     pub(crate) position: Position,
+    /// `None` if the log has another message there by now.
+    pub(crate) offset: Option<u64>,
     pub(crate) received: Received,
     pub(crate) count: u32,
     pub(crate) is_suspect: bool,
@@ -59,7 +56,8 @@ pub(crate) struct Partition {
     gap: Option<Gap>,
     /// `None` until the previous owner's note is known.
     watch: Option<CrashWatch>,
-    confirmed: Option<Checkpoint>,
+    confirmed: Option<Commit>,
+    pub(crate) progress: Progress,
 }
 
 #[derive(Debug)]
@@ -68,6 +66,8 @@ struct Unfinished {
     deliveries: u32,
     /// Set while the message is in `returned`.
     due: Option<Instant>,
+    /// Whether the client has gone back to this offset, or below it, since the message has arrived.
+    is_replaced: bool,
 }
 
 impl Partition {
@@ -75,19 +75,25 @@ impl Partition {
         self.watch.is_none()
     }
 
-    pub(crate) fn inherit(&mut self, note: Option<Note>) {
-        self.watch = Some(CrashWatch::new(note));
-    }
-
-    /// Takes the offset that the group has committed. Call this before the first delivery.
-    pub(crate) fn begin_at(&mut self, committed: i64) {
+    /// Takes what the group has committed. Nothing is delivered before this.
+    pub(crate) fn inherit(&mut self, found: Option<Commit>) {
+        self.watch = Some(CrashWatch::new(found.and_then(|found| found.note)));
+        let Some(Commit { offset, since, .. }) = found else {
+            return;
+        };
+        self.progress.begin(since, offset);
         match self.fresh.front() {
-            Some(first) => self.note_gap(committed, first.offset),
-            None => self.read_up_to = self.read_up_to.or(Some(committed)),
+            Some(first) if first.offset < offset => self.progress.rewind(first.offset),
+            Some(first) => self.note_gap(offset, first.offset),
+            None => self.read_up_to = self.read_up_to.or(Some(offset)),
         }
     }
 
     pub(crate) fn receive(&mut self, offset: i64, received: Received) {
+        // A commit can be ahead of the client, at the start of the log.
+        if self.progress.floor() > Some(offset) {
+            self.rewind(offset);
+        }
         self.skip_to(offset);
         // The topic may have been created again.
         self.log_start.take_if(|start| *start > offset);
@@ -99,6 +105,7 @@ impl Partition {
             received,
             deliveries: 0,
             due: None,
+            is_replaced: false,
         };
         self.unfinished.insert(position, message);
         self.fresh.push_back(position);
@@ -107,8 +114,19 @@ impl Partition {
 
     /// Passes offsets without messages, such as transaction markers. All messages below `offset` must be received.
     pub(crate) fn skip_to(&mut self, offset: i64) {
+        if self.read_up_to > Some(offset) {
+            self.rewind(offset);
+        }
         self.note_gap(self.first_unread().unwrap_or(offset), offset);
         self.read_up_to = Some(offset);
+    }
+
+    /// Notes that the log was truncated, or its topic created again.
+    fn rewind(&mut self, offset: i64) {
+        self.progress.rewind(offset);
+        for (_, message) in self.unfinished.range_mut(Position { offset, arrival: 0 }..) {
+            message.is_replaced = true;
+        }
     }
 
     fn note_gap(&mut self, from: i64, to: i64) {
@@ -126,10 +144,15 @@ impl Partition {
     /// `earlier` is the [gap](Self::gap) from before Kafka was asked. A later deletion may explain a later gap.
     pub(crate) fn pass_deleted(&mut self, log_start: i64, earlier: Option<Gap>) -> i64 {
         let gap = self.gap.take_if(|gap| gap.from < log_start || Some(*gap) == earlier);
-        let behind = gap.map_or(0, |gap| gap.to.min(log_start) - gap.from);
-        let ahead = self.first_unread().map_or(0, |unread| log_start - unread);
+        let behind = gap.map(|gap| gap.from..gap.to.min(log_start));
+        let ahead = self.first_unread().map(|unread| unread..log_start);
         self.log_start = Some(log_start);
-        behind.max(0) + ahead.max(0)
+        let mut lost = 0;
+        for unread in behind.into_iter().chain(ahead).filter(|unread| !unread.is_empty()) {
+            self.progress.note_deletion(unread.end);
+            lost += unread.end - unread.start;
+        }
+        lost
     }
 
     fn first_unread(&self) -> Option<i64> {
@@ -153,8 +176,12 @@ impl Partition {
         }
         self.buffered_bytes -= message.received.memory();
         message.deliveries = message.deliveries.saturating_add(1);
+        if !message.is_replaced {
+            self.progress.note_delivery(position.offset);
+        }
         Some(Delivery {
             position,
+            offset: (!message.is_replaced).then_some(position.offset.unsigned_abs()),
             received: message.received.clone(),
             count: message.deliveries,
             is_suspect: self
@@ -206,17 +233,19 @@ impl Partition {
     }
 
     /// Returns what a running owner commits, unless Kafka has that already.
-    pub(crate) fn checkpoint(&self) -> Option<Checkpoint> {
+    pub(crate) fn running_commit(&self) -> Option<Commit> {
         let step = if self.awaits_commit() { STEP } else { 0 };
         let wanted = self.fresh.iter().take(step).map(|position| position.offset).max();
-        let checkpoint = Checkpoint {
-            offset: self.safe_offset()?,
+        let offset = self.safe_offset()?;
+        let commit = Commit {
+            offset,
+            since: self.progress.since(offset),
             note: Some(self.watch.as_ref()?.note(wanted)),
         };
-        (self.confirmed != Some(checkpoint)).then_some(checkpoint)
+        (self.confirmed != Some(commit)).then_some(commit)
     }
 
-    /// Makes the next [checkpoint](Self::checkpoint) repeat what Kafka has already.
+    /// Makes the next [commit](Self::running_commit) repeat what Kafka has already.
     pub(crate) const fn commit_again(&mut self) {
         self.confirmed = None;
     }
@@ -226,17 +255,21 @@ impl Partition {
     }
 
     /// Returns what an owner commits when it stops cleanly.
-    pub(crate) fn parting_checkpoint(&self) -> Option<Checkpoint> {
+    pub(crate) fn parting_commit(&self) -> Option<Commit> {
         let offset = self.safe_offset()?;
-        let note = self.watch.as_ref()?.parting_note(offset);
-        Some(Checkpoint { offset, note })
+        Some(Commit {
+            offset,
+            since: self.progress.since(offset),
+            note: self.watch.as_ref()?.parting_note(offset),
+        })
     }
 
     /// Call this when Kafka has confirmed a commit.
-    pub(crate) fn confirm(&mut self, checkpoint: Checkpoint) {
-        self.confirmed = Some(checkpoint);
-        if let (Some(watch), Some(note)) = (&mut self.watch, checkpoint.note) {
-            watch.confirm(checkpoint.offset, note);
+    pub(crate) fn confirm(&mut self, commit: Commit) {
+        self.confirmed = Some(commit);
+        self.progress.confirm(commit);
+        if let (Some(watch), Some(note)) = (&mut self.watch, commit.note) {
+            watch.confirm(commit.offset, note);
         }
     }
 

@@ -55,7 +55,7 @@ struct World {
     log: BTreeSet<i64>,
     /// The offset after the transaction marker that ends the log.
     end: i64,
-    committed: Checkpoint,
+    committed: Commit,
     acked: BTreeSet<i64>,
     now: Instant,
     owner: Partition,
@@ -69,7 +69,7 @@ impl World {
         let mut world = Self {
             end: log.last().unwrap() + 2,
             log,
-            committed: Checkpoint { offset: 0, note: None },
+            committed: Commit::parse(0, ""),
             acked: BTreeSet::new(),
             now: Instant::now(),
             owner: Partition::default(),
@@ -82,8 +82,9 @@ impl World {
 
     fn change_owner(&mut self) {
         self.owner = Partition::default();
-        let metadata = self.committed.note.map(|note| note.to_string());
-        self.owner.inherit(Note::parse(&metadata.unwrap_or_default()));
+        let found = Commit::parse(self.committed.offset, &self.committed.metadata());
+        assert_eq!(found, self.committed);
+        self.owner.inherit(Some(found));
         self.cursor = self.committed.offset;
         self.receipts.clear();
     }
@@ -101,18 +102,21 @@ impl World {
             }
             Event::Second => self.now += Duration::from_secs(1),
             Event::Commit => {
-                if let Some(checkpoint) = self.owner.checkpoint() {
-                    self.store(Some(checkpoint));
-                    self.owner.confirm(checkpoint);
+                if let Some(commit) = self.owner.running_commit() {
+                    self.store(Some(commit));
+                    self.owner.confirm(commit);
                 }
             }
-            Event::CommitWithoutAnswer => self.store(self.owner.checkpoint()),
+            Event::CommitWithoutAnswer => self.store(self.owner.running_commit()),
             Event::Stop => {
-                self.store(self.owner.parting_checkpoint());
+                self.store(self.owner.parting_commit());
                 self.change_owner();
             }
             Event::Crash => self.change_owner(),
         }
+        let progress = self.owner.progress.report(&"orders/0".into()).unwrap();
+        let [since, floor] = [progress.since.unwrap(), progress.floor].map(|offset| i64::try_from(offset).unwrap());
+        assert!(self.log.range(since..floor).all(|offset| self.acked.contains(offset)));
     }
 
     fn read(&mut self) {
@@ -143,9 +147,9 @@ impl World {
         self.owner.ack(position);
     }
 
-    fn store(&mut self, checkpoint: Option<Checkpoint>) {
+    fn store(&mut self, commit: Option<Commit>) {
         let before = self.committed.offset;
-        self.committed = checkpoint.unwrap_or(self.committed);
+        self.committed = commit.unwrap_or(self.committed);
         let mut passed = self.log.range(before..self.committed.offset.max(before));
         assert_eq!(
             passed.find(|offset| !self.acked.contains(offset)),

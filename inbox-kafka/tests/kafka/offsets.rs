@@ -6,9 +6,10 @@ use inbox_consumer::{Broker, FetchLimit};
 use inbox_core::Error;
 use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use tokio::time::timeout;
 
 use crate::mock;
-use crate::support::{Topic, ack, eventually, failure, numbers, receive};
+use crate::support::{Topic, ack, eventually, failure, numbers, progress, receive};
 
 #[tokio::test]
 async fn new_group_starts_at_the_beginning_and_commits_up_to_the_first_unfinished_message() {
@@ -31,6 +32,56 @@ async fn new_group_starts_at_the_beginning_and_commits_up_to_the_first_unfinishe
     broker.close().await.unwrap();
     assert_eq!(topic.offsets(0), (5, 8));
     assert!(!broker.fetch(1).await.unwrap_err().is_retryable());
+}
+
+#[tokio::test]
+async fn only_a_mark_for_the_committed_offset_vouches_for_earlier_messages() {
+    let (_cluster, mut topic) = mock(1);
+    topic.fill(0..8, 1).await;
+    let rows = [
+        ("inbox-since:2..5", 2, false),
+        ("inbox-since:2..5 inbox-running:6", 2, true),
+        // Of an older version, of a tool, and of one that keeps the metadata.
+        ("inbox-running:6", 5, true),
+        ("", 5, false),
+        ("inbox-since:2..3", 5, false),
+    ];
+    let mut brokers = Vec::new();
+    for (group, (metadata, ..)) in rows.iter().enumerate() {
+        topic.config.set("group.id", group.to_string());
+        topic.move_to(5, metadata).await;
+        let broker = topic.broker();
+        // Begins to join, which takes seconds here.
+        timeout(Duration::ZERO, broker.fetch(0)).await.ok();
+        brokers.push(broker);
+    }
+    for (broker, (metadata, since, is_suspect)) in brokers.iter().zip(rows) {
+        let delivery = receive(broker, 1).await.remove(0);
+        let found = progress(broker, |_| true).await;
+        assert_eq!(
+            (found.since, delivery.is_suspect),
+            (Some(since), is_suspect),
+            "{metadata}"
+        );
+        assert_eq!((found.floor, found.shared_until, found.delivered_until), (5, 5, 6));
+    }
+}
+
+#[tokio::test]
+async fn floor_is_what_kafka_has_confirmed() {
+    let (cluster, topic) = mock(1);
+    topic.fill(0..2, 1).await;
+    let broker = topic.broker();
+    let deliveries = receive(&broker, 2).await;
+    ack(&broker, &deliveries[0]).await.unwrap();
+    progress(&broker, |progress| progress.floor == 1).await;
+
+    let refusal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED;
+    cluster.request_errors(RDKafkaApiKey::OffsetCommit, &[refusal; 1_000]);
+    ack(&broker, &deliveries[1]).await.unwrap();
+    broker.close().await.unwrap_err();
+    let last = progress(&broker, |_| true).await;
+    assert_eq!((last.floor, last.delivered_until, last.is_over), (1, 2, true));
 }
 
 #[tokio::test]

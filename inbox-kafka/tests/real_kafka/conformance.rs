@@ -1,7 +1,5 @@
 //! The suite for brokers, and other tests of connections, over TLS and SASL.
 
-use std::time::Duration;
-
 use inbox_conformance::async_trait;
 use inbox_conformance::broker::{Fixture, Law, Outcome, Publishing, run_law};
 use inbox_consumer::Broker;
@@ -94,7 +92,11 @@ fn member_that_was_expelled_joins_again_and_replays() {
         // The commit of this ack gets no answer, so the member cannot poll either.
         SERVER.proxy().silence(true);
         ack(&broker, &old[0]).await.ok();
-        tokio::time::sleep(Duration::from_secs(5)).await;
+        let mut outsider = Topic::at(&SERVER.address());
+        outsider.config.set("group.id", &topic.name);
+        outsider.name.clone_from(&topic.name);
+        // Waits until Kafka has expelled the member.
+        outsider.move_to(0, "").await;
         SERVER.proxy().silence(false);
         eventually("the replay", async || numbers(&fetch(&broker, 2).await).contains(&1)).await;
         assert!(!broker.is_current(&old[1].receipt));

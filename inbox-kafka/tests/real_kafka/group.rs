@@ -9,7 +9,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use crate::protocols::{Protocol, concurrently, with_both_protocols};
-use crate::support::{Topic, ack, eventually, failure, fetch, numbers, publish, receive};
+use crate::support::{Topic, ack, eventually, failure, fetch, numbers, progress, publish, receive};
 
 /// 17 such messages fill the buffer.
 const LARGE: usize = 500_000;
@@ -86,8 +86,12 @@ fn revoked_partition_is_committed() {
         topic.fill(0..2, 1).await;
         let (broker, other) = protocol.owner_and_successor(&topic);
         ack(&broker, &receive(&broker, 2).await[0]).await.unwrap();
+        let before = progress(&broker, |_| true).await;
         fetch(&other, 1).await;
         eventually("the commit", async || topic.offsets(0) == (1, 2)).await;
+        // With the classic protocol, it may have the partition again.
+        let after = progress(&broker, |after| after.is_over || after.tenure != before.tenure).await;
+        assert_eq!((before.floor, after.floor, after.since), (0, 1, Some(0)));
     });
 }
 

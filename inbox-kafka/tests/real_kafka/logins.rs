@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use inbox_consumer::Broker;
+use inbox_consumer::{Broker, FetchLimit};
 use inbox_core::{BoxError, ErrorKind};
 use inbox_kafka::{Kafka, KafkaPublisher, Token};
 use tokio::time::sleep;
@@ -70,6 +70,7 @@ fn consumer_and_publisher_log_in_with_tokens_and_renew_them() {
         use_sasl(&mut topic.config);
         let publisher = KafkaPublisher::with_oauth(&topic.config, token).unwrap();
         let broker = Kafka::with_oauth(&topic.config, &[&topic.name], token).unwrap();
+        let (log, partition) = (broker.log().unwrap(), format!("{}/0", topic.name));
         for (number, pause) in [(0, Duration::ZERO), (1, LIFETIME)] {
             sleep(pause).await;
             let messages = [topic.message(number, "k", 1)];
@@ -78,6 +79,11 @@ fn consumer_and_publisher_log_in_with_tokens_and_renew_them() {
             })
             .await;
             eventually("the message", async || numbers(&fetch(&broker, 1).await) == [number]).await;
+            eventually("the log", async || {
+                let excerpt = log.read(&partition, 0..9, FetchLimit::new(9, 99)).await;
+                excerpt.is_ok_and(|excerpt| numbers(&excerpt.messages).contains(&number))
+            })
+            .await;
         }
     });
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic")]
 
+mod checkpoints;
 mod conformance;
 mod group;
 mod guide;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Consumer, ConsumerCounts, Outbox};
+use inbox_consumer::{Broker, Consumer, ConsumerCounts, FetchLimit, Outbox};
 use inbox_core::{Error, ErrorKind, Inbox, MemoryInbox, NewMessage, Result};
 use inbox_kafka::{Kafka, KafkaPublisher};
 use inbox_test_servers::KafkaOperation::{self, DescribeGroup, DescribeTopic, ReadGroup, ReadTopic, WriteTopic};
@@ -130,6 +130,26 @@ fn each_fetch_names_the_missing_permission_although_the_topic_is_empty() {
         user.permit(&[ReadTopic], true);
         eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
     });
+}
+
+#[tokio::test]
+async fn log_needs_only_the_permissions_of_the_consumer() {
+    let user = User::new(Protocol::Classic, &[DescribeTopic, ReadGroup]);
+    user.topic.fill(0..1, 1).await;
+    let (log, partition) = (user.broker().log().unwrap(), format!("{}/0", user.topic.name));
+    let read = async || log.read(&partition, 0..1, FetchLimit::new(1, 1)).await;
+    eventually("the cause", async || {
+        let error = read().await.unwrap_err();
+        assert!(error.is_retryable(), "{error:#}");
+        error.to_string().contains("`Read`")
+    })
+    .await;
+    user.permit(&[ReadTopic], true);
+    user.permit(&[DescribeTopic], false);
+    eventually("the message", async || {
+        read().await.is_ok_and(|excerpt| numbers(&excerpt.messages) == [0])
+    })
+    .await;
 }
 
 #[test]

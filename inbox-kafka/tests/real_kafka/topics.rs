@@ -12,7 +12,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use crate::monitoring::has_logged;
 use crate::protocols::with_both_protocols;
 use crate::server::SERVER;
-use crate::support::{Topic, ack, eventually, failure, fetch, numbers, publish, receive};
+use crate::support::{Topic, ack, eventually, failure, fetch, numbers, progress, publish, receive};
 
 #[test]
 fn message_that_the_topic_refuses_does_not_take_its_batch_with_it() {
@@ -134,6 +134,8 @@ fn messages_that_were_deleted_unread_are_counted_and_leave_no_lag() {
             eventually("the warning", async || has_logged(&[&topic.name, "lost=500"])).await;
             let end = 501 + i64::try_from(remaining).unwrap();
             eventually("no lag", async || topic.offsets(0) == (end, end)).await;
+            // Nobody has acknowledged them.
+            progress(&broker, |progress| progress.since == Some(501)).await;
         }
     });
 }

@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use inbox_consumer::broker::LogProgress;
 use inbox_consumer::{Broker, Committed, Fetched, Publisher};
 use inbox_core::{Error, Message, MessageId, Result};
 use inbox_kafka::{Kafka, KafkaPublisher, Receipt};
-use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
-use rdkafka::{ClientConfig, TopicPartitionList};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tokio::time::sleep;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
@@ -74,6 +75,19 @@ impl Topic {
         let (_, end) = client.fetch_watermarks(&self.name, partition, PATIENCE).unwrap();
         (committed.to_raw().unwrap().max(0), end)
     }
+
+    /// Sets the group's offset in partition 0, as a tool does. Kafka accepts that only when the group has no members.
+    pub(crate) async fn move_to(&self, offset: i64, metadata: &str) {
+        let client: BaseConsumer = self.config.create().unwrap();
+        let mut list = TopicPartitionList::new();
+        let mut element = list.add_partition(&self.name, 0);
+        element.set_offset(Offset::Offset(offset)).unwrap();
+        element.set_metadata(metadata);
+        eventually("a group without members", async || {
+            client.commit(&list, CommitMode::Sync).is_ok()
+        })
+        .await;
+    }
 }
 
 pub(crate) async fn publish(publisher: &KafkaPublisher, messages: &[Message]) -> Vec<Result<()>> {
@@ -106,6 +120,17 @@ pub(crate) async fn receive(broker: &Kafka, count: usize) -> Vec<Fetched<Receipt
     all
 }
 
+/// Waits for a progress of the broker's only partition.
+pub(crate) async fn progress(broker: &Kafka, is_wanted: impl Fn(&LogProgress) -> bool) -> LogProgress {
+    let (log, mut found) = (broker.log().unwrap(), None);
+    eventually("a progress", async || {
+        found = log.progress().await.unwrap().pop();
+        found.as_ref().is_some_and(&is_wanted)
+    })
+    .await;
+    found.unwrap()
+}
+
 /// Waits for an error. No message may come before it.
 pub(crate) async fn failure(broker: &Kafka, is_wanted: impl Fn(&Error) -> bool) -> Error {
     let mut found = None;
@@ -122,7 +147,7 @@ pub(crate) async fn ack(broker: &Kafka, delivery: &Fetched<Receipt>) -> Result<(
     broker.ack(Committed::for_tests(delivery.receipt.clone())).await
 }
 
-pub(crate) fn numbers(deliveries: &[Fetched<Receipt>]) -> Vec<usize> {
+pub(crate) fn numbers<R>(deliveries: &[Fetched<R>]) -> Vec<usize> {
     deliveries
         .iter()
         .map(|one| one.message.original_id.parse().unwrap())

@@ -157,6 +157,13 @@ impl Kafka {
         self.wait_until(name, |metadata| leader(metadata, name, 0).is_some());
     }
 
+    /// Waits until no running node knows a topic.
+    pub fn wait_until_deleted(&self, topic: &str) {
+        self.wait_until("the deletion of a topic", |metadata| {
+            metadata.partitions.iter().all(|one| one.topic != topic.as_bytes())
+        });
+    }
+
     /// Waits until a running node leads a partition, and returns it. The leader of partition 0 of
     /// `__consumer_offsets` coordinates all groups.
     pub fn leader(&self, topic: &str, partition: i32) -> usize {

@@ -1,0 +1,49 @@
+//! [`KafkaLog`]: what the consumer's checkpoints see of Kafka.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use inbox_consumer::broker::{Excerpt, Log, LogProgress};
+use inbox_consumer::{FetchLimit, IdSource};
+use inbox_core::{Error, ErrorKind, Result};
+
+use crate::assignment::PartitionName;
+use crate::reader::{Query, Reader};
+use crate::shared::Shared;
+
+/// Positions are offsets. It also works after its broker is closed.
+pub(crate) struct KafkaLog {
+    pub(crate) group: String,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) ids: IdSource,
+}
+
+#[async_trait]
+impl Log for KafkaLog {
+    fn subscription(&self) -> String {
+        self.group.clone()
+    }
+
+    async fn progress(&self) -> Result<Vec<LogProgress>> {
+        Ok(self.shared.assignment.lock().progress())
+    }
+
+    async fn read(&self, partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt> {
+        let Some(partition) = PartitionName::parse(partition) else {
+            let text = format!("{partition:?} is not the name of a Kafka partition; use one such as `orders/3`");
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        };
+        let query = Query {
+            partition,
+            offsets: positions,
+            limit,
+        };
+        let found = self.reader.read(query).await?;
+        let messages = (found.messages.iter()).map(|(offset, received)| received.identify(&self.ids, *offset));
+        let mut excerpt = Excerpt::new(messages.collect(), found.end);
+        excerpt.deleted = found.deleted;
+        Ok(excerpt)
+    }
+}
