@@ -7,25 +7,37 @@ use crate::script::{get, parse};
 use crate::store::{MySqlInbox, repeat_after_conflict};
 use crate::unfinished;
 
+/// The time of a cursor that has not reached the records yet. Its position counts the steps.
+const BEFORE_RECORDS: i64 = i64::MIN;
+
+/// Goes on until it has deleted a record, or there is none.
+pub(crate) async fn until_deleted(store: &MySqlInbox, group: &ConsumerGroup, purge: &Purge) -> Result<Purged> {
+    let mut cursor = None;
+    loop {
+        let purged = step(store, group, purge, cursor).await?;
+        if purged.removed > 0 || !purged.more {
+            return Ok(Purged::new(purged.removed, purged.more));
+        }
+        cursor = purged.cursor;
+    }
+}
+
+/// Looks at no more than [`Purge::step`] rows of each table.
 pub(crate) async fn step(
     store: &MySqlInbox,
     group: &ConsumerGroup,
     purge: &Purge,
     cursor: Option<PurgeCursor>,
 ) -> Result<Purged> {
-    if cursor.is_none() {
-        // First, because the cursor passes each record only once.
-        while repeat_after_conflict(|| delete_ended(store, group, purge)).await? {}
+    let after = cursor.filter(|cursor| cursor.time != BEFORE_RECORDS);
+    // These come first, because the cursor passes each record only once.
+    if after.is_none() && repeat_after_conflict(|| delete_ended(store, group, purge)).await? {
+        return Ok(Purged::new(0, true).continued_at(PurgeCursor {
+            time: BEFORE_RECORDS,
+            position: cursor.map_or(0, |cursor| cursor.position + 1),
+        }));
     }
-    let mut after = cursor;
-    loop {
-        let page = repeat_after_conflict(|| delete_page(store, group, purge, after)).await?;
-        // A caller that ignores cursors would never get past a page of dead letters.
-        if cursor.is_some() || page.removed > 0 || !page.more {
-            return Ok(page);
-        }
-        after = page.cursor;
-    }
+    repeat_after_conflict(|| delete_page(store, group, purge, after)).await
 }
 
 /// Deletes discarded messages and leases that are old. Returns whether there may be more.

@@ -110,15 +110,15 @@ impl Upkeep for MySqlInbox {
         repeat_after_conflict(|| self.delete_record(key)).await
     }
 
-    /// Each transaction looks at no more than [`Purge::step`] records. A step without a cursor runs as many as it needs to
-    /// delete a record, so a caller can also ignore the cursors.
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
-        if let Some(group) = &purge.group {
-            return purge::step(self, group, purge, purge.cursor).await;
+        match &purge.group {
+            Some(group) if purge.follows_cursors => return purge::step(self, group, purge, purge.cursor).await,
+            Some(group) => return purge::until_deleted(self, group, purge).await,
+            None => {}
         }
         // A cursor does not know its group.
         for group in self.groups().await? {
-            let removed = purge::step(self, &group, purge, None).await?.removed;
+            let removed = purge::until_deleted(self, &group, purge).await?.removed;
             if removed > 0 {
                 return Ok(Purged::new(removed, true));
             }

@@ -62,6 +62,7 @@ async fn binary_log_of_statements_is_named_and_the_others_work() {
     assert!(!inbox.store().check().await.unwrap().is_healthy());
     for format in ["MIXED", "ROW"] {
         database.run(&format!("SET GLOBAL binlog_format = '{format}'")).await;
+        inbox.setup().await.unwrap();
         assert_nothing_to_fix(&inbox.store().check().await.unwrap());
         assert_eq!(process(&inbox, format).await.unwrap(), Outcome::Processed(()));
         assert!(matches!(process(&inbox, format).await, Ok(Outcome::Duplicate(_))));

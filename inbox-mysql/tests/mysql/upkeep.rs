@@ -162,22 +162,23 @@ async fn purges_do_not_wait_for_consumers() {
 async fn steps_of_a_purge_read_neither_kept_nor_deleted_records_again() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
-    let fill = "INSERT INTO inbox_events (event_id, consumer_group, processed_at) \
+    let rows = "INSERT INTO inbox_events (event_id, consumer_group, processed_at) \
                 WITH RECURSIVE numbers AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM numbers WHERE n < 60) \
                 SELECT UNHEX(LPAD(HEX(a.n * 100 + b.n), 32, '0')), 'billing', '2020-01-01' \
                 FROM numbers a CROSS JOIN numbers b; \
                 INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token) \
                 SELECT event_id, consumer_group, 'dead', 1, 0 FROM inbox_events ORDER BY event_id LIMIT 2000; \
                 UPDATE inbox_pending SET state = 'discarded', available_at = '2020-01-02' ORDER BY event_id LIMIT 250";
-    database.run(fill).await;
+    database.run(rows).await;
     let purge = Purge::older_than(DAY).of_group(inbox.group().clone());
     let mut purge = purge.in_steps_of(100.try_into().unwrap());
+    purge.follows_cursors = true;
     let mut removed = 0;
     loop {
         let before = database.rows_read().await;
         let step = inbox.store().purge(&purge).await.unwrap();
         let rows = database.rows_read().await - before;
-        assert!(purge.cursor.is_none() || rows < 1_200, "{rows} rows after {removed}");
+        assert!(rows < 1_200, "{rows} rows after {removed}");
         (removed, purge.cursor) = (removed + step.removed, step.cursor);
         if !step.more {
             break;
@@ -186,8 +187,8 @@ async fn steps_of_a_purge_read_neither_kept_nor_deleted_records_again() {
     assert_eq!((removed, database.counts().await.0), (1_850, 1_750));
 
     // A caller that ignores the cursors also gets past the dead letters.
-    self::fill(&database, "billing", 1, "8 DAY").await;
-    purge.cursor = None;
+    fill(&database, "billing", 1, "8 DAY").await;
+    purge.follows_cursors = false;
     assert_eq!(inbox.store().purge(&purge).await.unwrap().removed, 1);
 }
 
