@@ -8,4 +8,8 @@ mod brokers;
 #[path = "system/program.rs"]
 mod program;
 
-brokers::tests!(kafka, on_kafka);
+brokers::tests!(
+    kafka,
+    on_kafka,
+    checkpoints::a_restore_loses_nothing_and_a_replay_repeats_nothing
+);

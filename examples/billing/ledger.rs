@@ -42,24 +42,35 @@ pub(crate) struct Books {
     pub(crate) invoiced_events: i64,
     /// The number of invoices whose event has no record in the inbox.
     pub(crate) unrecorded: i64,
-    /// The number of records in the inbox.
-    pub(crate) recorded_events: i64,
+    /// The number of records in the inbox. A consumer with checkpoints adds a few that belong to no event.
+    pub(crate) records: i64,
     /// The sum in cents per currency.
     pub(crate) totals: BTreeMap<String, i64>,
 }
 
+/// What a run knows about the records of earlier runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OldRecords {
+    Kept,
+    #[allow(dead_code, reason = "only with a broker")]
+    MayBePurged,
+}
+
 impl Books {
-    /// Checks that each invoice has its own event and that the event has a record.
-    pub(crate) fn check(&self) -> Result<()> {
-        let line = format!(
-            "{} invoices for {} distinct events, of {} events recorded",
-            self.invoices, self.invoiced_events, self.recorded_events
+    /// Checks that each invoice has its own event and that the event has a record, unless that may be purged.
+    pub(crate) fn check(&self, old_records: OldRecords) -> Result<()> {
+        let mut line = format!(
+            "{} invoices for {} distinct events, {} records",
+            self.invoices, self.invoiced_events, self.records
         );
-        if self.invoices == self.invoiced_events && self.unrecorded == 0 {
+        if self.unrecorded > 0 {
+            line = format!("{line}, {} invoices without a record", self.unrecorded);
+        }
+        if self.invoices == self.invoiced_events && (self.unrecorded == 0 || old_records == OldRecords::MayBePurged) {
             println!("check: {line}: exactly one each");
             return Ok(());
         }
-        Err(format!("check FAILED: {line}, {} invoices without a record", self.unrecorded).into())
+        Err(format!("check FAILED: {line}").into())
     }
 }
 

@@ -18,7 +18,7 @@ use clap::Parser;
 use inbox::{BoxError, Inbox};
 
 use crate::args::Args;
-use crate::ledger::{Ledger, Money};
+use crate::ledger::{Ledger, Money, OldRecords};
 
 mod args;
 mod file;
@@ -97,16 +97,16 @@ async fn bill<L: Ledger>(ledger: L, args: &Args) -> Result<()> {
         inboxes.push(inbox);
     }
     ledger.set_up().await?;
-    Box::pin(process(&ledger, &inboxes, args)).await?;
+    let old_records = Box::pin(process(&ledger, &inboxes, args)).await?;
     let books = ledger.books().await?;
     println!("invoices            {:>12}", books.invoices);
     for (currency, cents) in &books.totals {
         println!("total {currency}           {:>12} ({cents} cents)", Money(*cents));
     }
-    books.check()
+    books.check(old_records)
 }
 
-async fn process<L: Ledger>(ledger: &L, inboxes: &[Inbox<L::Inbox>], args: &Args) -> Result<()> {
+async fn process<L: Ledger>(ledger: &L, inboxes: &[Inbox<L::Inbox>], args: &Args) -> Result<OldRecords> {
     match args {
         #[cfg(feature = "nats")]
         Args { nats: Some(url), .. } => {
@@ -126,6 +126,6 @@ async fn process<L: Ledger>(ledger: &L, inboxes: &[Inbox<L::Inbox>], args: &Args
         }
         #[cfg(not(feature = "rabbitmq"))]
         Args { amqp: Some(_), .. } => Err(support::built_without("RabbitMQ")),
-        _ => file::bill(ledger, inboxes, args).await,
+        _ => file::bill(ledger, inboxes, args).await.map(|()| OldRecords::Kept),
     }
 }

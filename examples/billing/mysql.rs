@@ -76,7 +76,7 @@ impl Ledger for MySqlLedger {
             invoices: counts.try_get(0)?,
             invoiced_events: counts.try_get(1)?,
             unrecorded: counts.try_get(2)?,
-            recorded_events: counts.try_get(3)?,
+            records: counts.try_get(3)?,
             totals,
         })
     }

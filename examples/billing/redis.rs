@@ -67,7 +67,7 @@ impl Ledger for RedisLedger {
             invoices: 0,
             invoiced_events: 0,
             unrecorded: 0,
-            recorded_events: 0,
+            records: 0,
             totals: BTreeMap::new(),
         };
         let mut events = BTreeSet::new();
@@ -76,7 +76,7 @@ impl Ledger for RedisLedger {
             let mut tx = store.begin().await?;
             let lines: Vec<String> = tx.query(cmd("LRANGE").arg((store.tagged(INVOICES), 0, -1))).await?;
             let records = records(&mut tx).await?;
-            books.recorded_events += i64::try_from(records.len())?;
+            books.records += i64::try_from(records.len())?;
             for line in &lines {
                 let (id, group, currency, cents, _, _): (String, String, String, i64, String, String) =
                     serde_json::from_str(line)?;

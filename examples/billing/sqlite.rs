@@ -62,7 +62,7 @@ impl Ledger for SqliteLedger {
 
     async fn books(&self) -> Result<Books> {
         let connection = Connection::open(&self.path)?;
-        let (invoices, invoiced_events, unrecorded, recorded_events) = connection.query_row(
+        let (invoices, invoiced_events, unrecorded, records) = connection.query_row(
             "SELECT (SELECT count(*) FROM invoices),
                     (SELECT count(*) FROM (SELECT DISTINCT consumer_group, event_id FROM invoices)),
                     (SELECT count(*) FROM invoices AS i WHERE NOT EXISTS (
@@ -80,7 +80,7 @@ impl Ledger for SqliteLedger {
             invoices,
             invoiced_events,
             unrecorded,
-            recorded_events,
+            records,
             totals,
         })
     }

@@ -3,13 +3,13 @@
 use std::env;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox::nats::async_nats;
 use inbox::nats::async_nats::jetstream::consumer::{PullConsumer, pull};
 use inbox_test_servers::Nats;
 
-use crate::program::Store;
+use crate::program::{Store, capture};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Version {
@@ -58,7 +58,7 @@ impl Drop for Process {
     }
 }
 
-/// The sample events in a stream, and an empty store.
+/// A stream and a store.
 pub(crate) struct Deployment {
     broker: Nats,
     consumer: PullConsumer,
@@ -66,9 +66,15 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
+    /// The stream has the sample events, and the store is empty.
     pub(crate) async fn start(store: Store) -> Self {
+        Self::start_with(store, &std::fs::read_to_string(capture()).unwrap()).await
+    }
+
+    /// The stream has only these deliveries.
+    pub(crate) async fn start_with(store: Store, deliveries: &str) -> Self {
         let broker = Nats::start();
-        succeed(Version::Released.command("examples/publish", &format!("--create --nats {}", broker.url())));
+        publish(&broker, deliveries);
         let context = async_nats::jetstream::new(async_nats::connect(broker.url()).await.unwrap());
         let config = pull::Config {
             durable_name: Some("billing".into()),
@@ -81,6 +87,10 @@ impl Deployment {
             consumer,
             store,
         }
+    }
+
+    pub(crate) fn publish(&self, deliveries: &str) {
+        publish(&self.broker, deliveries);
     }
 
     pub(crate) fn billing(&self, version: Version, arguments: &str) -> Command {
@@ -98,9 +108,29 @@ impl Deployment {
         command
     }
 
+    /// Waits until at most this many events remain. No process may end by itself.
+    pub(crate) async fn wait_for(&self, processes: &mut [Process], remaining: u64) {
+        let deadline = Instant::now() + Duration::from_secs(300);
+        while self.remaining().await.is_none_or(|now| now > remaining) {
+            for Process(child) in &mut *processes {
+                assert_eq!(child.try_wait().unwrap(), None, "a consumer has ended");
+            }
+            assert!(Instant::now() < deadline, "more than {remaining} events remain");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     /// Returns the number of events that are not acknowledged yet, or `None` if the broker is too slow to answer.
-    pub(crate) async fn remaining(&self) -> Option<u64> {
+    async fn remaining(&self) -> Option<u64> {
         let info = self.consumer.get_info().await.ok()?;
         Some(info.num_pending + info.num_ack_pending as u64)
     }
+}
+
+fn publish(broker: &Nats, deliveries: &str) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, deliveries).unwrap();
+    let mut command = Version::Released.command("examples/publish", &format!("--create --nats {}", broker.url()));
+    command.arg(file.path());
+    succeed(command);
 }

@@ -9,4 +9,5 @@ mod interface;
 #[allow(dead_code, reason = "the tests in that folder use the rest")]
 #[path = "../system/program.rs"]
 mod program;
+mod rollback;
 mod side_by_side;

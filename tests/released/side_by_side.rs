@@ -1,7 +1,6 @@
 //! A rolling deployment: both versions of `billing` use one stream and one store.
 
 use std::process::Stdio;
-use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
@@ -25,17 +24,17 @@ async fn roll_out(store: Store) {
     };
 
     let mut processes = vec![start(Released)];
-    wait_for(&deployment, &mut processes, 360).await;
+    deployment.wait_for(&mut processes, 360).await;
     // These two set up the store, or migrate it, while the released version uses it.
     processes.extend([start(Today), start(Today)]);
     // Progress decides when a process is killed, so that a slow machine does not use up a message's attempts.
     let replacements = [Released, Today, Today, Released, Today, Released, Released];
     for (remaining, version) in (0..=280).rev().step_by(40).zip(replacements) {
-        wait_for(&deployment, &mut processes, remaining).await;
+        deployment.wait_for(&mut processes, remaining).await;
         drop(processes.remove(0));
         processes.push(start(version));
     }
-    wait_for(&deployment, &mut processes, 0).await;
+    deployment.wait_for(&mut processes, 0).await;
     drop(processes);
 
     let totals = deployment.billing(Today, "--poison 50").output().unwrap();
@@ -47,18 +46,6 @@ async fn roll_out(store: Store) {
         let stdout = assert_right(&replay.output().unwrap());
         assert!(stdout.contains("\n0 processed, "), "{stdout}");
         succeed(deployment.inbox(version, "check"));
-    }
-}
-
-/// Waits until at most this many events remain. No process may end by itself.
-async fn wait_for(deployment: &Deployment, processes: &mut [Process], remaining: u64) {
-    let deadline = Instant::now() + Duration::from_secs(300);
-    while deployment.remaining().await.is_none_or(|now| now > remaining) {
-        for Process(child) in &mut *processes {
-            assert_eq!(child.try_wait().unwrap(), None, "a consumer has ended");
-        }
-        assert!(Instant::now() < deadline, "more than {remaining} events remain");
-        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 

@@ -36,6 +36,10 @@ mod shards;
     feature = "redis"
 ))]
 mod on_each_broker {
-    crate::brokers::tests!(jetstream, on_jetstream);
+    crate::brokers::tests!(
+        jetstream,
+        on_jetstream,
+        checkpoints::a_restore_loses_nothing_and_a_replay_repeats_nothing
+    );
     crate::brokers::tests!(rabbitmq, on_rabbitmq);
 }

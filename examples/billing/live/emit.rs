@@ -12,11 +12,11 @@ use super::stop::interrupted;
 use crate::Result;
 
 /// Runs a relay per outbox during `work`, and then until the broker has confirmed all events.
-pub(super) async fn relay_during<S: Transactions + Pending>(
-    work: impl Future<Output = Result<()>>,
+pub(super) async fn relay_during<S: Transactions + Pending, T>(
+    work: impl Future<Output = Result<T>>,
     outboxes: &[Outbox<S>],
     publisher: Arc<dyn Publisher>,
-) -> Result<()> {
+) -> Result<T> {
     let (stop, stopped) = watch::channel(());
     let relays = try_join_all(outboxes.iter().map(|outbox| {
         let mut stopped = stopped.clone();
@@ -28,21 +28,21 @@ pub(super) async fn relay_during<S: Transactions + Pending>(
             .run()
     }));
     let work = async {
-        work.await?;
+        let result = work.await?;
         tokio::select! {
             drained = try_join_all(outboxes.iter().map(Outbox::drained)) => drained?,
             () = interrupted() => return Err("some events are not confirmed; the next run publishes them".into()),
         };
         stop.send_replace(());
-        Result::<()>::Ok(())
+        Result::<T>::Ok(result)
     };
-    let (counts, ()) = tokio::try_join!(async { Ok(relays.await?) }, work)?;
+    let (counts, result) = tokio::try_join!(async { Ok(relays.await?) }, work)?;
     println!(
         "{} events emitted",
         counts.iter().map(|counts| counts.processed).sum::<u64>()
     );
     match dead_letters::print(outboxes.iter().map(Outbox::inbox)).await? {
-        0 => Ok(()),
+        0 => Ok(result),
         count => Err(format!("the broker has rejected {count} events; --retry publishes them again").into()),
     }
 }

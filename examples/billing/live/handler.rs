@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::SystemTime;
 
 use inbox::{Error, Message, Outbox};
 
@@ -33,8 +34,11 @@ impl<L: Ledger> Billing<'_, L> {
             L::invoice(tx, &args.group, &event).await?;
             if let Some(subject) = &args.emit {
                 let outbox = &self.outboxes[(self.shard_of)(&event.order.customer_id)];
+                let mut invoice = serde_json::to_value(&event.order)?;
+                invoice["invoiced_at"] = humantime::format_rfc3339(SystemTime::now()).to_string().into();
+                // If the order is billed again after a restore, the time differs, but the id does not.
                 let invoiced = outbox
-                    .follow_up_as(message, "invoice", serde_json::to_vec(&event.order)?)
+                    .follow_up_as(message, "invoice", invoice.to_string())
                     .subject(subject);
                 outbox
                     .send(tx, invoiced.header(SUBJECT_HEADER, subject.as_str()))

@@ -17,20 +17,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use inbox::{Consumer, ConsumerCounts, Inbox, Message, Outbox};
+use inbox::{Broker, Consumer, ConsumerCounts, Inbox, Message, Outbox};
 
 use self::handler::Billing;
 use self::source::Source;
 use crate::Result;
 use crate::args::Args;
-use crate::ledger::{Ledger, ORDER_CREATED, Payload, Tx};
+use crate::ledger::{Ledger, ORDER_CREATED, OldRecords, Payload, Tx};
 
 pub(crate) async fn bill<L: Ledger>(
     source: impl Source,
     ledger: &L,
     inboxes: &[Inbox<L::Inbox>],
     args: &Args,
-) -> Result<()> {
+) -> Result<OldRecords> {
     let outboxes = match args.emit.as_deref() {
         Some(ORDER_CREATED) => return Err("each invoice would count as a new order; --emit another subject".into()),
         Some(_) => inboxes.iter().map(Outbox::new).collect::<Result<_, _>>()?,
@@ -48,18 +48,35 @@ pub(crate) async fn bill<L: Ledger>(
     };
     let work = Box::pin(async {
         let counts = consume_all(&source, inboxes, &billing).await?;
-        println!(
-            "{} processed, {} duplicates, {} failed attempts, {} dead letters",
-            counts.processed, counts.duplicates, counts.failed, counts.dead
-        );
+        print(&counts);
         if dead_letters::print(inboxes.iter()).await? > 0 {
             eprintln!("dead letters have no invoice; --retry retries them");
         }
-        Ok(())
+        Ok(if args.retention.is_some() || counts.skipped > 0 {
+            OldRecords::MayBePurged
+        } else {
+            OldRecords::Kept
+        })
     });
     match &args.emit {
         Some(subject) => emit::relay_during(work, &billing.outboxes, source.publisher(subject).await?).await,
         None => work.await,
+    }
+}
+
+fn print(counts: &ConsumerCounts) {
+    println!(
+        "{} processed, {} duplicates, {} failed attempts, {} dead letters",
+        counts.processed, counts.duplicates, counts.failed, counts.dead
+    );
+    for (count, what) in [
+        (counts.skipped, "skipped in a replay"),
+        (counts.reread, "read again, because the database had lost them"),
+        (counts.unchecked, "may be lost, and could not be read again"),
+    ] {
+        if count > 0 {
+            println!("{count} {what}");
+        }
     }
 }
 
@@ -77,6 +94,9 @@ async fn consume_all<L: Ledger>(
         total.duplicates += counts.duplicates;
         total.failed += counts.failed;
         total.dead += counts.dead;
+        total.skipped += counts.skipped;
+        total.reread += counts.reread;
+        total.unchecked += counts.unchecked;
         // Look again, because RabbitMQ counts prefetched messages only after their consumer has returned them.
         if interrupted.peek().is_some() || stop::is_done(source, inboxes).await {
             return Ok(total);
@@ -91,7 +111,10 @@ async fn consume<L: Ledger>(
     interrupted: impl Future<Output = ()> + Send + 'static,
 ) -> Result<ConsumerCounts> {
     let (args, shard_of) = (billing.args, Arc::clone(&billing.shard_of));
-    let consumer = Consumer::new(source.subscribe().await?, inboxes[0].clone())
+    let broker = source.subscribe().await?;
+    let subscription = broker.log().map(|log| log.subscription());
+    let caught_up = stop::caught_up(inboxes.to_vec(), subscription).await;
+    let mut consumer = Consumer::new(broker, inboxes[0].clone())
         // A message that is not an order becomes a dead letter in the first shard.
         .sharded(inboxes.to_vec(), move |message| {
             serde_json::from_slice(&message.payload).map_or(0, |order: Payload| shard_of(&order.customer_id))
@@ -100,11 +123,15 @@ async fn consume<L: Ledger>(
         .concurrency(args.workers.get())
         // Short pauses, so that the example ends soon. The defaults suit most services.
         .backoff(Duration::from_millis(50), Duration::from_millis(200));
+    if let Some(retention) = args.retention {
+        consumer = consumer.retention(retention);
+    }
 
     let (counts, started, follow) = (consumer.counts(), Arc::clone(&billing.started), args.follow);
     let progress = move || (counts.get(), started.load(Ordering::Relaxed));
     let pause = Duration::from_millis(args.delay.saturating_add(200));
     let idle = stop::idle(source.clone(), inboxes.to_vec(), pause, progress);
+    let idle = caught_up.then(|()| idle);
     let consumer = consumer.until(async move {
         tokio::select! {
             () = idle, if !follow => {}

@@ -32,7 +32,8 @@ impl Source for Orders {
     type Broker = JetStream;
 
     async fn subscribe(&self) -> Result<JetStream> {
-        Ok(JetStream::new(self.consumer.clone())?)
+        // With the context, the consumer notices a restore even if no message arrives.
+        Ok(JetStream::new(self.consumer.clone())?.context(self.context.clone()))
     }
 
     async fn is_drained(&self) -> Result<bool> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use inbox::postgres::PostgresInbox;
 use inbox::postgres::sqlx::{PgPool, query_scalar, raw_sql};
-use inbox::{Inbox, PendingMessage, PendingState};
+use inbox::{Inbox, MessageId, PendingMessage, PendingState};
 use inbox_test_servers::{Postgres, Stop};
 use tokio::time::sleep;
 
@@ -94,6 +94,8 @@ async fn until(mut is_reached: impl AsyncFnMut() -> bool) {
 struct Database {
     inbox: Inbox<PostgresInbox>,
     server: Postgres,
+    /// The ids of the sample, as they are in the records.
+    sample: Vec<String>,
 }
 
 impl Database {
@@ -103,7 +105,11 @@ impl Database {
         raw_sql("CREATE TABLE effects (id text)").execute(&pool).await.unwrap();
         let inbox = Inbox::new(PostgresInbox::new(pool), GROUP).unwrap();
         inbox.setup().await.unwrap();
-        Self { inbox, server }
+        let sample = sample_ids()
+            .iter()
+            .map(|id| MessageId::new(id).unwrap().as_uuid().to_string())
+            .collect();
+        Self { inbox, server, sample }
     }
 
     fn pool(&self) -> &PgPool {
@@ -114,11 +120,15 @@ impl Database {
         query_scalar(question).fetch_one(self.pool()).await.unwrap()
     }
 
+    /// Counts only the records of the sample, because consumers also write canaries.
     async fn is_finished(&self) -> bool {
-        self.ask(
-            "SELECT count(*) = 400 AND NOT EXISTS (SELECT FROM inbox_pending WHERE state <> 'dead') FROM inbox_events",
-        )
-        .await
+        let question = "SELECT count(*) = 400 AND NOT EXISTS (SELECT FROM inbox_pending WHERE state <> 'dead')
+                        FROM inbox_events WHERE event_id = ANY ($1::uuid[])";
+        query_scalar(question)
+            .bind(&self.sample)
+            .fetch_one(self.pool())
+            .await
+            .unwrap()
     }
 
     /// Saves the wait for the leases of a killed process.

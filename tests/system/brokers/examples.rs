@@ -3,13 +3,15 @@
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Output;
-use std::thread;
 
+use inbox::for_consumers::CheckpointTable;
+use inbox::sqlite::SqliteInbox;
+use inbox::{ConsumerGroup, InboxStore};
 use inbox_test_servers::unique_name;
 use tokio::runtime::Handle;
 
 use super::orders::Orders;
-use super::stores::Database;
+use super::stores::{Database, on_each_store};
 use crate::program::{Store, assert_fails, assert_right, untidy_capture};
 
 #[track_caller]
@@ -43,30 +45,30 @@ pub(crate) async fn failed_events_are_retried(new: fn() -> Orders) {
 
 /// With the three brokers, these are all twelve pairs.
 pub(crate) async fn each_store_gets_the_right_totals_and_emits_each_invoice_once(new: fn() -> Orders) {
-    let (databases, runtime) = (Database::one_of_each().await, Handle::current());
-    thread::scope(|scope| {
-        for database in &databases {
-            // A panic shows the name of its thread.
-            let row = thread::Builder::new().name(database.kind().into());
-            row.spawn_scoped(scope, || {
-                bill_and_emit(&runtime.block_on(new().with_sample()), database);
-            })
-            .unwrap();
-        }
-    });
+    on_each_store(|database, runtime| bill_and_emit(&runtime.block_on(new().with_sample()), database, runtime)).await;
 }
 
-fn bill_and_emit(orders: &Orders, database: &Database) {
-    let subject = unique_name();
-    let shards = if database.kind() == "redis" { "3" } else { "1" };
+fn bill_and_emit(orders: &Orders, database: &Database, runtime: &Handle) {
+    let (subject, shards) = (unique_name(), database.shards());
     if database.kind().starts_with("postgres") {
         let crashed = orders.bill_into(&database.url, &["--emit", &subject, "--crash-at", "150"]);
         assert!(crashed.status.signal().is_some(), "{crashed:?}");
     }
     assert_right(&orders.bill_into(&database.url, &["--emit", &subject, "--shards", shards]));
-    let received = orders.emitted(&subject).bill(&Store::sqlite(), &[]);
+    let store = Store::sqlite();
+    let received = orders.emitted(&subject).bill(&store, &[]);
     assert_prints(&received, "296 processed, ");
-    assert_prints(&received, "of 296 events recorded");
+    let records = 296 + runtime.block_on(count_canaries(&store));
+    assert_prints(&received, &format!(", {records} records"));
+}
+
+async fn count_canaries(sqlite: &Store) -> usize {
+    let store = SqliteInbox::open(sqlite.url().trim_start_matches("sqlite:"))
+        .await
+        .unwrap();
+    let group = ConsumerGroup::new("billing").unwrap();
+    let table = CheckpointTable::read(store.checkpoints().unwrap(), &group).await;
+    table.unwrap().notes().unwrap().canaries.len()
 }
 
 #[allow(clippy::unused_async, reason = "all tests are called in the same way")]

@@ -1,14 +1,15 @@
 //! Tests that are the same on each broker. `tests/real_kafka.rs` runs them on Kafka.
 
+pub(crate) mod checkpoints;
 pub(crate) mod crashes;
 pub(crate) mod examples;
 pub(crate) mod orders;
 mod stores;
 mod worker;
 
-/// Creates a module with all tests. `$orders` returns new [`orders::Orders`].
+/// Creates a module with all tests, and with the further ones that are named. `$orders` returns new [`orders::Orders`].
 macro_rules! tests {
-    ($name:ident, $orders:ident) => {
+    ($name:ident, $orders:ident $(, $module:ident::$test:ident)*) => {
         mod $name {
             $crate::brokers::tests! {
                 @each $orders:
@@ -18,6 +19,7 @@ macro_rules! tests {
                 examples::untidy_files_and_missing_streams_are_handled,
                 crashes::message_that_kills_its_process_becomes_a_dead_letter,
                 crashes::thirty_restarts_during_a_database_outage_lose_nothing
+                $(, $module::$test)*
             }
         }
     };

@@ -1,8 +1,10 @@
 //! [`Orders`]: a new stream, topic or queue.
 
 use std::process::{Command, Output};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use inbox::kafka::rdkafka::ClientConfig;
+use inbox::kafka::rdkafka::admin::{AdminClient, AdminOptions};
 use inbox::nats::async_nats::jetstream::consumer::pull::Config;
 use inbox::nats::async_nats::{self, jetstream};
 use inbox_test_servers::{Nats, rabbitmq_url, shared_kafka, unique_name};
@@ -59,6 +61,28 @@ impl Orders {
             context.create_consumer_on_stream(config, &self.name).await.unwrap();
         }
         self
+    }
+
+    /// Deletes the durable consumer or the consumer group.
+    pub(super) async fn lose_offsets(&self) {
+        if self.nats.is_some() {
+            let context = jetstream::new(async_nats::connect(&self.url).await.unwrap());
+            context
+                .delete_consumer_from_stream(&self.name, &self.name)
+                .await
+                .unwrap();
+            return;
+        }
+        let admin: AdminClient<_> = ClientConfig::new()
+            .set("bootstrap.servers", &self.url)
+            .create()
+            .unwrap();
+        let deadline = Instant::now() + Duration::from_secs(300);
+        // Kafka refuses until the last member has left.
+        while let Err(error) = &admin.delete_groups(&[&self.name], &AdminOptions::new()).await.unwrap()[0] {
+            assert!(Instant::now() < deadline, "{error:?}");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
     }
 
     /// Returns the place where `--emit` with this subject publishes.

@@ -110,7 +110,7 @@ impl Client for Streams {
     }
 
     async fn subscribe(&self, topic: Topic, subscription: &str) -> Result<Subscription, BoxError> {
-        let broker = JetStream::new(self.consumer(topic, subscription).await?)?;
+        let broker = JetStream::new(self.consumer(topic, subscription).await?)?.context(self.context.clone());
         Ok(Subscription::JetStream(match topic {
             Topic::Orders => broker.id_header(ID_HEADER),
             Topic::Invoices => broker,
