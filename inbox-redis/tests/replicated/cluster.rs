@@ -8,7 +8,7 @@ use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::RedisCluster;
 
 use crate::load::Load;
-use crate::{connect, id, patiently, query};
+use crate::{connect, id, patiently, query, timeline};
 
 async fn spread_and_reshard(mut cluster: RedisCluster) {
     let shards = connect(&format!("{}?replicas=1", cluster.url()), 6).await;
@@ -30,8 +30,10 @@ async fn spread_and_reshard(mut cluster: RedisCluster) {
         cluster.move_slot_with(&key(shard), || std::thread::sleep(Duration::from_millis(200)));
         load.advance().await;
     }
+    let before = timeline(&shards.stores()[0]).await;
     cluster.fail_over(&key(0));
     load.advance().await;
+    assert_ne!(timeline(&shards.stores()[0]).await, before);
     let old = cluster.crash_primary(&key(1));
     cluster.start_again(old);
     load.finish().await;

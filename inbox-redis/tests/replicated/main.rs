@@ -10,7 +10,7 @@ mod waiting;
 
 use std::time::Duration;
 
-use inbox_core::{MessageId, Result, Transactions, Upkeep};
+use inbox_core::{Checkpoints, ConsumerGroup, MessageId, Result, Transactions, Upkeep};
 use inbox_redis::redis::{Cmd, FromRedisValue};
 use inbox_redis::{RedisInbox, Shards};
 use inbox_test_servers::unique_name;
@@ -31,6 +31,11 @@ async fn query<T: FromRedisValue>(store: &RedisInbox, command: &Cmd) -> T {
         store.rollback(tx).await.map(|()| reply)
     };
     patiently(query).await
+}
+
+async fn timeline(store: &RedisInbox) -> String {
+    let group = ConsumerGroup::new("group").unwrap();
+    patiently(|| store.read_checkpoints(&group, "")).await.timeline
 }
 
 /// Repeats a call while its errors are temporary, as a consumer does.

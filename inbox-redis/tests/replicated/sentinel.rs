@@ -3,16 +3,18 @@
 use inbox_core::Upkeep;
 use inbox_test_servers::{Proxy, RedisSentinel};
 
-use crate::connect;
 use crate::load::Load;
+use crate::{connect, timeline};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_of_the_primary_loses_and_repeats_nothing() {
     let mut servers = RedisSentinel::start();
     let without_waiting = connect(&servers.url(), 1).await;
     let load = Load::start(&connect(&format!("{}?replicas=1", servers.url()), 1).await).await;
+    let before = timeline(&without_waiting.stores()[0]).await;
     let old = servers.crash_primary();
     Load::start(&without_waiting).await.finish().await;
+    assert_ne!(timeline(&without_waiting.stores()[0]).await, before);
     servers.start_again(old);
     load.finish().await;
 }
