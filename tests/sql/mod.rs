@@ -202,6 +202,8 @@ async fn commit_without_a_reply_is_unknown_and_then_repeated_safely() {
 async fn dropped_futures_leave_nothing_half_done() {
     let database = Database::new(3).await;
     let inbox = database.inbox().await;
+    // On a busy machine, none of the others may finish.
+    assert_eq!(process(&inbox, "in time").await.unwrap(), Outcome::Processed(()));
     for number in 0..300_u64 {
         let moment = Duration::from_micros(number.wrapping_mul(2_654_435_761) % 4_000);
         let name = format!("m{number}");

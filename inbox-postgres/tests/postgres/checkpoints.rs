@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use inbox_core::{Checkpoints, ConsumerGroup, ErrorKind, Inbox, Purge, Result, Severity, Upkeep};
-use inbox_test_servers::Stop;
+use inbox_test_servers::{PgBouncer, ReplicatedPostgres, Stop};
 
 use crate::database::{Database, Server, Store, eventually, id, pool, process};
 
@@ -156,4 +156,42 @@ async fn timeline_changes_whenever_commits_can_have_been_lost() {
         }
         assert_eq!(store.read_checkpoints(&group, "").await.unwrap().rows, before.rows);
     }
+}
+
+/// Not among the tests of replicated servers, so that it runs with every version of the server.
+#[tokio::test]
+async fn checkpoints_wait_for_no_standby_and_notice_a_failover_behind_a_pooler() {
+    let mut servers = ReplicatedPostgres::start();
+    let pooler = PgBouncer::before("127.0.0.1", servers.port(), 2, None);
+    let connect = async |url: String| {
+        let builder = Store::builder(pool(url.parse().unwrap(), 1).await);
+        builder.prepared_statements(false).build().unwrap()
+    };
+    let (store, standby, group) = (
+        connect(pooler.url()).await,
+        connect(servers.standby_url()).await,
+        group(),
+    );
+    store.setup().await.unwrap();
+    let error = standby.read_checkpoints(&group, "").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+
+    servers.stop_standby();
+    assert!(change(&store).await.unwrap());
+    let before = store.read_checkpoints(&group, "").await.unwrap();
+    servers.fail_over();
+    eventually("the new primary answers without the row", async || {
+        store
+            .read_checkpoints(&group, "")
+            .await
+            .is_ok_and(|after| after.rows.is_empty())
+    })
+    .await;
+    assert!(
+        !store
+            .swap_checkpoint(&group, before.swap("b", Some("1")))
+            .await
+            .unwrap()
+    );
+    assert!(change(&store).await.unwrap());
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::{Purge, Upkeep};
 
-use crate::database::Database;
+use crate::database::{Database, Server};
 
 const DAY: Duration = Duration::from_hours(24);
 const STEP: u32 = 100;
@@ -26,12 +26,14 @@ async fn fill(database: &Database, records: u32, apart: &str, is_pending: &str, 
 #[tokio::test]
 async fn purge_reads_each_record_a_few_times_however_many_it_keeps_or_has_deleted() {
     const RECORDS: u32 = 10_000;
+    // The snapshot would disturb other tests.
+    let server = Server::start();
     for (apart, analyze) in [
         ("10 seconds", ""),
         ("1 millisecond", ""),
         ("1 millisecond", "ANALYZE inbox_events, inbox_pending"),
     ] {
-        let database = Database::new(1).await;
+        let database = Database::on(&server.url(), 1).await;
         // Older servers cannot continue within a minute.
         let version = database
             .number("SELECT current_setting('server_version_num')::bigint")

@@ -2,9 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{
-    Answer, BoxError, Checkpoints, ErrorKind, Inbox, MessageId, Pending, Result, RetryPolicy, Transactions, Upkeep,
-};
+use inbox_core::{Answer, BoxError, ErrorKind, Inbox, MessageId, Pending, Result, RetryPolicy, Transactions, Upkeep};
 use inbox_postgres::PostgresInbox;
 use inbox_test_servers::{PgBouncer, ReplicatedPostgres};
 use sqlx::{PgPool, raw_sql};
@@ -237,30 +235,4 @@ async fn commit_that_the_role_may_not_confirm_is_no_rejection() {
         assert_eq!(inbox.probe().await.unwrap_err().kind(), ErrorKind::Denied);
         run(format!("GRANT {privilege} TO PUBLIC; TRUNCATE effects, inbox_events")).await;
     }
-}
-
-#[tokio::test]
-async fn checkpoints_wait_for_no_standby_and_notice_a_failover_behind_a_pooler() {
-    let mut servers = start().await;
-    let pooler = PgBouncer::before("127.0.0.1", servers.port(), 2, None);
-    let inbox = connect::<Sqlx>(&pooler.url(), "postgres").await;
-    let (store, group) = (inbox.store(), inbox.group());
-    let standby = connect::<Sqlx>(&servers.standby_url(), "plain").await;
-    let error = standby.store().read_checkpoints(group, "").await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-
-    servers.stop_standby();
-    let before = store.read_checkpoints(group, "").await.unwrap();
-    assert!(store.swap_checkpoint(group, before.swap("a", Some("1"))).await.unwrap());
-    servers.fail_over();
-    let deadline = Instant::now() + Duration::from_mins(3);
-    let after = loop {
-        match store.read_checkpoints(group, "").await {
-            Ok(after) => break after,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    };
-    assert!(!store.swap_checkpoint(group, before.swap("b", Some("1"))).await.unwrap());
-    assert!(store.swap_checkpoint(group, after.swap("b", Some("1"))).await.unwrap());
 }
