@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use inbox::{ConsumerGroup, Inbox, MessageId, Pending, PendingMessage, Transactions, Upkeep, input};
+use inbox::{ConsumerGroup, ErrorKind, Inbox, MessageId, Pending, PendingMessage, Transactions, Upkeep, input};
 use serde::Serialize;
 
 use crate::args::Id;
@@ -37,9 +37,21 @@ impl<S: Store> Session<S> {
         Ok(())
     }
 
+    /// Returns all groups with messages, and the chosen one if it has only checkpoints. No store can list such groups.
+    pub(crate) async fn groups(&self) -> inbox::Result<Vec<ConsumerGroup>> {
+        let mut groups = self.inbox.store().groups().await?;
+        if let Some(group) = self.group.as_ref().filter(|group| !groups.contains(group))
+            // A standby lists the groups, but refuses to read checkpoints.
+            && matches!(has_checkpoints(&self.inbox.for_group(group.clone())?).await, Ok(true))
+        {
+            groups.push(group.clone());
+        }
+        Ok(groups)
+    }
+
     /// Returns the inbox of the chosen group, or those of all groups.
     pub(crate) async fn inboxes(&self) -> Result<Vec<Inbox<S>>> {
-        let known = self.inbox.store().groups().await?;
+        let known = self.groups().await?;
         let chosen = match &self.group {
             None => known,
             // Otherwise, a misspelled group would look like a healthy one.
@@ -119,6 +131,16 @@ impl<S: Store> Session<S> {
     }
 }
 
+/// Returns whether the group has checkpoints that this user may see.
+pub(crate) async fn has_checkpoints<S: Store>(inbox: &Inbox<S>) -> inbox::Result<bool> {
+    match inbox.checkpoints().await {
+        Err(error) if error.kind() == ErrorKind::Denied => Ok(false),
+        // A row is damaged. Without the table, there is no error.
+        Err(error) if error.kind() == ErrorKind::Schema => Ok(true),
+        checkpoints => Ok(!checkpoints?.is_empty()),
+    }
+}
+
 fn no_group(group: &ConsumerGroup, known: &[ConsumerGroup]) -> Failure {
     Failure::not_found(match known {
         [] => format!("there is no group {group}, because no messages have been processed yet"),
@@ -126,7 +148,7 @@ fn no_group(group: &ConsumerGroup, known: &[ConsumerGroup]) -> Failure {
     })
 }
 
-fn names<'g>(groups: impl IntoIterator<Item = &'g ConsumerGroup>) -> String {
+pub(crate) fn names<'g>(groups: impl IntoIterator<Item = &'g ConsumerGroup>) -> String {
     let names: Vec<&str> = groups.into_iter().map(ConsumerGroup::as_str).collect();
     names.join(", ")
 }

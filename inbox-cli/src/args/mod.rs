@@ -46,7 +46,6 @@ impl Options {
             Command::Completions { .. } => &["--store", "--table", "--group", "--json", "--timeout", "--log"],
             Command::Setup(setup) if setup.print_sql => &["--group", "--timeout", "--log"],
             Command::Setup(_) => &["--group"],
-            Command::Check if global.json => &["--group"],
             Command::Show(show) if show.payload || show.original_payload => &["--json"],
             command if command.is_exec() => &["--json", "--log"],
             _ => &[],
@@ -84,6 +83,7 @@ Words:
   dead letter  The message failed too often. Nobody tries again until you retry it
   discarded    Somebody decided not to process the message. `inbox pending restore` undoes this
   leased       `inbox exec`, or a consumer that uses leases, is working or was interrupted
+  checkpoint   How far a group has got in the log of Kafka or JetStream, as its database knows it
   ID           The id that the producer gave the message, or the UUID that this program
                prints. Write an ID that begins with a hyphen after `--`
 
@@ -191,6 +191,13 @@ pub(crate) enum Command {
     )]
     Check,
 
+    /// Show how far each group has got in the broker's log, or reset that
+    #[command(after_help = CHECKPOINTS)]
+    Checkpoints {
+        #[command(subcommand)]
+        command: Option<Checkpoints>,
+    },
+
     /// Serve a web page that shows the messages, with buttons to retry or discard them
     Ui(Ui),
 
@@ -220,6 +227,36 @@ pub(crate) enum Command {
     },
 }
 
+#[derive(Subcommand)]
+pub(crate) enum Checkpoints {
+    /// Delete the checkpoints of one group, so that a replay is processed again
+    #[command(after_help = RESET)]
+    Reset {
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+const CHECKPOINTS: &str = "\
+Consumers of Kafka and JetStream keep a checkpoint for each partition. With it, they skip a replay,
+and notice if the database has lost commits. A group without records is found only with --group.
+
+NEXT      The first position that the checkpoint does not account for
+AGE       How long ago it last accounted for all that was delivered; normally some seconds
+STATE     open: a consumer runs, or has crashed. closed: it has finished its work and stopped
+FINISHED  The positions that a replay skips
+
+JSON: group, subscription, partition, next, finished (a list of first and last), complete_at,
+age_seconds, state";
+
+const RESET: &str = "\
+After a reset, a replay repeats the effects of all messages whose records are purged, and commits
+that the database has lost before are not found. You cannot undo this. Records stay, and running
+consumers begin new checkpoints where they are.
+
+JSON: group, result, count";
+
 const STATS: &str = "\
 DONE counts processed messages, as long as their records are kept. LAST MINUTE counts those that
 were processed, and new ones that have failed. The age in brackets is that of the oldest message.
@@ -237,11 +274,13 @@ For an HTTP request, write 'METHOD /PATH KEY' or 'METHOD /PATH KEY CALLER' as th
 Exit codes: 0 if a group knows the message, 3 if none does.";
 
 const PURGE: &str = "\
-Keep records for longer than the broker can deliver a message again, including replays by hand.
-Without its record, a message that is delivered again is processed again.
+Keep records for longer than a producer can send a second copy of a message. Without checkpoints,
+also keep them for longer than the broker can deliver it again, including replays by hand.
 
-The records of messages that still need work are kept. You can press Ctrl-C and continue later.
-Redis deletes old records by itself.";
+The records of messages that still need work are kept. If a group has an open checkpoint, the age
+counts back from it. You can press Ctrl-C and continue later. Redis deletes old records by itself.
+
+JSON: group, records, deleted, older_than, cutoff, delay_seconds (caused by an open checkpoint)";
 
 const SETUP: &str = "\
 It is safe to interrupt this command, to repeat it, and to run it on several machines at once.
@@ -251,7 +290,9 @@ JSON: ready, schema_version, migrated_from. With --print-sql: sql";
 
 const FORGET: &str = "\
 This does not deliver the message; publish it again for that. To process a dead letter again,
-use `inbox pending retry` instead.";
+use `inbox pending retry` instead.
+
+No checkpoint skips the next delivery either. If the record is already purged, add --group.";
 
 impl Command {
     pub(crate) const fn is_exec(&self) -> bool {

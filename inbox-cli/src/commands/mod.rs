@@ -1,5 +1,6 @@
 //! One module per command, or per group of small commands.
 
+pub(crate) mod checkpoints;
 #[cfg(unix)]
 pub(crate) mod exec;
 pub(crate) mod pending;

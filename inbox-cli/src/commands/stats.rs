@@ -101,7 +101,7 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
 
 async fn count_groups<S: Store>(session: &Session<S>) -> inbox::Result<Vec<GroupStats>> {
     let mut stats = Vec::new();
-    for group in session.inbox.store().groups().await? {
+    for group in session.groups().await? {
         if session.group.as_ref().is_none_or(|chosen| *chosen == group) {
             stats.push(session.inbox.for_group(group)?.group_stats(1).await?);
         }

@@ -4,25 +4,25 @@ use std::io::{IsTerminal, stdout};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use console::style;
-use inbox::{Inbox, Severity};
+use inbox::{ErrorKind, Health, Inbox, MessageId, Severity};
 use serde_json::json;
 
-use crate::args::{OneMessage, Purge};
+use super::checkpoints;
+use crate::args::{Id, OneMessage, Purge};
 use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result, code};
 use crate::progress::Progress;
-use crate::session::{Session, Store, print, print_json};
-use crate::text::{clean, clean_lines, count, echo, in_words, time};
+use crate::session::{Session, Store, has_checkpoints, note, print, print_json};
+use crate::text::{clean, clean_lines, count, duration, echo, in_words, time};
 
 /// Brokers often keep messages for this long, so a shorter age may be a slip, such as `6m` for months.
 const SHORT: Duration = Duration::from_hours(7 * 24);
 
+/// Running consumers always delay a purge by some seconds.
+const USUAL_DELAY: Duration = Duration::from_mins(1);
+
 pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
-    let health = match session.timeout {
-        // `Inbox::check` has a short limit of its own.
-        Some(_) => session.inbox.store().check().await?,
-        None => session.inbox.check().await?,
-    };
+    let health = health(session).await?;
     let complete = |text: &str| session.suggest.complete(text);
     if session.json {
         let findings = health.findings().iter().map(|finding| {
@@ -76,6 +76,33 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     }
 }
 
+/// Checks the store, and what the consumers of the chosen group, or of all groups, have noted in it.
+async fn health<S: Store>(session: &Session<S>) -> inbox::Result<Health> {
+    let group = session.group.as_ref().unwrap_or(session.inbox.group());
+    let inbox = session.inbox.for_group(group.clone())?;
+    let mut health = if session.timeout.is_some() {
+        // `Inbox::check` has a short limit of its own.
+        let mut health = inbox.store().check().await?;
+        if health.is_healthy() {
+            inbox.check_consumers(&mut health).await?;
+        }
+        health
+    } else {
+        inbox.check().await?
+    };
+    if session.group.is_none() && health.is_healthy() {
+        let groups = match inbox.store().groups().await {
+            // Consumers do not need this privilege, so the store is healthy without it.
+            Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
+            groups => groups?,
+        };
+        for other in groups.into_iter().filter(|other| other != group) {
+            inbox.for_group(other)?.check_consumers(&mut health).await?;
+        }
+    }
+    Ok(health)
+}
+
 const fn severity(severity: Severity) -> &'static str {
     match severity {
         Severity::Fault => "fault",
@@ -88,10 +115,16 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
     if session.inbox.store().retention().is_some() && !session.json {
         return print("Nothing to do: this store deletes old records by itself.\n");
     }
-    let cutoff = SystemTime::now().checked_sub(options.older_than).unwrap_or(UNIX_EPOCH);
-    let (age, cutoff) = (in_words(options.older_than), time(cutoff.max(UNIX_EPOCH)));
+    let (now, age) = (SystemTime::now(), in_words(options.older_than));
+    let cutoff = |delay: Duration| {
+        let cutoff = now.checked_sub(options.older_than.saturating_add(delay));
+        time(cutoff.unwrap_or(UNIX_EPOCH).max(UNIX_EPOCH))
+    };
     if !session.json {
-        print(format!("Records older than {age}, from before {cutoff}:\n"))?;
+        print(format!(
+            "Records older than {age}, from before {}:\n",
+            cutoff(Duration::ZERO)
+        ))?;
     }
     if options.older_than < SHORT && !options.dry_run && !options.yes && can_ask() {
         let question = format!("A message that is delivered again after only {age} would be processed twice. Delete?");
@@ -103,23 +136,41 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
         let mut counts = Vec::new();
         for inbox in &inboxes {
             let mut part = progress.part();
+            let delay = match inbox.purge_delay().await {
+                // A standby can count records, but refuses to read checkpoints.
+                Err(error) if options.dry_run && error.kind() == ErrorKind::Unavailable => Duration::ZERO,
+                delay => delay?,
+            };
             let count = if options.dry_run {
                 inbox.count_old(options.older_than).await?
             } else {
                 // Logged first, because a purge that is interrupted has also deleted records.
-                tracing::info!(group = %clean(inbox.group().as_str()), change = "purge", cutoff, "an operator deletes old records");
+                tracing::info!(group = %clean(inbox.group().as_str()), change = "purge", cutoff = cutoff(delay), "an operator deletes old records");
                 inbox.purge_with(purge.clone(), |so_far| part(so_far.removed)).await?
             };
-            counts.push((inbox.group().as_str(), count));
+            counts.push((inbox.group(), count, delay));
         }
         Ok(counts)
     };
-    for (group, records) in progress.run(work).await? {
+    for (group, records, delay) in progress.run(work).await? {
         let what = if options.dry_run { "would be deleted" } else { "deleted" };
-        session.print(
-            &json!({"group": group, "records": records, "deleted": !options.dry_run, "older_than": age, "cutoff": cutoff}),
-            &format!("{}: {} {what}", clean(group), count(records, "record")),
-        )?;
+        let mut lines = vec![format!(
+            "{}: {} {what}",
+            clean(group.as_str()),
+            count(records, "record")
+        )];
+        if delay >= USUAL_DELAY.min(options.older_than) {
+            lines.push(format!(
+                "  An open checkpoint keeps the records for {} longer: see `{}`",
+                duration(delay),
+                session.suggest.in_group(group, "checkpoints")
+            ));
+        }
+        let json = json!({
+            "group": group.as_str(), "records": records, "deleted": !options.dry_run, "older_than": age,
+            "cutoff": cutoff(delay), "delay_seconds": delay.as_secs(),
+        });
+        session.print(&json, &lines.join("\n"))?;
     }
     Ok(())
 }
@@ -135,10 +186,11 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &O
         )));
     }
     let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(id.id).await?.is_some());
-    let Some(inbox) = session.inbox_with(id, is_known).await? else {
-        return Err(Failure::not_found(format!("no group has processed the message {name}")));
+    let (inbox, had_record) = match session.inbox_with(id, is_known).await? {
+        Some(inbox) => (inbox, true),
+        None => (inbox_without_record(session, id).await?, false),
     };
-    if !inbox.forget(id.id).await? {
+    if !inbox.forget(id.id).await? && had_record {
         return Err(Failure::new(
             code::FAILED,
             format!(
@@ -148,12 +200,52 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &O
         ));
     }
     let group = inbox.group().as_str();
-    tracing::info!(group = %clean(group), change = "forget", message_ids = ?[id.id.as_uuid()], "an operator deleted a record");
+    tracing::info!(group = %clean(group), change = "forget", message_ids = ?[id.id.as_uuid()], had_record, "an operator deleted a record");
+    if may_be_skipped(&inbox, id.id).await? {
+        let problem = "this user may not change the checkpoints, so they may still skip a replay of the message";
+        let remedy = session.suggest.in_group(inbox.group(), &format!("forget {}", id.id));
+        let text = format!("{problem}; run `{remedy}` as a user who may");
+        if !had_record {
+            return Err(Failure::new(code::FAILED, text));
+        }
+        note(&text);
+    }
+    let result = if had_record {
+        "forgotten"
+    } else {
+        "has no record, and no checkpoint skips it now"
+    };
     session.print(
-        &json!({"id": id.id.to_string(), "group": group, "result": "forgotten"}),
+        &json!({"id": id.id.to_string(), "group": group, "result": "forgotten", "had_record": had_record}),
         &format!(
-            "{name}: forgotten. If it is delivered again, {} will process it again.",
+            "{name}: {result}. If it is delivered again, {} will process it again.",
             clean(group)
         ),
     )
+}
+
+/// Returns the chosen group if it has checkpoints. They hold no ids, so nothing tells which group has processed the message.
+async fn inbox_without_record<S: Store>(session: &Session<S>, id: &Id) -> Result<Inbox<S>> {
+    let name = echo(&id.text);
+    for inbox in session.inboxes().await? {
+        if has_checkpoints(&inbox).await? {
+            return session.group.as_ref().map(|_| inbox).ok_or_else(|| {
+                Failure::not_found(format!(
+                    "no group has a record of the message {name}; if it was purged, checkpoints still skip a replay; to \
+                     change that, name the group with --group"
+                ))
+            });
+        }
+    }
+    Err(Failure::not_found(format!("no group has processed the message {name}")))
+}
+
+/// Finds out whether [`Inbox::forget`] has lacked a privilege for the checkpoints, which it only logs.
+async fn may_be_skipped<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<bool> {
+    match checkpoints::read(inbox).await {
+        Ok(table) if table.checkpoints().is_ok_and(|all| all.is_empty()) => Ok(false),
+        // A consumer removes the mark when it has processed the message again.
+        Ok(table) => Ok(!table.forgotten().await?.contains(&id) && inbox.find(id).await?.is_none()),
+        Err(error) => Ok(error.kind() == ErrorKind::Denied),
+    }
 }

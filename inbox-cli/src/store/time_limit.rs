@@ -1,12 +1,17 @@
 //! [`TimeLimited`], which keeps every command from waiting forever for a frozen server.
 
+// A default would silently replace what the store does.
+#![deny(clippy::missing_trait_methods)]
+
 use std::error::Error as StdError;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use inbox::{
-    Acquired, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Health, InboxStore, Key, KeyQueue, Pending,
-    PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record, RecordCounts, Result, Revision,
-    ScanPage, Scanned, SchemaVersion, SetupProgress, Transactions, Upkeep, async_trait,
+    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
+    Health, InboxStore, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
+    Purge, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress,
+    Take, Transactions, Upkeep, async_trait,
 };
 use tokio::time::{sleep, timeout};
 
@@ -52,6 +57,11 @@ impl<S: Store> TimeLimited<S> {
         }
     }
 
+    fn inner_checkpoints(&self) -> Result<&dyn Checkpoints> {
+        let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
+        self.store.checkpoints().ok_or_else(unsupported)
+    }
+
     fn no_answer(&self, kind: ErrorKind, consequence: &str) -> Error {
         let limit = in_words(self.limit);
         let remedy = "check the server, or allow more time with --timeout";
@@ -79,18 +89,59 @@ macro_rules! forward {
 forward! {
     InboxStore {
         call try_claim(tx: &mut S::Tx, group: &ConsumerGroup, delivery: Delivery) -> Claim;
+        call try_claim_batch(tx: &mut S::Tx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<Claim>;
+        call write_answer(tx: &mut S::Tx, key: &Key, answer: &[u8]) -> ();
         call find_answer(key: &Key) -> Option<Vec<u8>>;
     }
 
     type Tx = S::Tx;
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        self.store.checkpoints()?;
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl<S: Store> Checkpoints for TimeLimited<S> {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        self.call(self.inner_checkpoints()?.read_checkpoints(group, prefix))
+            .await
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        self.change(self.inner_checkpoints()?.swap_checkpoint(group, swap))
+            .await
+    }
 }
 
 forward! {
     Transactions {
         call ready() -> ();
         call begin() -> S::Tx;
+        call begin_with_claim(group: &ConsumerGroup, delivery: Delivery) -> (S::Tx, bool);
+        call enqueue(tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Enqueued;
         call rollback(tx: S::Tx) -> ();
         change commit(tx: S::Tx) -> ();
+        change mark_processed(group: &ConsumerGroup, deliveries: &[Delivery]) -> ();
+        change finish_batch(group: &ConsumerGroup, leases: &[Lease]) -> ();
+    }
+
+    fn limit_statements(&self, tx: &mut S::Tx, limit: Duration) {
+        self.store.limit_statements(tx, limit);
+    }
+
+    fn can_begin_early(&self) -> bool {
+        self.store.can_begin_early()
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.store.pool_size()
+    }
+
+    #[allow(deprecated, reason = "every method is forwarded")]
+    fn max_transactions(&self) -> Option<NonZeroUsize> {
+        self.store.max_transactions()
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -118,6 +169,8 @@ forward! {
         call groups() -> Vec<ConsumerGroup>;
         call count_records(group: &ConsumerGroup) -> RecordCounts;
         call count_old(group: &ConsumerGroup, older_than: Duration) -> u64;
+        call record_ages(group: &ConsumerGroup) -> RecordAges;
+        change keep_records_for(group: &ConsumerGroup, retention: Duration) -> ();
         change forget(key: &Key) -> bool;
         change purge(purge: &Purge) -> Purged;
     }
@@ -138,7 +191,9 @@ forward! {
 forward! {
     Pending {
         call park(tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> bool;
+        call park_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
         call settle(tx: &mut S::Tx, key: &Key, token: i64) -> Option<PendingState>;
+        call settle_batch(tx: &mut S::Tx, group: &ConsumerGroup, leases: &[Lease]) -> Vec<Option<PendingState>>;
         call blocked_keys(tx: &mut S::Tx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
         call find_pending(key: &Key) -> Option<PendingMessage>;
         call list_pending(
@@ -148,10 +203,13 @@ forward! {
         call count_pending(group: &ConsumerGroup) -> PendingCounts;
         call queues(group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Vec<KeyQueue>;
         change take(group: &ConsumerGroup, limit: u32, lease: Duration) -> Vec<PendingMessage>;
+        change take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
         change acquire(key: &Key, lease: Duration) -> Acquired;
         change renew(key: &Key, token: i64, lease: Duration) -> bool;
+        change renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
         change fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
         change release(key: &Key, token: i64) -> bool;
+        change release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
         change retry(key: &Key) -> bool;
         change discard(key: &Key) -> bool;
         change change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;

@@ -359,7 +359,10 @@ fn purge_deletes_only_old_records(store: &Store) {
     let cutoff = purged[0]["cutoff"].as_str().unwrap();
     assert_eq!(
         purged,
-        [json!({"group": "billing", "records": 2, "deleted": true, "older_than": "1 millisecond", "cutoff": cutoff})]
+        [json!({
+            "group": "billing", "records": 2, "deleted": true, "older_than": "1 millisecond", "cutoff": cutoff,
+            "delay_seconds": 0,
+        })]
     );
     store
         .run(["purge", "--older-than", "0s"])

@@ -79,6 +79,7 @@ fn every_command_ends_if_the_server_freezes() {
         ("stats", "billing", 1),
         ("show a", "billing", 1),
         ("pending export", "billing", 1),
+        ("checkpoints", "billing", 1),
         ("retry --all", "UPDATE", 1),
         ("forget a", "DELETE", 1),
         ("purge --older-than 30d", "DELETE", 1),

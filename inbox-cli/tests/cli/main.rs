@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod bulk;
+mod checkpoints;
 mod commands;
 mod errors;
 mod exec;

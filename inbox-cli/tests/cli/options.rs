@@ -37,7 +37,6 @@ fn options_without_an_effect_are_named() {
     for (arguments, option) in [
         ("setup --group billing", "--group"),
         ("setup --print-sql --timeout 1m", "--timeout"),
-        ("check --json --group billing", "--group"),
         ("--json exec job true", "--json"),
         ("--json show a --payload", "--json"),
         ("completions bash --table other", "--table"),

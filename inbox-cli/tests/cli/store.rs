@@ -9,7 +9,10 @@ use inbox::mysql::{MySqlInbox, sqlx::MySqlPool};
 use inbox::postgres::{PostgresInbox, sqlx::PgPool};
 use inbox::redis::RedisInbox;
 use inbox::sqlite::SqliteInbox;
-use inbox::{ConsumerGroup, Message, MessageId, Pending, PendingMessage, PendingState, Transactions, Upkeep};
+use inbox::{
+    Checkpoints, ConsumerGroup, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState, Transactions,
+    Upkeep,
+};
 use inbox_test_servers::{mysql_url, postgres_url, redis_url, unique_name};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -130,34 +133,51 @@ impl Store {
         self.write(group, messages.collect());
     }
 
-    fn write(&self, group: &str, messages: Vec<(MessageId, Option<PendingMessage>)>) {
-        let (url, table, group) = (&self.url, &self.table, ConsumerGroup::new(group).unwrap());
+    /// Runs `work` with the store's checkpoints.
+    pub(crate) fn with_checkpoints<T>(&self, work: impl AsyncFnOnce(&dyn Checkpoints) -> T) -> T {
         block_on(async {
-            if let Some(path) = url.strip_prefix("sqlite:") {
-                write(
-                    SqliteInbox::builder().table(table).open(path).await.unwrap(),
-                    group,
-                    messages,
-                )
-                .await;
-            } else if self.is_redis() {
-                let store = RedisInbox::builder().prefix(table).connect(url.as_str()).await.unwrap();
-                write(store, group, messages).await;
-            } else if url.starts_with("mysql") {
-                let pool = MySqlPool::connect(url).await.unwrap();
-                let store = MySqlInbox::builder(pool).table(table).build().unwrap();
-                write(store, group, messages).await;
-            } else {
-                let pool = PgPool::connect(url).await.unwrap();
-                write(
-                    PostgresInbox::builder(pool).table(table).build().unwrap(),
-                    group,
-                    messages,
-                )
-                .await;
+            match self.open().await {
+                Opened::Sqlite(store) => work(store.checkpoints().unwrap()).await,
+                Opened::Redis(store) => work(store.checkpoints().unwrap()).await,
+                Opened::MySql(store) => work(store.checkpoints().unwrap()).await,
+                Opened::Postgres(store) => work(store.checkpoints().unwrap()).await,
+            }
+        })
+    }
+
+    fn write(&self, group: &str, messages: Vec<(MessageId, Option<PendingMessage>)>) {
+        let group = ConsumerGroup::new(group).unwrap();
+        block_on(async {
+            match self.open().await {
+                Opened::Sqlite(store) => write(store, group, messages).await,
+                Opened::Redis(store) => write(store, group, messages).await,
+                Opened::MySql(store) => write(store, group, messages).await,
+                Opened::Postgres(store) => write(store, group, messages).await,
             }
         });
     }
+
+    async fn open(&self) -> Opened {
+        let (url, table) = (&self.url, &self.table);
+        if let Some(path) = url.strip_prefix("sqlite:") {
+            Opened::Sqlite(SqliteInbox::builder().table(table).open(path).await.unwrap())
+        } else if self.is_redis() {
+            Opened::Redis(RedisInbox::builder().prefix(table).connect(url.as_str()).await.unwrap())
+        } else if url.starts_with("mysql") {
+            let pool = MySqlPool::connect(url).await.unwrap();
+            Opened::MySql(MySqlInbox::builder(pool).table(table).build().unwrap())
+        } else {
+            let pool = PgPool::connect(url).await.unwrap();
+            Opened::Postgres(PostgresInbox::builder(pool).table(table).build().unwrap())
+        }
+    }
+}
+
+enum Opened {
+    Sqlite(SqliteInbox),
+    Redis(RedisInbox),
+    MySql(MySqlInbox),
+    Postgres(PostgresInbox),
 }
 
 /// Runs a future on this thread.

@@ -132,6 +132,22 @@ fn purging_young_records_asks_for_confirmation() {
 }
 
 #[test]
+fn resetting_checkpoints_asks_for_confirmation() {
+    let store = Store::sqlite();
+    crate::checkpoints::write(&store, "billing", "orders/0", true);
+    for (answer, result) in [("\n", "nothing was reset"), ("y\n", "billing: 1 checkpoint reset")] {
+        let mut terminal = Terminal::run(&mut store.inbox(["checkpoints", "reset", "--group", "billing"]));
+        let question = terminal.wait_for("[y/N]");
+        assert!(
+            question.contains("repeats the effects of all messages of billing"),
+            "{question}"
+        );
+        terminal.side.write_all(answer.as_bytes()).unwrap();
+        assert!(terminal.finish().1.contains(result));
+    }
+}
+
+#[test]
 fn output_fits_the_terminal() {
     let store = Store::sqlite();
     let mut message = dead("a", &"long ".repeat(100));

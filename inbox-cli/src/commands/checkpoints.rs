@@ -1,0 +1,146 @@
+//! `inbox checkpoints` and `inbox checkpoints reset`
+
+use std::time::Duration;
+
+use inbox::for_consumers::CheckpointTable;
+use inbox::{Checkpoint, ConsumerGroup, Error, ErrorKind, Inbox};
+use serde_json::{Value, json};
+
+use crate::args::Checkpoints;
+use crate::confirm::{ask, can_ask};
+use crate::failure::{Failure, Result};
+use crate::session::{Session, Store, has_checkpoints, names, note, print, print_json};
+use crate::text::{clean, count, duration, fit, table, time};
+
+pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpoints>) -> Result<()> {
+    // Otherwise, a missing table or privilege would look like a group without checkpoints.
+    match read(&session.inbox).await {
+        Err(error) if error.kind() == ErrorKind::Schema => {
+            let text = "this database has no usable table for checkpoints, so consumers work without them; `inbox setup` \
+                        creates it, and `inbox check` says more";
+            return Err(Error::new(ErrorKind::Schema, text).into());
+        }
+        table => drop(table?),
+    }
+    match command {
+        None => list(session).await,
+        Some(&Checkpoints::Reset { yes }) => reset(session, yes).await,
+    }
+}
+
+/// Unlike [`Inbox::checkpoints`], this has the store's time, and fails if the table is missing.
+pub(super) async fn read<S: Store>(inbox: &Inbox<S>) -> inbox::Result<CheckpointTable<'_>> {
+    let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
+    let store = inbox.store().checkpoints().ok_or_else(unsupported)?;
+    CheckpointTable::read(store, inbox.group()).await
+}
+
+async fn list<S: Store>(session: &Session<S>) -> Result<()> {
+    let headings = ["GROUP", "SUBSCRIPTION", "PARTITION", "NEXT", "AGE", "STATE", "FINISHED"];
+    let mut rows = vec![headings.map(str::to_owned).to_vec()];
+    for inbox in session.inboxes().await? {
+        let stored = read(&inbox).await?;
+        for checkpoint in stored.checkpoints()? {
+            let age = stored.now().duration_since(checkpoint.complete_at).unwrap_or_default();
+            if session.json {
+                print_json(&json(inbox.group(), &checkpoint, age))?;
+            } else {
+                rows.push(row(inbox.group(), &checkpoint, age));
+            }
+        }
+    }
+    match rows.len() {
+        _ if session.json => Ok(()),
+        1 => print(nothing(session)),
+        _ => print(fit(&table(&rows))),
+    }
+}
+
+fn json(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Value {
+    let finished = checkpoint.finished.iter();
+    let finished = finished.map(|range| json!({"first": range.start, "last": range.end.saturating_sub(1)}));
+    json!({
+        "group": group.as_str(),
+        "subscription": checkpoint.subscription,
+        "partition": checkpoint.partition,
+        "next": checkpoint.next,
+        "finished": finished.collect::<Value>(),
+        "complete_at": time(checkpoint.complete_at),
+        "age_seconds": age.as_secs(),
+        "state": state(checkpoint),
+    })
+}
+
+fn row(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Vec<String> {
+    let finished = checkpoint.finished.iter();
+    let finished = finished.map(|range| format!("{}-{}", range.start, range.end.saturating_sub(1)));
+    let finished = finished.collect::<Vec<_>>().join(", ");
+    vec![
+        clean(group.as_str()),
+        clean(&checkpoint.subscription),
+        clean(&checkpoint.partition),
+        checkpoint.next.to_string(),
+        duration(age),
+        state(checkpoint).into(),
+        if finished.is_empty() { "none".into() } else { finished },
+    ]
+}
+
+const fn state(checkpoint: &Checkpoint) -> &'static str {
+    if checkpoint.is_open { "open" } else { "closed" }
+}
+
+fn nothing<S>(session: &Session<S>) -> &'static str {
+    match session.group {
+        Some(_) => "No checkpoints. Consumers of Kafka and JetStream write them.\n",
+        None => "No checkpoints. If all records of a group are purged, name it with --group.\n",
+    }
+}
+
+async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
+    let mut found = Vec::new();
+    for inbox in session.inboxes().await? {
+        if has_checkpoints(&inbox).await? {
+            found.push(inbox);
+        }
+    }
+    let inbox = match &found[..] {
+        [inbox] => inbox,
+        [] if session.json => return Ok(()),
+        [] => return print(nothing(session)),
+        several => {
+            return Err(Failure::usage(format!(
+                "several groups have checkpoints: {}; choose one with --group",
+                names(several.iter().map(Inbox::group))
+            )));
+        }
+    };
+    let group = clean(inbox.group().as_str());
+    if !yes {
+        confirm(&group)?;
+    }
+    // Logged first, because a reset that fails may have deleted some checkpoints.
+    tracing::info!(%group, change = "reset", "an operator resets the checkpoints");
+    let deleted = inbox.reset_checkpoints().await? as u64;
+    session.print(
+        &json!({"group": inbox.group().as_str(), "result": "reset", "count": deleted}),
+        &format!(
+            "{group}: {} reset. A replay now processes each message again whose record is purged.",
+            count(deleted, "checkpoint")
+        ),
+    )
+}
+
+fn confirm(group: &str) -> Result<()> {
+    let consequence = format!(
+        "after a reset, a replay repeats the effects of all messages of {group} whose records are purged, and commits that \
+         the database has lost are not found"
+    );
+    if !can_ask() {
+        return Err(Failure::usage(format!(
+            "{consequence}; this needs --yes, because nobody can confirm it here"
+        )));
+    }
+    note(&consequence);
+    ask("Reset the checkpoints? You cannot undo this.", "nothing was reset")
+}
