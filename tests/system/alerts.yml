@@ -208,3 +208,64 @@ tests:
         eval_time: 23m
         exp_samples:
           - { labels: '{alertname="InboxIdConflicts"}', value: 1 }
+
+  - name: the purge stops after two hours, and catches up four hours later
+    interval: 1m
+    input_series:
+      - series: inbox_retention_seconds{messaging_consumer_group_name="billing"}
+        values: 600+0x420
+      - series: inbox_oldest_record_age_seconds{messaging_consumer_group_name="billing"}
+        values: 1800+0x119 1800+60x240 600+0x60
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 200m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 240m
+        exp_samples:
+          - { labels: '{alertname="InboxPurgeBehind"}', value: 1 }
+      - expr: *firing
+        eval_time: 400m
+        exp_samples: []
+
+  - name: a checkpoint adds half a day to a retention of 30 days, and later two days
+    interval: 1m
+    input_series:
+      - series: inbox_retention_seconds{messaging_consumer_group_name="billing"}
+        values: 2592000+0x180
+      - series: inbox_oldest_record_age_seconds{messaging_consumer_group_name="billing"}
+        values: 2635200+0x89 2764800+0x90
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 85m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 170m
+        exp_samples:
+          - { labels: '{alertname="InboxPurgeBehind"}', value: 1 }
+
+  - name: lost commits are found before the first scrape, and later come a gap and a replay
+    interval: 1m
+    input_series:
+      - series: inbox_checkpoint_reread_total{messaging_consumer_group_name="billing"}
+        values: 155+0x70
+      - series: inbox_checkpoint_unchecked_total{messaging_consumer_group_name="billing"}
+        values: 0+0x20 40+0x50
+      - series: inbox_checkpoint_skipped_total{messaging_consumer_group_name="billing"}
+        values: 0+0x40 296+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="InboxCommitsLost"}', value: 1 }
+      - expr: *firing
+        eval_time: 23m
+        exp_samples:
+          - { labels: '{alertname="InboxGapNotChecked"}', value: 1 }
+      - expr: *firing
+        eval_time: 43m
+        exp_samples:
+          - { labels: '{alertname="InboxReplaySkipped"}', value: 1 }
+      - expr: *firing
+        eval_time: 65m
+        exp_samples: []

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use inbox::{BoxError, Consumer, Error, Inbox, MemoryBroker, MemoryInbox, Message, MessageId, Outbox};
+use inbox::{BoxError, Consumer, Error, Inbox, MemoryBroker, MemoryInbox, Message, MessageId, Outbox, Purge};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 const ALERT_CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/alerts.yml");
@@ -181,6 +181,14 @@ fn every_metric() -> String {
         assert!(inbox.process(id, handler).await.unwrap().may_acknowledge());
         inbox.store().advance_clock(2 * HOUR);
         assert_ne!(inbox.purge(HOUR).await.unwrap(), 0);
+        tokio::spawn(inbox.purge_every(Duration::ZERO, Purge::older_than(HOUR)).unwrap());
+        let retention = r#"inbox_retention_seconds{messaging_consumer_group_name="billing"} 3600"#;
+        let measured = async {
+            while !recorder.handle().render().contains(retention) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(HOUR / 12, measured).await.unwrap();
     };
     metrics::with_local_recorder(&recorder, || runtime.block_on(test));
     recorder.handle().render()
@@ -212,7 +220,17 @@ fn released_metrics_stay() {
         # TYPE inbox_lost_leases_total counter
         inbox_lost_leases_total{GROUP}
         # TYPE inbox_purged_records_total counter
-        inbox_purged_records_total{GROUP}"#;
+        inbox_purged_records_total{GROUP}
+        # TYPE inbox_oldest_record_age_seconds gauge
+        inbox_oldest_record_age_seconds{GROUP}
+        # TYPE inbox_retention_seconds gauge
+        inbox_retention_seconds{GROUP}
+        # TYPE inbox_checkpoint_skipped_total counter
+        inbox_checkpoint_skipped_total{GROUP}
+        # TYPE inbox_checkpoint_reread_total counter
+        inbox_checkpoint_reread_total{GROUP}
+        # TYPE inbox_checkpoint_unchecked_total counter
+        inbox_checkpoint_unchecked_total{GROUP}"#;
     // As sets, because a metric may get more labels, and their order does not matter.
     fn parts(line: &str) -> BTreeSet<&str> {
         line.split([' ', '{', ',', '}'])

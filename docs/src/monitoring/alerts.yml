@@ -149,3 +149,63 @@ groups:
           description: >-
             The later ones were not enqueued or sent. First, read the warnings "dropping a message whose id is taken".
             Then give each message its own id.
+
+      - alert: InboxPurgeBehind
+        # Records may outlive the retention by half of it, but by at least an hour and at most a day. The shards of a
+        # process report in turns, so the rule takes the maximum of the last minutes.
+        expr: >-
+          max by (messaging_consumer_group_name) (
+            max_over_time(inbox_oldest_record_age_seconds[20m]) - inbox_retention_seconds
+            > clamp(inbox_retention_seconds / 2, 3600, 86400)
+          )
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: old records are not deleted"
+          description: >-
+            The oldest record has outlived the retention by {{ $value | humanizeDuration }}, so the table grows. First,
+            look for an old open checkpoint: inbox checkpoints --group '{{ $labels.messaging_consumer_group_name }}'.
+            If there is none, the purge fails or is too slow: look for the warning "cannot delete old records".
+
+      - alert: InboxCommitsLost
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_checkpoint_reread_total unless inbox_checkpoint_reread_total offset 15m)
+            or increase(inbox_checkpoint_reread_total[15m])
+          ) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: the database has lost commits, and their messages run again"
+          description: >-
+            This follows a restore or a failover. The consumer writes the effects in the database again, and may repeat
+            those outside it. First, read its warnings "the database has lost commits", and check the other data of that time.
+
+      - alert: InboxGapNotChecked
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_checkpoint_unchecked_total unless inbox_checkpoint_unchecked_total offset 15m)
+            or increase(inbox_checkpoint_unchecked_total[15m])
+          ) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: effects may be missing"
+          description: >-
+            The broker counts messages as acknowledged that the consumer cannot account for. First, read its errors "cannot
+            read up to". If the database was restored or has failed over, the producers must send these messages again.
+
+      - alert: InboxReplaySkipped
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_checkpoint_skipped_total unless inbox_checkpoint_skipped_total offset 15m)
+            or increase(inbox_checkpoint_skipped_total[15m])
+          ) > 0
+        labels:
+          severity: info
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: the broker replays finished messages, which are skipped"
+          description: >-
+            No effect is repeated. First, find out who has rewound the subscription, or why the broker has lost its position.
+            If the messages should be processed again, see "On call" in the guide.
