@@ -1,17 +1,19 @@
 //! [`JetStream`], the [`Broker`] for JetStream pull consumers.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_nats::jetstream::AckKind;
 use async_nats::jetstream::consumer::PullConsumer;
+use async_nats::jetstream::{AckKind, Context};
 use async_trait::async_trait;
 use futures_util::future::try_join_all;
+use inbox_consumer::broker::Log;
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
 use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::log::StreamLog;
 use crate::order::{Recovery, Sequencer};
 use crate::pull::{Puller, WAIT};
 use crate::receipt::Receipt;
@@ -25,6 +27,8 @@ pub struct JetStream {
     sequencer: OnceLock<Mutex<Sequencer>>,
     /// Set from an acknowledgement that failed until the server answers again.
     unconfirmed: Mutex<Option<Receipt>>,
+    /// Set if the consumer keeps checkpoints. `None` inside if the settings allow none.
+    log: OnceLock<Option<Arc<StreamLog>>>,
 }
 
 impl JetStream {
@@ -46,7 +50,19 @@ impl JetStream {
             puller: Puller::new(consumer),
             sequencer: OnceLock::new(),
             unconfirmed: Mutex::new(None),
+            log: OnceLock::new(),
         })
+    }
+
+    /// Gives the broker the context that its consumer came from, so that [checkpoints](inbox_consumer::Consumer::checkpoints)
+    /// work from the start.
+    ///
+    /// A `PullConsumer` does not reveal its context, so the broker otherwise has to wait for the first delivery. After a
+    /// restore of the database, it then processes the lost messages only when a new one arrives. Only the first call counts.
+    #[must_use]
+    pub fn context(self, context: Context) -> Self {
+        self.puller.received.context.get_or_init(|| context);
+        self
     }
 
     /// Reads message ids from another header. The name is not case-sensitive.
@@ -62,6 +78,10 @@ impl JetStream {
     pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
         self.puller.ids = source.into();
         self
+    }
+
+    fn used_log(&self) -> Option<&StreamLog> {
+        self.log.get()?.as_deref()
     }
 
     /// Fails while acknowledgements do not work. Pulls would still succeed, and so hide the outage.
@@ -119,10 +139,14 @@ impl Broker for JetStream {
 
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         self.require_acks().await?;
-        match self.sequencer.get() {
-            Some(sequencer) => self.fetch_in_order(sequencer, limit).await,
-            None => self.puller.pull(limit).await,
+        let mut deliveries = match self.sequencer.get() {
+            Some(sequencer) => self.fetch_in_order(sequencer, limit).await?,
+            None => self.puller.pull(limit).await?,
+        };
+        if let Some(log) = self.used_log() {
+            log.locate(&mut deliveries);
         }
+        Ok(deliveries)
     }
 
     async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
@@ -169,7 +193,17 @@ impl Broker for JetStream {
         }
     }
 
+    fn log(&self) -> Option<Arc<dyn Log>> {
+        let Puller { ids, received, .. } = &self.puller;
+        let create = || StreamLog::new(self.puller.first_info(), ids.clone(), Arc::clone(received)).map(Arc::new);
+        let log: Arc<StreamLog> = self.log.get_or_init(create).clone()?;
+        Some(log)
+    }
+
     async fn close(&self) -> Result<()> {
+        if let Some(log) = self.used_log() {
+            log.close();
+        }
         let held_back = self
             .sequencer
             .get()

@@ -7,6 +7,7 @@ use async_nats::jetstream::message::StreamMessage;
 use async_nats::jetstream::publish::PublishAck;
 use async_nats::jetstream::stream::RawMessageErrorKind;
 use async_nats::jetstream::{Context, ErrorCode};
+use inbox_consumer::broker::is_named_follow_up;
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 use tokio::time::timeout;
 
@@ -31,6 +32,9 @@ pub(crate) async fn check(context: &Context, message: &Message, ack: &PublishAck
     if ack.sequence == 0 {
         let text = "the cluster knows the id of the message, but has not stored it yet";
         return Err(Error::new(ErrorKind::Unavailable, text));
+    }
+    if is_named_follow_up(message) {
+        return Ok(());
     }
     let mut first = find(context, message, ack).await.map_err(|cause| {
         let text = format!(
@@ -72,8 +76,8 @@ fn compare(first: &StreamMessage, message: &Message, stream: &str) -> Result<()>
         return Err(Error::new(ErrorKind::InvalidInput, text).with_possible_effects());
     }
     let text = format!(
-        "a different message on {subject} has the same id, so the stream {stream} drops this one; send it again with \
-         an id of its own"
+        "a different message on {subject} has the same id, so the stream {stream} drops this one; discard it if a \
+         restore has made its sender repeat that message, and otherwise send it again with an id of its own"
     );
     Err(Error::new(ErrorKind::InvalidInput, text))
 }

@@ -29,7 +29,7 @@
 //! # let shutdown = async move { while seen.store().state(|total| *total) == 0 { tokio::task::yield_now().await } };
 //! # #[cfg(any())]
 //! let shutdown = async { tokio::signal::ctrl_c().await.ok(); };
-//! let counts = Consumer::new(JetStream::new(consumer)?, inbox)
+//! let counts = Consumer::new(JetStream::new(consumer)?.context(jetstream), inbox)
 //!     .until(shutdown)
 //!     .run(async |tx, message| {
 //!         let cents: u64 = std::str::from_utf8(&message.payload)?.parse()?;
@@ -49,15 +49,18 @@
 //!
 //! The NATS user needs permission to publish to `$JS.API.CONSUMER.MSG.NEXT.STREAM.CONSUMER`,
 //! `$JS.API.CONSUMER.INFO.STREAM.CONSUMER`, `$JS.ACK.STREAM.CONSUMER.>` and `$JS.ACK.*.*.STREAM.CONSUMER.>` (the form
-//! that newer servers can use), and to subscribe to `_INBOX.>`. With `$JS.API.STREAM.INFO.STREAM`, the consumer also
-//! warns of settings with which the stream drops messages.
+//! that newer servers can use), and to subscribe to `_INBOX.>`. [Checkpoints](inbox_consumer::Consumer::checkpoints) also
+//! need `$JS.API.STREAM.MSG.GET.STREAM`. With `$JS.API.STREAM.INFO.STREAM`, the consumer warns of settings with which the
+//! stream drops messages.
 //!
 //! For TLS and credentials, enable features of async-nats in your own `Cargo.toml`.
 
 mod broker;
 mod client;
+mod deliveries;
 mod deprecated;
 mod duplicate;
+mod log;
 mod message;
 mod order;
 mod publisher;

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{API_TIMEOUT, Reconnector, SECOND_LOOK};
+use crate::deliveries::Deliveries;
 use crate::message::convert;
 use crate::receipt::{REPLY, Receipt};
 use crate::replies::Replies;
@@ -33,8 +34,8 @@ const MAX_BYTES: usize = 8 << 20;
 pub(crate) struct Puller {
     consumer: PullConsumer,
     pub(crate) ids: IdSource,
-    /// Known from the first message on, like the client.
-    context: OnceLock<Context>,
+    pub(crate) received: Arc<Received>,
+    /// Known from the first message on.
     client: OnceLock<Arc<Client>>,
     reconnector: Reconnector,
     streams: Streams,
@@ -45,6 +46,14 @@ pub(crate) struct Puller {
     limits: Mutex<Limits>,
     unreadable: Mutex<Unreadable>,
     last_delivery: Mutex<Option<u64>>,
+}
+
+/// What the log learns from the deliveries.
+#[derive(Debug, Default)]
+pub(crate) struct Received {
+    /// Unless the application has given it, the first message brings it. A consumer does not reveal its own.
+    pub(crate) context: OnceLock<Context>,
+    pub(crate) deliveries: Mutex<Deliveries>,
 }
 
 /// What one request asks for.
@@ -110,7 +119,7 @@ impl Puller {
         let puller = Self {
             consumer,
             ids: IdSource::header("Nats-Msg-Id"),
-            context: OnceLock::new(),
+            received: Arc::default(),
             client: OnceLock::new(),
             reconnector: Reconnector::default(),
             streams: Streams::default(),
@@ -128,6 +137,11 @@ impl Puller {
         for warning in settings::of_consumer(info).filter(|warning| self.warnings.lock().insert(warning)) {
             tracing::warn!(stream = info.stream_name, consumer = info.name, "{warning}");
         }
+    }
+
+    /// Returns the consumer's state at the start.
+    pub(crate) fn first_info(&self) -> &Info {
+        self.consumer.cached_info()
     }
 
     pub(crate) fn source(&self) -> String {
@@ -180,7 +194,7 @@ impl Puller {
         if let Some(last) = messages.last() {
             *self.last_delivery.lock() = Some(last.receipt.delivery);
         }
-        if let Some(context) = self.context.get() {
+        if let Some(context) = self.received.context.get() {
             self.streams.note(context, &self.consumer.cached_info().stream_name, "");
         }
         // Somebody may have set `headers_only` since the start.
@@ -238,8 +252,10 @@ impl Puller {
             };
             match next {
                 Ok(Some(message)) => {
-                    self.context.get_or_init(|| message.context.clone());
-                    messages.extend(convert(message, &self.ids, &self.client));
+                    let fetched = convert(message, &self.ids, &self.client);
+                    messages.extend(fetched.inspect(|fetched| self.received.deliveries.lock().note(fetched)));
+                    // Last, because the log looks at the deliveries as soon as it has the context.
+                    self.received.context.get_or_init(|| message.context.clone());
                 }
                 Ok(None) => break,
                 Err(error) => return End::Refused(error),

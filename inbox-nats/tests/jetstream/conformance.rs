@@ -39,7 +39,8 @@ impl Fixture for Subscription {
     async fn connect(&self) -> Result<JetStream> {
         let client = async_nats::connect(format!("127.0.0.1:{}", self.proxy.port())).await;
         let context = jetstream::new(client.unwrap());
-        JetStream::new(context.get_consumer_from_stream("billing", "ORDERS").await.unwrap())
+        let consumer = context.get_consumer_from_stream("billing", "ORDERS").await.unwrap();
+        Ok(JetStream::new(consumer)?.context(context))
     }
 
     async fn publish(&self, id: Option<&str>, headers: &Headers, payload: &[u8]) -> Result<()> {

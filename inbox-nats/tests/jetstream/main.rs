@@ -2,9 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod checkpoints;
 mod conformance;
 mod leaf_nodes;
 mod limits;
+mod log;
 mod logs;
 mod order;
 mod permissions;

@@ -1,0 +1,120 @@
+//! [`Api`]: the two requests that the log sends. Only leaders answer them, and they change nothing.
+
+use std::time::Duration;
+
+use async_nats::jetstream::consumer::Info;
+use async_nats::jetstream::stream::RawMessage;
+use async_nats::jetstream::{Context, ErrorCode};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use inbox_core::{BoxError, Error, ErrorKind, Result};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::durable::Durable;
+use crate::client::API_TIMEOUT;
+
+/// The pause between two tries of a request that may be forbidden.
+const PROBE_PAUSE: Duration = Duration::from_millis(500);
+
+/// After so many tries without an answer, while the consumer's state is readable, the request is forbidden.
+const PROBES: u32 = 4;
+
+/// The same while the stream may have no leader.
+const PROBES_IN_ELECTION: u32 = 30;
+
+#[derive(Clone, Copy)]
+pub(super) struct Api<'a> {
+    pub(super) context: &'a Context,
+    /// As it was at the start.
+    pub(super) consumer: &'a Info,
+}
+
+impl Api<'_> {
+    pub(super) async fn durable(self) -> Result<Durable> {
+        let Info { stream_name, name, .. } = self.consumer;
+        let subject = format!("CONSUMER.INFO.{stream_name}.{name}");
+        let answer = self.request(&subject, &json!({})).await?;
+        if !answer["config"].is_object() {
+            return Err(refused(&subject, &answer));
+        }
+        let is_in_cluster = self.consumer.cluster.is_some() || self.context.client().server_info().cluster.is_some();
+        Some(Durable::new(answer))
+            .filter(|durable| durable.is_from_leader(is_in_cluster))
+            .ok_or_else(|| Error::new(ErrorKind::Unavailable, format!("the consumer {name} has no leader")))
+    }
+
+    /// Returns the message at a position.
+    pub(super) async fn message_at(self, position: u64) -> Result<Option<RawMessage>> {
+        self.message(json!({"seq": position})).await
+    }
+
+    /// Returns the first position with a message of this subject. `from` has a position or a time.
+    pub(super) async fn next_position(self, mut from: Value, subject: &str) -> Result<Option<u64>> {
+        from["next_by_subj"] = subject.into();
+        Ok(self.message(from).await?.map(|message| message.sequence))
+    }
+
+    /// Fails with [`ErrorKind::Denied`] if this user may not get messages. The server shows that only by its silence.
+    pub(super) async fn require_permission(self) -> Result<()> {
+        let (subject, beyond_the_end) = (self.subject_of_gets(), json!({"seq": i64::MAX}));
+        // Earlier tries stay open, so that a slow answer counts.
+        let mut open = FuturesUnordered::new();
+        for tries in 1.. {
+            open.push(self.request(&subject, &beyond_the_end));
+            let durable = tokio::select! {
+                biased;
+                true = async { open.by_ref().any(|answer| std::future::ready(answer.is_ok())).await } => break,
+                durable = async { sleep(PROBE_PAUSE).await; self.durable().await } => durable?,
+            };
+            if tries
+                >= if durable.misses_a_replica() {
+                    PROBES_IN_ELECTION
+                } else {
+                    PROBES
+                }
+            {
+                let text = format!(
+                    "the NATS server does not answer requests for stored messages; allow this user to publish to \
+                     $JS.API.{subject}"
+                );
+                return Err(Error::new(ErrorKind::Denied, text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Not the direct get, which a replica may answer that lacks the message.
+    fn subject_of_gets(self) -> String {
+        format!("STREAM.MSG.GET.{}", self.consumer.stream_name)
+    }
+
+    async fn message(self, request: Value) -> Result<Option<RawMessage>> {
+        let subject = self.subject_of_gets();
+        let mut answer = self.request(&subject, &request).await?;
+        if answer["error"]["err_code"] == ErrorCode::NO_MESSAGE_FOUND.0 {
+            return Ok(None);
+        }
+        let message = answer.get_mut("message").map(Value::take).unwrap_or_default();
+        serde_json::from_value(message)
+            .map(Some)
+            .map_err(|error| refused(&subject, &answer).with_source(error))
+    }
+
+    /// Never reconnects. Fetches do that if the connection is at fault.
+    async fn request(self, subject: &str, request: &Value) -> Result<Value> {
+        let answer = async {
+            Ok::<_, BoxError>(timeout(API_TIMEOUT, self.context.request(subject.to_owned(), request)).await??)
+        };
+        answer.await.map_err(|error| {
+            let text = format!("the NATS server does not answer; if it is running, check that this user may publish to $JS.API.{subject}");
+            Error::new(ErrorKind::Unavailable, text).with_source(error)
+        })
+    }
+}
+
+/// If the stream or the consumer is gone, a fetch finds that out.
+fn refused(subject: &str, answer: &Value) -> Error {
+    let text = format!("the NATS server refused $JS.API.{subject}: {}", answer["error"]);
+    Error::new(ErrorKind::Unavailable, text)
+}

@@ -1,0 +1,146 @@
+//! [`Durable`]: what the server says about a consumer. It does no I/O.
+
+use serde_json::{Value, json};
+
+/// The API level of nats-server 2.14, which can reset a consumer.
+const LEVEL_OF_RESETS: u32 = 4;
+
+/// The state of a consumer at one moment.
+#[derive(Debug, Clone)]
+pub(super) struct Durable {
+    /// The server's JSON, because the client's types lack newer settings, such as `filter_subjects`.
+    info: Value,
+}
+
+/// Returns why the ack floor of a consumer with these settings does not show which messages are finished.
+pub(super) fn obstacle(config: &Value) -> Option<&'static str> {
+    if config["durable_name"].as_str().is_none_or(str::is_empty) {
+        Some("it is ephemeral; give it a `durable_name`")
+    } else if config["max_deliver"].as_i64() > Some(0) {
+        Some("its ack floor passes messages that have used up `max_deliver`; set that to -1")
+    } else if config["deliver_policy"] == "last_per_subject" {
+        Some("its ack floor passes the messages that `last_per_subject` leaves out")
+    } else if config["replay_policy"] == "original" {
+        Some("its ack floor passes a message that the `replay_policy` delays; use `instant`")
+    } else {
+        None
+    }
+}
+
+impl Durable {
+    pub(super) const fn new(info: Value) -> Self {
+        Self { info }
+    }
+
+    pub(super) fn config(&self) -> &Value {
+        &self.info["config"]
+    }
+
+    pub(super) fn created(&self) -> &str {
+        self.info["created"].as_str().unwrap_or_default()
+    }
+
+    fn number(&self, pointer: &str) -> u64 {
+        self.info.pointer(pointer).and_then(Value::as_u64).unwrap_or(0)
+    }
+
+    /// Returns the number of deliveries to all clients since the consumer was created or reset.
+    pub(super) fn deliveries(&self) -> u64 {
+        self.number("/delivered/consumer_seq")
+    }
+
+    pub(super) fn delivered_until(&self) -> u64 {
+        self.number("/delivered/stream_seq")
+            .max(self.number("/ack_floor/stream_seq"))
+            + 1
+    }
+
+    pub(super) fn floor(&self) -> u64 {
+        // The ack floor stays behind the start of a new consumer, and behind messages that the filter leaves out.
+        if self.info["num_ack_pending"] == 0 {
+            self.delivered_until()
+        } else {
+            self.number("/ack_floor/stream_seq") + 1
+        }
+    }
+
+    /// Returns the position at which the consumer was told to begin.
+    pub(super) fn start(&self) -> Option<u64> {
+        match self.config()["deliver_policy"].as_str() {
+            Some("all") => Some(1),
+            _ => self.config()["opt_start_seq"].as_u64(),
+        }
+    }
+
+    /// Returns the same as a request for a message, which can also name a time. `None` if the server cannot move the
+    /// consumer.
+    pub(super) fn start_before_resets(&self) -> Option<Value> {
+        let by_time = || Some(json!({"start_time": self.config()["opt_start_time"].as_str()?}));
+        let by_position = self.start().map(|start| json!({"seq": start}));
+        by_position.or_else(by_time).filter(|_| self.can_be_reset())
+    }
+
+    pub(super) fn can_be_reset(&self) -> bool {
+        let level = self.config()["metadata"]["_nats.level"].as_str();
+        level.and_then(|level| level.parse().ok()) >= Some(LEVEL_OF_RESETS)
+    }
+
+    pub(super) fn filter(&self) -> Filter {
+        let config = self.config();
+        let several = config["filter_subjects"].as_array().into_iter().flatten();
+        let subjects = several.chain([&config["filter_subject"]]).filter_map(Value::as_str);
+        let mut subjects: Vec<String> = subjects
+            .filter(|subject| !matches!(*subject, "" | ">"))
+            .map(Into::into)
+            .collect();
+        subjects.sort_unstable();
+        Filter(subjects)
+    }
+
+    /// Returns whether the consumer's leader has answered. Other servers of a cluster answer with an old or empty state.
+    pub(super) fn is_from_leader(&self, is_in_cluster: bool) -> bool {
+        match self.info.get("cluster") {
+            Some(cluster) => cluster["leader"].as_str().is_some_and(|leader| !leader.is_empty()),
+            None => !is_in_cluster || self.delivered_until() > 1 || self.number("/num_pending") > 0,
+        }
+    }
+
+    /// Returns whether a server of the consumer has missed a heartbeat, so that the stream may be electing a leader.
+    pub(super) fn misses_a_replica(&self) -> bool {
+        const HEARTBEAT_NANOS: u64 = 1_500_000_000;
+        let mut replicas = self.info["cluster"]["replicas"].as_array().into_iter().flatten();
+        replicas.any(|replica| replica["offline"] == true || replica["active"].as_u64() > Some(HEARTBEAT_NANOS))
+    }
+}
+
+/// The sorted filter subjects of a consumer. None selects all messages.
+#[derive(Debug, Clone)]
+pub(super) struct Filter(Vec<String>);
+
+impl Filter {
+    pub(super) fn describe(&self) -> String {
+        self.0.join(" ")
+    }
+
+    /// Returns at least one subject, possibly with wildcards.
+    pub(super) fn patterns(&self) -> impl Iterator<Item = &str> {
+        let all = self.0.is_empty().then_some(">");
+        self.0.iter().map(String::as_str).chain(all)
+    }
+
+    pub(super) fn selects(&self, subject: &str) -> bool {
+        self.patterns().any(|pattern| matches(pattern, subject))
+    }
+}
+
+fn matches(pattern: &str, subject: &str) -> bool {
+    let mut tokens = subject.split('.');
+    for wanted in pattern.split('.') {
+        match tokens.next() {
+            Some(_) if wanted == ">" => return true,
+            Some(token) if wanted == "*" || wanted == token => {}
+            _ => return false,
+        }
+    }
+    tokens.next().is_none()
+}

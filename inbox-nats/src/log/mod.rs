@@ -1,0 +1,204 @@
+//! [`StreamLog`], the [`Log`] of a durable consumer: one partition, whose positions are the stream's sequence numbers.
+
+mod api;
+mod durable;
+mod read;
+mod resets;
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use async_nats::jetstream::consumer::Info;
+use async_trait::async_trait;
+use inbox_consumer::broker::{Excerpt, Log, LogPosition, LogProgress};
+use inbox_consumer::{FetchLimit, Fetched, IdSource};
+use inbox_core::{Error, ErrorKind, Result};
+use tokio::sync::Mutex;
+use tokio::time::sleep;
+
+use self::api::Api;
+use self::durable::{Durable, obstacle};
+use self::resets::Look;
+use crate::pull::{Received, WAIT};
+use crate::receipt::Receipt;
+
+#[derive(Debug)]
+pub(crate) struct StreamLog {
+    /// As it was at the start.
+    consumer: Info,
+    partition: Arc<str>,
+    ids: IdSource,
+    received: Arc<Received>,
+    /// The last look that was reported. Shards take turns, so that looks are compared in their order.
+    last: Mutex<Option<Look>>,
+    /// Stays set, because the floor may have passed unfinished messages meanwhile.
+    is_off: AtomicBool,
+    is_closed: AtomicBool,
+    hint: Once,
+}
+
+impl StreamLog {
+    /// Returns `None`, and logs why, if the consumer's settings allow no checkpoints.
+    pub(crate) fn new(consumer: &Info, ids: IdSource, received: Arc<Received>) -> Option<Self> {
+        if received.context.get().is_some() {
+            // The first look then comes before the first delivery.
+            received.deliveries.lock().end_opening();
+        }
+        let log = Self {
+            consumer: consumer.clone(),
+            partition: consumer.stream_name.as_str().into(),
+            ids,
+            received,
+            last: Mutex::default(),
+            is_off: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
+            hint: Once::new(),
+        };
+        log.check_settings(&serde_json::to_value(&consumer.config).ok()?);
+        (!log.is_off()).then_some(log)
+    }
+
+    /// Gives the deliveries of a fetch their positions.
+    pub(crate) fn locate(&self, deliveries: &mut [Fetched<Receipt>]) {
+        if self.received.context.get().is_none() {
+            self.hint.call_once(|| {
+                tracing::info!(
+                    stream = self.consumer.stream_name,
+                    consumer = self.consumer.name,
+                    "lost commits go unnoticed until the first message arrives; call `JetStream::context` to find them at once"
+                );
+            });
+        }
+        if self.is_off() {
+            return;
+        }
+        for fetched in deliveries {
+            fetched.position = Some(LogPosition {
+                partition: Arc::clone(&self.partition),
+                position: fetched.receipt.position,
+            });
+        }
+    }
+
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+    }
+
+    fn is_off(&self) -> bool {
+        self.is_off.load(Ordering::Relaxed)
+    }
+
+    fn check_settings(&self, config: &serde_json::Value) {
+        if let Some(reason) = obstacle(config) {
+            self.is_off.store(true, Ordering::Relaxed);
+            tracing::warn!(
+                stream = self.consumer.stream_name,
+                consumer = self.consumer.name,
+                "working without checkpoints until the next start, because of the consumer's settings: {reason}"
+            );
+        }
+    }
+
+    fn api(&self) -> Option<Api<'_>> {
+        let consumer = &self.consumer;
+        self.received.context.get().map(|context| Api { context, consumer })
+    }
+
+    /// Asks the server. Returns `None` if the consumer's settings have come to allow no checkpoints.
+    async fn look(&self, api: Api<'_>, before: Option<&Look>) -> Result<Option<Look>> {
+        if before.is_none() {
+            let allowed = api.require_permission().await;
+            allowed.inspect_err(|error| self.is_off.store(error.kind() == ErrorKind::Denied, Ordering::Relaxed))?;
+        }
+        let setbacks = self.received.deliveries.lock().setbacks;
+        let durable = api.durable().await?;
+        self.check_settings(durable.config());
+        if self.is_off() {
+            return Ok(None);
+        }
+        let own = *self.received.deliveries.lock();
+        let reset = resets::find(api, before, &durable, own).await?;
+        if before.is_some_and(|before| durable.deliveries() < before.durable.deliveries()) {
+            self.received.deliveries.lock().end_opening();
+        }
+        Ok(Some(Look {
+            durable,
+            setbacks,
+            reset,
+        }))
+    }
+
+    /// Returns the position from which only this client has had deliveries, if that is known.
+    ///
+    /// A client that gets its context with its first message cannot look before that. This lets its first checkpoint begin
+    /// with that message all the same.
+    async fn alone_from(&self, durable: &Durable) -> Option<u64> {
+        const PAUSE: Duration = Duration::from_millis(5);
+        // The last deliveries may be on their way.
+        for _ in 0..10 * WAIT.as_millis() / PAUSE.as_millis() {
+            let own = *self.received.deliveries.lock();
+            let from = own.alone_from()?;
+            if own.last >= durable.deliveries() {
+                return Some(from.min(durable.delivered_until()));
+            }
+            sleep(PAUSE).await;
+        }
+        self.received.deliveries.lock().end_opening();
+        None
+    }
+
+    fn describe(&self, Look { durable, reset, .. }: &Look) -> LogProgress {
+        let created = durable.created();
+        let (tenure, since) = match reset {
+            Some(reset) => (format!("{created}, reset below {}", reset.floor), reset.start),
+            None => (created.into(), durable.start()),
+        };
+        let mut progress = LogProgress::new(Arc::clone(&self.partition), tenure, durable.floor());
+        (progress.delivered_until, progress.shared_until) = (durable.delivered_until(), durable.delivered_until());
+        (progress.since, progress.filter) = (since, durable.filter().describe());
+        progress
+    }
+}
+
+#[async_trait]
+impl Log for StreamLog {
+    fn subscription(&self) -> String {
+        self.consumer.name.clone()
+    }
+
+    async fn progress(&self) -> Result<Vec<LogProgress>> {
+        // Before the request, so that its answer has the last acks.
+        let is_closed = self.is_closed.load(Ordering::Acquire);
+        let mut last = self.last.lock().await;
+        if let Some(api) = self.api().filter(|_| !self.is_off())
+            && let Some(look) = self.look(api, last.as_ref()).await?
+        {
+            *last = Some(look);
+        }
+        let Some(look) = &*last else {
+            return Ok(Vec::new());
+        };
+        let mut progress = self.describe(look);
+        // With other settings, the last progress closes the checkpoint, so that purges do not wait for it.
+        progress.is_over = is_closed || self.is_off();
+        if let Some(from) = self.alone_from(&look.durable).await {
+            progress.shared_until = from;
+        }
+        Ok(vec![progress])
+    }
+
+    async fn read(&self, _partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt> {
+        let Some(api) = self.api() else {
+            let text = "cannot read the stream before the first delivery; call `JetStream::context`";
+            return Err(Error::new(ErrorKind::Unavailable, text));
+        };
+        let reported = self.last.lock().await.as_ref().map(|look| look.durable.filter());
+        let filter = match reported {
+            Some(filter) => filter,
+            None => api.durable().await?.filter(),
+        };
+        read::read(api, &filter, &self.ids, positions, limit).await
+    }
+}

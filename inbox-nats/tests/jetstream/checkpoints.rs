@@ -1,0 +1,338 @@
+//! Consumers with checkpoints, after replays, moves and lost commits.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use inbox_consumer::{Broker, Consumer, ConsumerCounts};
+use inbox_core::{Inbox, MessageId};
+use inbox_nats::JetStream;
+use inbox_nats::async_nats::jetstream::consumer::PullConsumer;
+use inbox_nats::async_nats::jetstream::{self, Context, stream};
+use inbox_nats::async_nats::{self, HeaderMap};
+use inbox_test_servers::Nats;
+use serde_json::{Value, json};
+
+use crate::log::one;
+use crate::logs::Logs;
+use crate::{Server, Store, assert_orders, inbox, write};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+impl Server {
+    /// Publishes even orders to `orders.even`, and the others to `orders.odd`.
+    pub(crate) async fn publish_both(&self, orders: Range<u32>) {
+        for order in orders {
+            let subject = if order % 2 == 0 { "orders.even" } else { "orders.odd" };
+            let mut id = HeaderMap::new();
+            id.insert("Nats-Msg-Id", format!("order-{order}"));
+            let sent = self.context.publish_with_headers(subject, id, order.to_string().into());
+            sent.await.unwrap().await.unwrap();
+        }
+    }
+
+    pub(crate) async fn ask(&self, subject: &'static str, request: Value) {
+        let answer: Value = self.context.request(subject, &request).await.unwrap();
+        assert!(answer["error"].is_null(), "{answer}");
+    }
+
+    /// Creates the durable consumer, or changes it.
+    pub(crate) async fn configure(&self, mut config: Value) {
+        (config["durable_name"], config["ack_policy"]) = ("billing".into(), "explicit".into());
+        let request = json!({"stream_name": "ORDERS", "config": config});
+        self.ask("CONSUMER.DURABLE.CREATE.ORDERS.billing", request).await;
+    }
+
+    pub(crate) async fn create_again(&self, config: Value) {
+        let deleted = self.context.delete_consumer_from_stream("billing", "ORDERS").await;
+        deleted.unwrap();
+        self.configure(config).await;
+    }
+
+    async fn replace_stream(&self, retention: stream::RetentionPolicy) {
+        self.context.delete_stream("ORDERS").await.unwrap();
+        let config = stream::Config {
+            name: "ORDERS".into(),
+            subjects: vec!["orders.>".into()],
+            retention,
+            ..stream::Config::default()
+        };
+        self.context.create_stream(config).await.unwrap();
+        self.configure(json!({})).await;
+    }
+
+    pub(crate) async fn with_durable(config: Value) -> Self {
+        let server = Self::start().await;
+        server.configure(config).await;
+        server
+    }
+
+    pub(crate) async fn broker(&self) -> JetStream {
+        without_context(&self.context).await.context(self.context.clone())
+    }
+
+    /// Returns whether the server has resets and several filters.
+    pub(crate) fn is_recent(&self) -> bool {
+        self.context.client().is_server_compatible(2, 14, 0)
+    }
+
+    /// Returns a consumer that stops when all messages are acknowledged, and its checkpoint accounts for them.
+    fn until_caught_up(&self, broker: JetStream, inbox: &Inbox<Store>) -> Consumer<JetStream, Store> {
+        let (context, seen) = (self.context.clone(), inbox.clone());
+        let caught_up = async move {
+            Self::drained(context.clone()).await;
+            let last = durable(&context).await.cached_info().delivered.stream_sequence;
+            while seen.checkpoints().await.unwrap().iter().any(|one| one.next <= last) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let until = async { tokio::time::timeout(Duration::from_secs(120), caught_up).await.unwrap() };
+        Consumer::new(broker, inbox.clone()).batch(50).until(until)
+    }
+
+    async fn consume(&self, inbox: &Inbox<Store>) -> ConsumerCounts {
+        run(self.until_caught_up(self.broker().await, inbox)).await
+    }
+
+    /// Consumes orders into a database that is then thrown away. To the others, that looks like a restore.
+    async fn lose(&self, orders: Range<u32>) {
+        self.publish_both(orders).await;
+        self.consume(&inbox()).await;
+    }
+}
+
+/// Waits for it, because a server that is starting answers before it has loaded its streams.
+async fn durable(context: &Context) -> PullConsumer {
+    for _ in 0..1_000 {
+        if let Ok(consumer) = context.get_consumer_from_stream("billing", "ORDERS").await {
+            return consumer;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("the durable consumer is gone");
+}
+
+async fn without_context(context: &Context) -> JetStream {
+    JetStream::new(durable(context).await).unwrap()
+}
+
+async fn run(consumer: Consumer<JetStream, Store>) -> ConsumerCounts {
+    Box::pin(consumer.run(write)).await.unwrap()
+}
+
+async fn purge(inbox: &Inbox<Store>) {
+    inbox.store().advance_clock(2 * DAY);
+    assert!(inbox.purge(DAY).await.unwrap() > 0);
+}
+
+/// Returns a server and an inbox that has finished the orders 0 to 9.
+async fn after_ten_orders() -> (Server, Inbox<Store>) {
+    let (server, inbox) = (Server::with_durable(json!({})).await, inbox());
+    server.publish_both(0..10).await;
+    assert_eq!(server.consume(&inbox).await.processed, 10);
+    (server, inbox)
+}
+
+#[tokio::test]
+async fn replay_after_a_purge_is_skipped_even_without_a_context() {
+    let (server, inbox) = (Server::with_durable(json!({})).await, inbox());
+    server.publish_both(0..300).await;
+    for expected in [(300, 0), (0, 300)] {
+        let counts = run(server.until_caught_up(without_context(&server.context).await, &inbox)).await;
+        assert_eq!((counts.processed, counts.skipped), expected);
+        purge(&inbox).await;
+        server.create_again(json!({})).await;
+    }
+    assert_orders(&inbox, 0..300);
+}
+
+#[tokio::test]
+async fn forgotten_message_is_processed_in_a_replay() {
+    let (server, inbox) = after_ten_orders().await;
+    purge(&inbox).await;
+    inbox.forget(MessageId::new("order-7").unwrap()).await.unwrap();
+    server.create_again(json!({})).await;
+    assert_eq!(server.consume(&inbox).await.skipped, 9);
+    assert_eq!(inbox.store().state(|payloads| payloads[10..].to_vec()), ["7"]);
+}
+
+#[tokio::test]
+async fn stream_that_is_created_again_is_not_skipped() {
+    let (server, inbox) = after_ten_orders().await;
+    // Shorter than the one before, and then longer.
+    for orders in [10..15, 15..40] {
+        server.replace_stream(stream::RetentionPolicy::Limits).await;
+        server.publish_both(orders.clone()).await;
+        server.consume(&inbox).await;
+        assert_orders(&inbox, 0..orders.end);
+    }
+}
+
+#[tokio::test]
+async fn consumer_that_began_at_the_end_gets_earlier_messages_when_it_is_rewound() {
+    let (server, inbox) = (Server::start().await, inbox());
+    server.publish_both(0..10).await;
+    server.configure(json!({"deliver_policy": "new"})).await;
+    server.publish_both(10..15).await;
+    assert_eq!(server.consume(&inbox).await.processed, 5);
+    purge(&inbox).await;
+    server.create_again(json!({})).await;
+    assert_eq!(server.consume(&inbox).await.skipped, 5);
+    assert_orders(&inbox, 0..15);
+}
+
+#[tokio::test]
+async fn messages_that_a_filter_left_out_are_neither_skipped_nor_read_again() {
+    let (server, inbox) = after_ten_orders().await;
+    server.configure(json!({"filter_subject": "orders.odd"})).await;
+    server.publish_both(10..20).await;
+    assert_eq!(server.consume(&inbox).await.processed, 5);
+
+    server.configure(json!({"filter_subject": "orders.*"})).await;
+    server.publish_both(20..30).await;
+    let counts = server.consume(&inbox).await;
+    assert_eq!((counts.reread, counts.unchecked), (0, 0));
+
+    server.create_again(json!({"filter_subject": "orders.*"})).await;
+    server.consume(&inbox).await;
+    assert_orders(&inbox, 0..30);
+}
+
+#[tokio::test]
+async fn message_that_used_up_max_deliver_is_not_skipped() {
+    let (server, inbox) = (Server::with_durable(json!({"max_deliver": 1})).await, inbox());
+    server.publish_both(0..10).await;
+    let crashing = server.broker().await;
+    let dropped = one(&crashing).await;
+    crashing.nack(&dropped.receipt, Duration::ZERO).await.unwrap();
+    assert_eq!(server.consume(&inbox).await.processed, 9);
+    assert_eq!(inbox.checkpoints().await.unwrap(), []);
+    server.create_again(json!({})).await;
+    server.consume(&inbox).await;
+    assert_orders(&inbox, 0..10);
+}
+
+#[tokio::test]
+async fn two_processes_on_one_durable_share_a_checkpoint() {
+    let (server, inbox) = (Server::with_durable(json!({})).await, inbox());
+    server.publish_both(0..500).await;
+    let both = [server.broker().await, server.broker().await];
+    let [first, second] = both.map(|broker| run(server.until_caught_up(broker, &inbox).batch(5)));
+    let (first, second) = tokio::join!(first, second);
+    assert_eq!(first.reread + first.unchecked + second.reread + second.unchecked, 0);
+    // If both stop at once, the last write of one may fail.
+    server.publish_both(500..501).await;
+    server.consume(&inbox).await;
+    purge(&inbox).await;
+    server.create_again(json!({})).await;
+    assert_eq!(server.consume(&inbox).await.skipped, 501);
+    assert_orders(&inbox, 0..501);
+}
+
+#[tokio::test]
+async fn move_forward_is_neither_overruled_nor_covered() {
+    for is_reset in [false, true] {
+        let (server, inbox) = after_ten_orders().await;
+        server.publish_both(10..30).await;
+        if is_reset {
+            server.ask("CONSUMER.RESET.ORDERS.billing", json!({"seq": 21})).await;
+        } else {
+            let start = json!({"deliver_policy": "by_start_sequence", "opt_start_seq": 21});
+            server.create_again(start).await;
+        }
+        let counts = server.consume(&inbox).await;
+        assert_eq!((counts.processed, counts.reread, counts.unchecked), (10, 0, 0));
+        // The next process cannot see the reset any more.
+        server.publish_both(30..31).await;
+        assert_eq!(server.consume(&inbox).await.processed, 1);
+
+        purge(&inbox).await;
+        server.create_again(json!({})).await;
+        assert_eq!(server.consume(&inbox).await.skipped, 21);
+        assert_orders(&inbox, 0..31);
+        if !server.is_recent() {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn lost_commits_are_read_again_after_a_restart_of_the_server() {
+    let (mut server, inbox) = after_ten_orders().await;
+    server.lose(10..1_200).await;
+    server.nats.kill();
+    server.nats.start_again();
+    server.context = jetstream::new(async_nats::connect(server.nats.url()).await.unwrap());
+    // The server may have forgotten its last acks, and deliver these messages itself.
+    let counts = server.consume(&inbox).await;
+    assert_eq!((counts.processed, counts.unchecked), (1_190, 0));
+    assert_orders(&inbox, 0..1_200);
+}
+
+#[tokio::test]
+async fn lost_commits_of_a_filter_come_before_new_messages_of_their_key() {
+    let (server, inbox) = (
+        Server::with_durable(json!({"filter_subject": "orders.odd"})).await,
+        inbox(),
+    );
+    server.publish_both(0..10).await;
+    server.consume(&inbox).await;
+    server.lose(10..1_200).await;
+    server.publish_both(1_200..1_210).await;
+    let consumer = server.until_caught_up(without_context(&server.context).await, &inbox);
+    let counts = run(consumer.in_order_of(|_| "key".into())).await;
+    assert_eq!((counts.reread, counts.unchecked, counts.out_of_order), (595, 0, 0));
+    let odd: Vec<String> = (1..1_210).step_by(2).map(|order| order.to_string()).collect();
+    assert_eq!(inbox.store().state(Clone::clone), odd);
+}
+
+#[tokio::test]
+async fn deleted_part_of_a_gap_is_reported() {
+    let (server, inbox) = after_ten_orders().await;
+    server.lose(10..30).await;
+    server.ask("STREAM.PURGE.ORDERS", json!({"seq": 16})).await;
+    server.ask("STREAM.MSG.DELETE.ORDERS", json!({"seq": 20})).await;
+    let counts = server.consume(&inbox).await;
+    assert_eq!((counts.unchecked, counts.reread, counts.processed), (6, 14, 14));
+}
+
+#[tokio::test]
+async fn gap_of_a_work_queue_is_reported_and_its_other_messages_stay() {
+    let (server, inbox) = (Server::start().await, inbox());
+    server.replace_stream(stream::RetentionPolicy::WorkQueue).await;
+    server.publish_both(0..10).await;
+    server.consume(&inbox).await;
+    server.lose(10..30).await;
+    server.publish_both(30..35).await;
+    let counts = server.consume(&inbox).await;
+    assert_eq!((counts.unchecked, counts.reread, counts.processed), (20, 0, 5));
+}
+
+#[tokio::test]
+async fn user_who_may_not_get_messages_works_without_checkpoints() {
+    let old = ["CONSUMER.MSG.NEXT", "CONSUMER.INFO"].map(|request| format!("$JS.API.{request}.ORDERS.billing"));
+    let old = [&*old[0], &old[1], "$JS.ACK.>", "$JS.API.STREAM.INFO.ORDERS"];
+    let new = [&old[..], &["$JS.API.STREAM.MSG.GET.ORDERS"]].concat();
+    let user =
+        |name, publish: &[&str]| json!({"user": name, "password": "secret", "permissions": {"publish": publish}});
+    let users = json!([user("admin", &[">"]), user("old", &old), user("new", &new)]);
+    let server = Server::on(Nats::start_with(&format!(
+        "no_auth_user: admin\nauthorization {{ users: {users} }}"
+    )))
+    .await;
+    server.configure(json!({})).await;
+    for (number, (user, has_context)) in (0..).zip([("old", true), ("old", false), ("new", true)]) {
+        let (logs, inbox, orders) = (Logs::collect(), inbox(), number * 200..(number + 1) * 200);
+        server.publish_both(orders.clone()).await;
+        let options = async_nats::ConnectOptions::with_user_and_password(user.into(), "secret".into());
+        let context = jetstream::new(options.connect(server.nats.url()).await.unwrap());
+        let mut broker = without_context(&context).await;
+        if has_context {
+            broker = broker.context(context);
+        }
+        run(server.until_caught_up(broker, &inbox)).await;
+        assert_orders(&inbox, orders);
+        let warnings = logs.count(&["WARN", "allow this user to publish to $JS.API.STREAM.MSG.GET.ORDERS"]);
+        let checkpoints = inbox.checkpoints().await.unwrap().len();
+        assert_eq!((warnings, checkpoints), if user == "old" { (1, 0) } else { (0, 1) });
+    }
+}
