@@ -109,6 +109,8 @@ impl System {
 
     /// Kafka only deletes a group without members, and JetStream's consumers end with their durable consumer.
     fn lose_offsets(&mut self, crash: bool) -> Result<(), BoxError> {
+        // On a slow machine, the consumers might otherwise never have an offset to lose.
+        self.losses.wait_for_new_effect(0)?;
         if crash {
             self.processes.iter_mut().try_for_each(Process::kill)?;
         } else {

@@ -52,14 +52,18 @@ impl Losses {
         self.state().services[service].exposed.clone()
     }
 
+    /// Blocks until an event that is not published yet has an effect.
+    pub(crate) fn wait_for_new_effect(&self, service: usize) -> Result<(), BoxError> {
+        let new = self.state().published;
+        let has_effect = happens_within(PATIENCE, || self.state().services[service].last_with_effect > new);
+        has_effect.then_some(()).ok_or("no effect is committed any more".into())
+    }
+
     /// Loses the commits of at least one new event, and those of `longer` after it. Blocks.
     pub(crate) fn inflict(&self, service: usize, store: &mut Topology, longer: Duration) -> Result<(), BoxError> {
         let kept = self.state().services[service].first_without_effect;
         store.begin_loss();
-        let new = self.state().published;
-        if !happens_within(PATIENCE, || self.state().services[service].last_with_effect > new) {
-            return Err("no effect is committed any more".into());
-        }
+        self.wait_for_new_effect(service)?;
         std::thread::sleep(longer);
         store.complete_loss();
         let mut state = self.state();

@@ -35,7 +35,7 @@ pub(crate) struct Traffic<S> {
     groups: [Group; 2],
     /// Set if records are purged while the broker still has their messages.
     short_retention: Option<Duration>,
-    /// Set if the databases lose commits.
+    /// Set if the run loses commits or offsets.
     losses: Option<Losses>,
     has_checkpoints: bool,
     /// The shards of each service.
@@ -59,7 +59,7 @@ impl<S: Ledger> Traffic<S> {
         Self {
             groups: arguments.groups(),
             short_retention: arguments.retention(0),
-            losses: arguments.loses_commits().then(|| losses.clone()),
+            losses: arguments.needs_checkpoints().then(|| losses.clone()),
             has_checkpoints: !arguments.no_checkpoints,
             databases,
             client,
@@ -215,8 +215,8 @@ impl<S: Ledger> Traffic<S> {
             self.acknowledged.borrow_mut().insert(group, acknowledged);
         }
         if let Some(losses) = self.losses.as_ref().filter(|_| group.is_ordered()) {
-            // Such a store has one shard.
-            losses.note_effects(group.service(), &self.shards(group)[0].effects(group).await?);
+            let effects = try_join_all(self.shards(group).iter().map(|shard| shard.effects(group))).await?;
+            losses.note_effects(group.service(), &effects.concat());
         }
         for inbox in inboxes(self.shards(group), group)? {
             let mut wanted = inbox.list_pending(PendingState::Waiting, None, 1).await?;
