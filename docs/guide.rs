@@ -36,6 +36,7 @@ pages! {
     Sqlite: "stores/sqlite.md",
     Redis: "stores/redis.md",
     Replication: "replication.md",
+    Checkpoints: "checkpoints.md",
     Retention: "retention.md",
     Monitoring: "monitoring.md",
     OnCall: "on-call.md",

@@ -29,7 +29,10 @@ fn consumer(
     count: fn(ConsumerCounts) -> u64,
 ) -> (Consumer<JetStream, PostgresInbox>, oneshot::Receiver<Duration>) {
     let start = Instant::now();
-    let consumer = Consumer::new(JetStream::new(work.consumer.clone()).unwrap(), work.inbox.clone());
+    let broker = JetStream::new(work.consumer.clone())
+        .unwrap()
+        .context(work.context.clone());
+    let consumer = Consumer::new(broker, work.inbox.clone()).checkpoints(work.checkpointing);
     let counts = consumer.counts();
     let observed = work.consumer.clone();
     let messages = u64::from(work.messages);
@@ -46,7 +49,7 @@ fn consumer(
 }
 
 pub(crate) async fn one_by_one(work: &Work, batch: usize, prefetch: Option<usize>) -> Duration {
-    let (consumer, time) = consumer(work, |counts| counts.processed);
+    let (consumer, time) = consumer(work, |counts| counts.processed + counts.skipped);
     let consumer = match prefetch {
         Some(messages) => consumer.prefetch(messages),
         None => consumer,
@@ -60,7 +63,7 @@ pub(crate) async fn one_by_one(work: &Work, batch: usize, prefetch: Option<usize
 }
 
 pub(crate) async fn whole_batches(work: &Work) -> Duration {
-    let (consumer, time) = consumer(work, |counts| counts.processed);
+    let (consumer, time) = consumer(work, |counts| counts.processed + counts.skipped);
     let consumer = consumer.batch(BATCH).concurrency(CONCURRENCY).prefetch(PREFETCH);
     let run = consumer.run_batches(async |tx, messages| {
         write_effects(tx, messages.iter().map(|message| number(&message.payload)).collect()).await

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo bench --features nats,postgres --bench nats                  # everything
-//! cargo bench --features nats,postgres --bench nats -- order retries # or: pipeline, loop, latency, memory
+//! cargo bench --features nats,postgres --bench nats -- order retries # or: pipeline, loop, latency, memory, checkpoints
 //! ```
 //!
 //! The programs of a comparison take turns on the same servers. Each figure is the median over all rounds.
@@ -15,11 +15,14 @@ mod latency;
 mod memory;
 mod setup;
 
+use std::time::Duration;
+
+use inbox::Checkpointing;
 use inbox_test_servers::{Nats, Postgres};
 
 use self::by_hand::Records;
 use self::consumers::Slow;
-use self::setup::Setup;
+use self::setup::{Setup, Work};
 
 /// Single rounds differ by a tenth, and the programs by less.
 const ROUNDS: usize = 45;
@@ -38,6 +41,26 @@ enum Program {
     },
     BatchConsumer,
     SlowConsumer(Slow),
+    WithoutCheckpoints(Calls),
+    WithCheckpoints(Calls),
+    /// Skips a stream that another durable consumer has processed.
+    Replay(Calls),
+}
+
+/// What one call of the handler gets.
+#[derive(Debug, Clone, Copy)]
+enum Calls {
+    WholeBatches,
+    SingleMessages,
+}
+
+impl Calls {
+    async fn run(self, work: &Work) -> Duration {
+        match self {
+            Self::WholeBatches => consumers::whole_batches(work).await,
+            Self::SingleMessages => consumers::one_by_one(work, 1, None).await,
+        }
+    }
 }
 
 #[tokio::main]
@@ -74,6 +97,13 @@ async fn main() {
     if is_wanted("loop") {
         compare(&setup, ROUNDS, 10_000, &loops(100)).await;
         compare(&setup, ROUNDS, 2_000, &loops(1)).await;
+    }
+    if is_wanted("checkpoints") {
+        // Each run lasts for several checkpoints.
+        for (calls, messages) in [(Calls::WholeBatches, 150_000), (Calls::SingleMessages, 4_000)] {
+            let programs = [Program::WithoutCheckpoints, Program::WithCheckpoints, Program::Replay];
+            compare(&setup, FEW_ROUNDS, messages, &programs.map(|program| program(calls))).await;
+        }
     }
     if is_wanted("order") {
         compare(
@@ -112,13 +142,22 @@ async fn compare(setup: &Setup, rounds: usize, messages: u32, programs: &[Progra
     for (round, rates) in rounds.iter_mut().enumerate() {
         for turn in 0..programs.len() {
             let which = (round + turn) % programs.len();
-            let work = setup.work(messages).await;
+            let mut work = setup.work(messages).await;
             let time = match programs[which] {
                 Program::Loop(batch) => by_hand::simple_loop(&work, batch).await,
                 Program::Pipeline(records) => by_hand::pipeline(&work, records).await,
                 Program::Consumer { batch, prefetch } => consumers::one_by_one(&work, batch, prefetch).await,
                 Program::BatchConsumer => consumers::whole_batches(&work).await,
                 Program::SlowConsumer(slow) => consumers::slow(&work, slow).await,
+                Program::WithoutCheckpoints(calls) => {
+                    work.checkpointing = Checkpointing::Off;
+                    calls.run(&work).await
+                }
+                Program::WithCheckpoints(calls) => calls.run(&work).await,
+                Program::Replay(calls) => {
+                    consumers::whole_batches(&setup.work(messages).await).await;
+                    calls.run(&work).await
+                }
             };
             work.check_and_clear().await;
             rates[which] = f64::from(messages) / time.as_secs_f64();

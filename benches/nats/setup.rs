@@ -6,7 +6,7 @@ use inbox::nats::async_nats::{self, HeaderMap};
 use inbox::postgres::PostgresInbox;
 use inbox::postgres::sqlx::postgres::PgPoolOptions;
 use inbox::postgres::sqlx::{self, PgConnection, PgPool};
-use inbox::{BoxError, Inbox};
+use inbox::{BoxError, Checkpointing, Inbox};
 use inbox_test_servers::unique_name;
 
 /// The shape of the fastest pipelines, with and without the library.
@@ -22,7 +22,9 @@ pub(crate) struct Setup {
 
 /// The messages of one run.
 pub(crate) struct Work {
+    pub(crate) context: Context,
     pub(crate) consumer: PullConsumer,
+    pub(crate) checkpointing: Checkpointing,
     pub(crate) messages: u32,
     pub(crate) pool: PgPool,
     pub(crate) inbox: Inbox<PostgresInbox>,
@@ -83,7 +85,9 @@ impl Setup {
             .await
             .unwrap();
         Work {
+            context: self.context.clone(),
             consumer,
+            checkpointing: Checkpointing::On,
             messages,
             pool: self.pool.clone(),
             inbox: self.inbox.clone(),
@@ -98,7 +102,7 @@ impl Work {
             .await
             .unwrap();
         assert_eq!(rows, i64::from(self.messages));
-        sqlx::query("TRUNCATE effects, inbox_events, inbox_pending")
+        sqlx::query("TRUNCATE effects, inbox_events, inbox_pending, inbox_checkpoints")
             .execute(&self.pool)
             .await
             .unwrap();

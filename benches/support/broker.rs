@@ -235,7 +235,7 @@ impl Database {
     async fn check_and_clear(&self, messages: u32) {
         let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM effects");
         assert_eq!(count.fetch_one(&self.pool).await.unwrap(), i64::from(messages));
-        let clear = sqlx::query("TRUNCATE effects, inbox_events, inbox_pending");
+        let clear = sqlx::query("TRUNCATE effects, inbox_events, inbox_pending, inbox_checkpoints");
         clear.execute(&self.pool).await.unwrap();
     }
 }

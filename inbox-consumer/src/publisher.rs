@@ -5,6 +5,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use inbox_core::{Message, Result};
 
+/// How the origin of a named follow-up begins. This is part of the stored format.
+pub(crate) const FOLLOW_UP_ORIGIN: &str = "follow-up of ";
+
+/// Returns `true` for a [named follow-up](crate::Outbox::follow_up_as). After a restore, its copies can have different
+/// payloads. So if the broker knows its id, a [`Publisher`] counts it as published without comparing them.
+pub fn is_named_follow_up(message: &Message) -> bool {
+    message.origin.starts_with(FOLLOW_UP_ORIGIN)
+}
+
 /// Publishes the messages of an outbox to a broker.
 #[async_trait]
 pub trait Publisher: Send + Sync + 'static {

@@ -16,8 +16,8 @@ use super::{FetchLimit, Fetched};
 /// A log has partitions, in which messages have ascending positions. Not every position has a message. The consumer calls
 /// these methods beside fetches, from one task per shard, and may drop their futures.
 ///
-/// Both methods return [`ErrorKind::Denied`] if the user lacks a permission, with its name. If they have never worked, the
-/// consumer then works without checkpoints. Other failures are [`ErrorKind::Unavailable`].
+/// Both methods return [`ErrorKind::Denied`] if the user lacks a permission that consuming does not need, with its name.
+/// If they have never worked, the consumer then works without checkpoints. Other failures are [`ErrorKind::Unavailable`].
 #[async_trait]
 pub trait Log: Send + Sync + 'static {
     /// Names who reads the log, such as a Kafka group, in the same words for all clients that share the work.
@@ -40,7 +40,7 @@ pub trait Log: Send + Sync + 'static {
     /// same ids, times and contents as their deliveries.
     ///
     /// It reads the log **as it is now**, because the consumer asks for single messages to find out whether the log is still
-    /// the same. It does not wait for new messages, and returns at least one if `positions` has any.
+    /// the same. It does not wait for new messages.
     ///
     /// # Errors
     ///

@@ -21,6 +21,7 @@ use inbox_core::ErrorKind;
 use inbox_core::{Error, Message, Result};
 
 pub use self::log::{Excerpt, Log, LogPosition, LogProgress};
+pub use crate::publisher::is_named_follow_up;
 
 /// A message broker that delivers each message at least once.
 ///

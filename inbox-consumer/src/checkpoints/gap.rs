@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::operators::Anchor;
 use inbox_core::{Checkpoint, Delivery, Error, ErrorKind, Fingerprint, Message};
 use tokio::sync::oneshot;
 
 use super::keeper::Setup;
 use super::servers::{Failure, Reader};
-use super::track::{Look, finish};
+use super::track::{Look, finish, last_anchor};
 use super::{Checkpointing, News, notes};
 use crate::broker::Fetched;
 
@@ -60,10 +59,7 @@ impl Gap<'_, '_> {
         if has_deleted && self.checkpoint.is_open && self.look.now < self.checkpoint.written_at + LIVE {
             return Ok(Step::Later);
         }
-        let anchor = excerpt
-            .messages
-            .last()
-            .map(|last| Anchor::new(last.receipt, &last.message));
+        let anchor = last_anchor(&excerpt);
         let lost = self.without_records(excerpt.messages).await?;
         if let Some(first) = lost.first().map(|first| first.receipt) {
             let obstacle = if next < reread_from {
@@ -126,10 +122,14 @@ impl Gap<'_, '_> {
             );
             return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
         }
+        if self.look.progress.is_over {
+            tracing::warn!(%group, partition, since, "the database has lost commits; the next consumer processes them again");
+            return Ok(false);
+        }
         // This fails after a reset, and tells the other consumers not to trust what they have seen.
         self.checkpoint.rereads = self.checkpoint.rereads.saturating_add(1);
         self.checkpoint.renew_generation();
-        if self.look.progress.is_over || !self.table.write(self.checkpoint).await? {
+        if !self.table.write(self.checkpoint).await? {
             return Ok(false);
         }
         setup.lanes.lock().open.remove(partition.as_str());

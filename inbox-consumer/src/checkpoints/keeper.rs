@@ -16,6 +16,7 @@ use super::gate::Lanes;
 use super::partition::{Outcome, Partition};
 use super::servers::{Failure, Reader, Records};
 use super::{Answers, Checkpointing, News, Question, notes};
+use crate::broker::LogProgress;
 use crate::counts::LiveCounts;
 use crate::outage::{StoreHealth, ends_run};
 use crate::standby::Role;
@@ -83,6 +84,26 @@ enum Next {
     AtOnce,
     AfterPause,
     Never,
+}
+
+/// What a round has found in all partitions.
+#[derive(Default)]
+struct Round {
+    /// The checkpoints of those whose deliveries can be decided.
+    settled: HashMap<Arc<str>, Checkpoint>,
+    is_behind: bool,
+    is_contended: bool,
+    failure: Option<Error>,
+}
+
+impl Round {
+    fn add(&mut self, progress: &LogProgress, outcome: Outcome) {
+        self.is_behind |= matches!(outcome, Outcome::Behind);
+        self.is_contended |= matches!(outcome, Outcome::Contended(_));
+        if let (Outcome::Settled(checkpoint) | Outcome::Contended(checkpoint), false) = (outcome, progress.is_over) {
+            self.settled.insert(Arc::clone(&progress.partition), *checkpoint);
+        }
+    }
 }
 
 impl Keeper {
@@ -187,7 +208,7 @@ impl Keeper {
         }
         let all = log.progress().await?;
 
-        let (mut settled, mut is_behind, mut is_contended) = (HashMap::new(), false, false);
+        let mut round = Round::default();
         for progress in &all {
             let name = &progress.partition;
             let asked = self
@@ -196,28 +217,26 @@ impl Keeper {
                 .filter(|question| question.position.partition == *name);
             let asked: Vec<u64> = asked.map(|question| question.position.position).collect();
             let partition = self.partitions.entry(Arc::clone(name)).or_default();
-            match partition.update(&setup, log, &mut table, progress, &asked).await? {
-                Outcome::Behind => is_behind = true,
-                _ if progress.is_over => {}
-                Outcome::Settled(checkpoint) => drop(settled.insert(Arc::clone(name), *checkpoint)),
-                Outcome::Contended(checkpoint) => {
-                    is_contended = true;
-                    settled.insert(Arc::clone(name), *checkpoint);
-                }
-                Outcome::Over => {}
+            match partition.update(&setup, log, &mut table, progress, &asked).await {
+                Ok(outcome) => round.add(progress, outcome),
+                // A partition without a leader must not hold the others up.
+                Err(Failure::Log(error)) if asked.is_empty() => round.failure = Some(error),
+                Err(failure) => return Err(failure),
             }
         }
-        (self.has_warned, self.outage) = (false, None);
-        self.note_contention(is_contended);
-        if is_behind {
+        self.note_contention(round.is_contended);
+        if round.is_behind {
             return Ok(Next::AtOnce);
         }
-        let answers = self.decide(&table, &settled).await?;
-        setup.lanes.lock().open = settled;
+        let answers = self.decide(&table, &round.settled).await?;
+        setup.lanes.lock().open = round.settled;
         if !self.questions.is_empty() {
             self.answer(answers);
         }
-        Ok(Next::AfterPause)
+        self.has_warned &= round.failure.is_some();
+        round
+            .failure
+            .map_or(Ok(Next::AfterPause), |error| Err(Failure::Log(error)))
     }
 
     fn note_contention(&mut self, is_contended: bool) {
@@ -267,8 +286,8 @@ impl Keeper {
             if !mem::replace(&mut self.has_warned_of_replay, true) {
                 tracing::warn!(
                     group = %self.setup.store.group(), %partition, position,
-                    "the broker replays finished messages; skipping them. To process them again on purpose, purge their \
-                     records and run `inbox checkpoints reset`"
+                    "the broker replays finished messages; skipping them. To process them again on purpose, run \
+                     `inbox checkpoints reset` for this group, and purge their records"
                 );
             }
         }

@@ -35,7 +35,7 @@ pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Re
             if !table.write_notes(&notes).await? {
                 return Ok(false);
             }
-            let canary = Canary::new(now);
+            let canary = notes.next_canary(now);
             setup.store.record(canary.id()).await?;
             notes.canaries.push(canary);
         }

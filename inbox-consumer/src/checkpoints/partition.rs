@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::Anchor;
+use tokio::time::Instant;
 
 use super::gap::{Gap, Step};
 use super::keeper::Setup;
@@ -14,6 +15,9 @@ use crate::broker::LogProgress;
 
 /// How often the checkpoint of an idle partition is written, so that purges do not wait for it.
 const HEARTBEAT: Duration = Duration::from_secs(10);
+
+/// How often the log is identified without a reason.
+const IDENTIFICATION: Duration = Duration::from_secs(10 * 60);
 
 pub(super) enum Outcome {
     /// Deliveries may pass, unless this checkpoint covers them.
@@ -35,6 +39,7 @@ pub(super) struct Partition {
     passed: Option<Anchor>,
     /// Whether this consumer has seen a checkpoint. If that disappears, somebody has reset it.
     has_had_checkpoint: bool,
+    identified_at: Option<Instant>,
 }
 
 impl Partition {
@@ -81,8 +86,10 @@ impl Partition {
         self.track.iter_mut().for_each(|track| track.stored(&checkpoint));
 
         let mut found = Found::Same;
-        if self.track.is_none() || asked.iter().any(|position| checkpoint.covers(*position)) {
-            found = find_anchor(log, &checkpoint).await?;
+        let is_recent = self.identified_at.is_some_and(|time| time.elapsed() < IDENTIFICATION);
+        if self.track.is_none() || !is_recent || asked.iter().any(|position| checkpoint.covers(*position)) {
+            found = identify(log, &mut checkpoint).await?;
+            self.identified_at = Some(Instant::now());
         }
         let Some(track) = self.track.as_mut().filter(|_| found == Found::Same) else {
             return self.begin(setup, table, &look, checkpoint, found).await;
@@ -105,6 +112,10 @@ impl Partition {
             }
         }
         track.advance(&look, &mut checkpoint);
+        while let Some(tail) = track.tail_without_anchor(&look, &checkpoint) {
+            let excerpt = log.read(&progress.partition, tail).await?;
+            track.anchor_at(&excerpt, &mut checkpoint);
+        }
         if stored.is_none_or(|stored| is_worth_writing(&stored, &checkpoint)) {
             checkpoint.written_at = look.now;
             if !table.write(&checkpoint).await? {
@@ -162,19 +173,30 @@ impl Partition {
             .max_by_key(|other| other.written_at)
             .filter(|_| !self.has_had_checkpoint)
         {
-            (first.finished, first.anchor) = (latest.finished, latest.anchor);
+            (first.finished, first.anchor, first.checked_anchor) =
+                (latest.finished, latest.anchor, latest.checked_anchor);
         }
         Ok(first)
     }
 }
 
-async fn find_anchor(log: &Reader, checkpoint: &Checkpoint) -> Result<Found, Failure> {
+/// Finds out whether the log is the one that the checkpoint speaks of.
+async fn identify(log: &Reader, checkpoint: &mut Checkpoint) -> Result<Found, Failure> {
     let Some(anchor) = checkpoint.anchor else {
         return Ok(Found::Same);
     };
-    let excerpt = log
-        .read(&checkpoint.partition, anchor.position..anchor.position + 1)
-        .await?;
+    let earlier = checkpoint
+        .checked_anchor
+        .replace(anchor)
+        .filter(|earlier| *earlier != anchor);
+    match earlier {
+        Some(earlier) if find(log, &checkpoint.partition, earlier).await? == Found::Another => Ok(Found::Another),
+        _ => find(log, &checkpoint.partition, anchor).await,
+    }
+}
+
+async fn find(log: &Reader, partition: &str, anchor: Anchor) -> Result<Found, Failure> {
+    let excerpt = log.read(partition, anchor.position..anchor.position + 1).await?;
     Ok(match excerpt.messages.first() {
         Some(found) if Anchor::new(found.receipt, &found.message) == anchor => Found::Same,
         Some(_) => Found::Another,
@@ -193,7 +215,8 @@ fn warn_of(change: Change, setup: &Setup, checkpoint: &Checkpoint) {
     match change {
         Change::OtherLog => tracing::warn!(
             %group, partition,
-            "the log was created again or truncated, or the ids are read differently; its checkpoint begins again"
+            "the log was created again or truncated, or the ids are read differently; its checkpoint begins again, \
+             and commits that were lost before cannot be found"
         ),
         Change::OtherFilter => tracing::warn!(
             %group, partition,
@@ -201,7 +224,8 @@ fn warn_of(change: Change, setup: &Setup, checkpoint: &Checkpoint) {
         ),
         Change::MovedForward(positions) => tracing::warn!(
             %group, partition, positions,
-            "an operator or another program has moved the subscription forward; its checkpoint leaves these positions out"
+            "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint leaves \
+             these positions out"
         ),
     }
 }

@@ -136,11 +136,14 @@ impl Reader {
     }
 
     pub(super) async fn progress(&self) -> Result<Vec<LogProgress>, Failure> {
-        ask(self.log.progress(), &self.has_reported).await
+        let progress = ask(self.log.progress(), &self.has_reported).await?;
+        self.has_reported.fetch_or(!progress.is_empty(), Ordering::Relaxed);
+        Ok(progress)
     }
 
     pub(super) async fn read(&self, partition: &str, positions: Range<u64>) -> Result<Excerpt, Failure> {
         let excerpt = ask(self.log.read(partition, positions.clone(), CHUNK), &self.has_read).await?;
+        self.has_read.store(true, Ordering::Relaxed);
         if excerpt.end <= positions.start || excerpt.end > positions.end {
             let text = format!(
                 "the broker ended its excerpt of {positions:?} at {}; it has a bug",
@@ -155,10 +158,7 @@ impl Reader {
 async fn ask<T>(request: impl Future<Output = Result<T>>, has_worked: &AtomicBool) -> Result<T, Failure> {
     let silent = |_| Err(Error::new(ErrorKind::Unavailable, "the broker did not answer"));
     match timeout(LOG_TIMEOUT, request).await.unwrap_or_else(silent) {
-        Ok(answer) => {
-            has_worked.store(true, Ordering::Relaxed);
-            Ok(answer)
-        }
+        Ok(answer) => Ok(answer),
         Err(error) if ends_run(&error, has_worked.load(Ordering::Relaxed)) => Err(Failure::NoLog(error)),
         Err(error) => Err(Failure::Log(error)),
     }

@@ -1,11 +1,12 @@
 //! [`Track`]: what this process has seen of one partition, and what follows from that for its checkpoint. No I/O.
 
+use std::ops::Range;
 use std::time::SystemTime;
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, Ranges};
 
-use crate::broker::LogProgress;
+use crate::broker::{Excerpt, LogProgress};
 
 /// One look at a partition: at the database first, then at this process's deliveries, and then at the broker.
 pub(super) struct Look<'l> {
@@ -71,6 +72,8 @@ pub(super) struct Track {
     pub(super) trusted_from: u64,
     /// Nothing from this position on was delivered before this time.
     mark: (u64, SystemTime),
+    /// The log has no better anchor below this position.
+    searched_until: u64,
 }
 
 impl Track {
@@ -86,9 +89,12 @@ impl Track {
             Found::Nothing | Found::Same => None,
         };
         if change.is_some() || found != Found::Same {
-            (checkpoint.finished, checkpoint.anchor) = (Ranges::default(), None);
+            (checkpoint.finished, checkpoint.anchor, checkpoint.checked_anchor) = (Ranges::default(), None, None);
             checkpoint.renew_generation();
         }
+        // A truncation just after the anchor would go unnoticed.
+        let recognized = checkpoint.anchor.map_or(0, |anchor| anchor.position + 1);
+        checkpoint.finished.truncate(recognized.max(progress.floor));
 
         let stopped_at = checkpoint.next.min(frontier);
         let has_moved = match progress.since {
@@ -121,6 +127,7 @@ impl Track {
             next: checkpoint.next,
             trusted_from: look.reach(),
             mark: (look.reach(), look.now),
+            searched_until: 0,
         };
         (track, change)
     }
@@ -147,15 +154,35 @@ impl Track {
             checkpoint,
             look.passed.filter(|passed| recent.contains(&passed.position)),
         );
+        // After a replay come the messages that were processed last, and that only their records may cover.
+        let is_replay = checkpoint
+            .finished
+            .iter()
+            .next_back()
+            .is_some_and(|last| checkpoint.next < last.end);
         for mark in [self.mark, (look.reach(), look.now)] {
             self.mark = mark;
-            if checkpoint.next < mark.0 {
+            if is_replay || checkpoint.next < mark.0 {
                 break;
             }
             checkpoint.complete_at = checkpoint.complete_at.max(mark.1);
         }
-        checkpoint.is_open = !look.progress.is_over || checkpoint.next < floor;
+        checkpoint.is_open = !look.progress.is_over || checkpoint.next < look.reach();
         self.frontier = look.frontier();
+    }
+
+    /// Returns the last finished positions if only another process has seen their messages, and no more are coming.
+    pub(super) fn tail_without_anchor(&self, look: &Look<'_>, checkpoint: &Checkpoint) -> Option<Range<u64>> {
+        let last = checkpoint.finished.iter().next_back()?;
+        let recognized = checkpoint.anchor.map_or(0, |anchor| anchor.position + 1);
+        let tail = last.start.max(recognized).max(self.searched_until)..last.end.min(look.progress.shared_until);
+        (!tail.is_empty() && (look.progress.is_over || checkpoint.next >= look.reach())).then_some(tail)
+    }
+
+    /// Takes the last message of an excerpt as the anchor.
+    pub(super) fn anchor_at(&mut self, excerpt: &Excerpt, checkpoint: &mut Checkpoint) {
+        raise_anchor(checkpoint, last_anchor(excerpt));
+        self.searched_until = excerpt.end;
     }
 
     /// Notes what the database has now.
@@ -172,7 +199,15 @@ pub(super) fn finish(checkpoint: &mut Checkpoint, end: u64, seen: Option<Anchor>
     raise_anchor(checkpoint, seen);
 }
 
+pub(super) fn last_anchor(excerpt: &Excerpt) -> Option<Anchor> {
+    excerpt
+        .messages
+        .last()
+        .map(|last| Anchor::new(last.receipt, &last.message))
+}
+
 fn raise_anchor(checkpoint: &mut Checkpoint, seen: Option<Anchor>) {
     let both = seen.into_iter().chain(checkpoint.anchor);
     checkpoint.anchor = both.max_by_key(|anchor| anchor.position);
+    checkpoint.checked_anchor = checkpoint.checked_anchor.or(checkpoint.anchor);
 }

@@ -16,7 +16,7 @@ use inbox_core::{
 use tokio::time::{Instant, sleep};
 
 pub use self::relay::Relay;
-use crate::publisher::Publisher;
+use crate::publisher::{FOLLOW_UP_ORIGIN, Publisher};
 
 /// The longest id that all brokers can carry, in bytes. A longer one is sent as its UUID.
 const LONGEST_ID: usize = 255;
@@ -82,7 +82,9 @@ impl<S: Transactions> Outbox<S> {
     /// receivers recognize the message, even if its payload has another timestamp. **Give each follow-up of one cause its own
     /// name**, such as `invoice` or `item-3`.
     pub fn follow_up_as(&self, cause: &Message, name: &str, payload: impl Into<Vec<u8>>) -> NewMessage {
-        self.caused(cause, [format!("name:{name}").into_bytes()], payload.into())
+        let mut follow_up = self.caused(cause, [format!("name:{name}").into_bytes()], payload.into());
+        follow_up.message.origin = format!("{FOLLOW_UP_ORIGIN}{}", cause.id);
+        follow_up
     }
 
     fn caused<const N: usize>(&self, cause: &Message, labelled: [Vec<u8>; N], payload: Vec<u8>) -> NewMessage {

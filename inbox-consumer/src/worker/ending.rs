@@ -82,6 +82,8 @@ async fn of_the_store<S: Transactions, T>(shard: &Shard<S>, jobs: &[Job<T>], err
         // Nothing that a message contains can have caused these.
         ErrorKind::Denied if !has_run => Ending::Refused(error),
         ErrorKind::Store if is_untouched => Ending::Refused(error),
+        // The privilege may be back already. If the message is the cause, its interruptions add up.
+        ErrorKind::Denied => Ending::Outage(error),
         _ => Ending::Failed(error),
     })
 }

@@ -16,7 +16,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::store::{Setup, Tx, handle};
 
-type Fields = BTreeMap<&'static str, String>;
+pub(crate) type Fields = BTreeMap<&'static str, String>;
 
 /// Collects the level of each event, and the fields of the event and its spans.
 #[derive(Clone, Default)]
@@ -24,14 +24,20 @@ struct Log(Arc<Mutex<Vec<(Level, Fields)>>>);
 
 /// Runs a test, and returns its warnings that contain `words`, each with all its fields.
 pub(crate) async fn warnings(words: &str, test: impl Future<Output = ()>) -> Vec<String> {
+    let events = events(Level::WARN, words, test).await;
+    events.iter().map(|fields| format!("{fields:?}")).collect()
+}
+
+/// Runs a test, and returns the fields of its events of one level that contain `words`.
+pub(crate) async fn events(level: Level, words: &str, test: impl Future<Output = ()>) -> Vec<Fields> {
     let log = Log::default();
     let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
     test.await;
     let log = log.0.lock().unwrap();
-    let lines = log
+    let found = log
         .iter()
-        .filter(|(level, fields)| *level == Level::WARN && fields["message"].contains(words));
-    lines.map(|(_, fields)| format!("{fields:?}")).collect()
+        .filter(|(own, fields)| *own == level && fields["message"].contains(words));
+    found.map(|(_, fields)| fields.clone()).collect()
 }
 
 struct Collect<'f>(&'f mut Fields);

@@ -5,6 +5,7 @@ mod acks;
 mod batches;
 mod brokers;
 mod chaos;
+mod checkpoints;
 mod early_ends;
 mod enqueued;
 mod failures;

@@ -128,14 +128,26 @@ async fn only_committed_follow_ups_are_published_with_their_key_and_trace() {
     let broker = Scripted::new(|_, _| Answer::Confirms);
     assert_eq!(drain(&outbox, &broker).await.processed, 2);
     let cause = format!("billing-outbox/{}", MessageId::new("good").unwrap());
-    let id = |item| {
-        MessageId::from_parts([&cause, "subject:items", item])
-            .unwrap()
-            .to_string()
-    };
-    assert_eq!(broker.ids(), [id("payload:pen"), id("payload:ink")]);
+    let id = |name| MessageId::from_parts([cause.as_str(), name]).unwrap().to_string();
+    assert_eq!(broker.ids(), [id("name:pen"), id("name:ink")]);
     let headers = Headers::from_iter([("traceparent", "00-trace"), ("Inbox-Key", "customer")]);
     assert_eq!(broker.stored()[0].headers, headers);
+}
+
+#[tokio::test]
+#[allow(deprecated, reason = "programs still use it")]
+async fn only_named_follow_ups_keep_their_id_when_their_cause_runs_again() {
+    let outbox = Outbox::new(&Setup::new().inbox).unwrap();
+    let first = Message::new(MessageId::new("order-17").unwrap(), []);
+    let mut again = first.clone();
+    again.headers.push(Message::REREAD_HEADER, "true");
+    let runs = [(&first, "at 9:00"), (&again, "at 9:05")];
+    let warned = crate::logs::warnings("Use `follow_up_as`", async {
+        let [a, b] = runs.map(|(cause, time)| outbox.follow_up_as(cause, "invoice", time).message.id);
+        let [c, d] = runs.map(|(cause, time)| outbox.follow_up(cause, "invoices", time).message.id);
+        assert!(a == b && c != d);
+    });
+    assert_eq!(warned.await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -36,6 +36,8 @@ pub struct Checkpoint {
     pub finished: Ranges,
     /// Recognizes the log. Positions after it are not [covered](Self::covers).
     pub anchor: Option<Anchor>,
+    /// The anchor when a consumer last looked it up. A log can be replaced without a sign, and the anchor would follow.
+    pub checked_anchor: Option<Anchor>,
     /// The subscription's filter, for which `finished` holds.
     pub filter: String,
     /// Where the subscription has begun or was last moved to, if the broker knows that.
@@ -50,7 +52,7 @@ pub struct Checkpoint {
     pub complete_at: SystemTime,
     /// The time of the last change, by the store's clock.
     pub written_at: SystemTime,
-    /// Whether a consumer is running, or has not stopped cleanly. Purges then count back from `complete_at`.
+    /// Whether a consumer is running, or has left deliveries unfinished. Purges then count back from `complete_at`.
     pub is_open: bool,
 }
 
@@ -65,6 +67,7 @@ impl Checkpoint {
             since: None,
             finished: Ranges::default(),
             anchor: None,
+            checked_anchor: None,
             filter: String::new(),
             tenure: String::new(),
             generation: String::new(),

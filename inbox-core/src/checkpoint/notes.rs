@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::MessageId;
+use crate::{MessageId, to_ticks};
 
 /// What the consumers of a group tell each other, beside their checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -23,6 +23,17 @@ pub struct GroupNotes {
 impl GroupNotes {
     /// The longest time between two notes of a running consumer.
     pub const INTERVAL: Duration = Duration::from_secs(60);
+
+    /// Returns the next canary. Its id follows from these notes, so consumers that race write the same record.
+    pub fn next_canary(&self, at: SystemTime) -> Canary {
+        let died = self
+            .canary_died_at
+            .map_or(0, |time| to_ticks(time, Duration::from_nanos(1)));
+        let previous = self.canaries.last().map_or([0; 16], |canary| canary.id);
+        let name = [b"canary".as_slice(), &died.to_be_bytes(), &previous].concat();
+        let id = Uuid::new_v5(&MessageId::PARTS_NAMESPACE, &name).into_bytes();
+        Canary { at, id }
+    }
 
     /// Returns what consumers have read in the last few minutes, unless they have stopped cleanly.
     pub fn current_sources(&self, now: SystemTime) -> impl Iterator<Item = &str> {
@@ -41,14 +52,6 @@ pub struct Canary {
 }
 
 impl Canary {
-    /// Creates a canary with a new id.
-    pub fn new(at: SystemTime) -> Self {
-        Self {
-            at,
-            id: *MessageId::random().as_bytes(),
-        }
-    }
-
     /// Returns the id of the record.
     pub fn id(&self) -> MessageId {
         MessageId::from_uuid(Uuid::from_bytes(self.id)).unwrap_or(MessageId::MAX)

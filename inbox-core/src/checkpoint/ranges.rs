@@ -29,6 +29,14 @@ impl Ranges {
         self.0.drain(..self.0.len().saturating_sub(MOST));
     }
 
+    /// Removes the positions from `end` on.
+    pub fn truncate(&mut self, end: u64) {
+        self.0.retain_mut(|(from, to)| {
+            *to = end.min(*to);
+            from < to
+        });
+    }
+
     /// Returns the range that contains a position.
     pub fn around(&self, position: u64) -> Option<Range<u64>> {
         self.iter().find(|range| range.contains(&position))

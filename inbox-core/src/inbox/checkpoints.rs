@@ -131,7 +131,10 @@ impl<S: InboxStore> Inbox<S> {
         Ok(())
     }
 
-    async fn checkpoint_table<'s>(&'s self, group: &'s ConsumerGroup) -> Result<Option<CheckpointTable<'s>>> {
+    pub(super) async fn checkpoint_table<'s>(
+        &'s self,
+        group: &'s ConsumerGroup,
+    ) -> Result<Option<CheckpointTable<'s>>> {
         let Some(store) = self.store.checkpoints() else {
             return Ok(None);
         };

@@ -31,7 +31,8 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns the errors of [`Upkeep::count_old`].
     pub async fn count_old(&self, older_than: Duration) -> Result<u64> {
-        let older_than = older_than.saturating_add(self.purge_delay().await?);
+        // A replica can count records, but has no say on checkpoints.
+        let older_than = older_than.saturating_add(self.purge_delay().await.unwrap_or_default());
         self.store.count_old(&self.group, older_than).await
     }
 
@@ -66,6 +67,7 @@ impl<S: Upkeep> Inbox<S> {
     pub(super) async fn purge_step(&self, purge: &mut Purge, delay: Duration) -> Result<Purged> {
         let group = purge.group.as_ref().unwrap_or(&self.group);
         let mut delayed = purge.clone();
+        delayed.follows_cursors = true;
         if !purge.everything {
             let delay = delay.max(self.purge_delay_of(group).await?);
             delayed.older_than = purge.older_than.saturating_add(delay);

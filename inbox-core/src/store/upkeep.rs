@@ -104,8 +104,8 @@ pub trait Upkeep: InboxStore {
     /// [discarded](crate::PendingState::Discarded) that long ago. In this case, deletes the message before its record,
     /// or both together. Also deletes leases that ended that long ago.
     ///
-    /// A step should cost the same however many records it has to keep. So a store may look at a limited number of them, and
-    /// return a [cursor](Purged::cursor) from which the next step continues.
+    /// A step should cost the same however many records it has to keep. So if the caller
+    /// [follows cursors](Purge::follows_cursors), a store may look at a limited number, and say where the next step continues.
     ///
     /// # Errors
     ///
@@ -291,6 +291,9 @@ pub struct Purge {
     pub step: NonZeroU32,
     /// The [cursor](Purged::cursor) that the previous step returned, or `None` in the first step.
     pub cursor: Option<PurgeCursor>,
+    /// Whether the caller passes cursors on, as [`Inbox`](crate::Inbox) does. Otherwise, a step must look until it has found
+    /// records to delete, or the caller would repeat it for ever.
+    pub follows_cursors: bool,
     pub(crate) everything: bool,
 }
 
@@ -311,6 +314,7 @@ impl Purge {
             group: None,
             step: const { NonZeroU32::new(1_000).unwrap() },
             cursor: None,
+            follows_cursors: false,
             everything: false,
         }
     }

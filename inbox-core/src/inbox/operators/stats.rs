@@ -16,7 +16,7 @@ const PAGE: u32 = 1_000;
 pub struct GroupStats {
     /// The consumer group.
     pub group: ConsumerGroup,
-    /// The records.
+    /// The records of messages, without the canaries of checkpoints.
     pub records: RecordCounts,
     /// The pending messages.
     pub pending: PendingCounts,
@@ -70,6 +70,14 @@ impl<S: Upkeep + Pending> Inbox<S> {
             done_per_minute: Vec::new(),
             failed_per_minute: Vec::new(),
         };
+        for age in self.canary_ages().await? {
+            let records = &mut stats.records;
+            records.total = records.total.saturating_sub(1);
+            let minute = usize::try_from(age.as_secs() / 60).unwrap_or(usize::MAX);
+            if let Some(count) = records.per_minute.get_mut(minute) {
+                *count = count.saturating_sub(1);
+            }
+        }
         let (mut unfinished, mut failed) = (RecordCounts::default(), RecordCounts::default());
         if minutes > 0 && stats.done() < stats.records.total {
             let start = now - Duration::from_secs(60 * u64::from(minutes.min(60)));
@@ -94,6 +102,19 @@ impl<S: Upkeep + Pending> Inbox<S> {
             stats.failed_per_minute.push(failed.per_minute[minute]);
         }
         Ok(stats)
+    }
+
+    /// Returns the ages of the canaries that exist. Statistics also work where checkpoints cannot be read.
+    async fn canary_ages(&self) -> Result<Vec<Duration>> {
+        let mut ages = Vec::new();
+        if let Ok(Some(table)) = self.checkpoint_table(self.group()).await {
+            for canary in table.notes().unwrap_or_default().canaries {
+                if self.find(canary.id()).await?.is_some() {
+                    ages.push(table.now().duration_since(canary.at).unwrap_or_default());
+                }
+            }
+        }
+        Ok(ages)
     }
 
     /// Visits the pending messages that have a record, and were created since `start`.

@@ -1,0 +1,173 @@
+//! Lost commits are repaired, and nothing else runs again.
+
+use inbox_consumer::Checkpointing;
+use inbox_core::ErrorKind;
+use tokio::time::sleep;
+use tracing::Level;
+
+use super::{KINDS, Kind, RETENTION, SECOND, World};
+use crate::logs::events;
+
+#[tokio::test(start_paused = true)]
+async fn restore_loses_nothing_even_if_the_backup_is_older_than_the_retention() {
+    for (kind, before) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 30)]) {
+        for (checkpointing, lost) in [(Checkpointing::On, 0), (Checkpointing::Off, 70)] {
+            let mut world = World::new(kind);
+            (world.checkpointing, world.retention) = (checkpointing, Some(RETENTION));
+            world.bill(before).await;
+            let backup = world.database().backup();
+            world.bill(70).await;
+            sleep(100 * RETENTION).await;
+            world.database().restore(&backup);
+            let counts = world.run().await;
+            assert_eq!(
+                (world.tally(), counts.reread),
+                ([lost, before + 70 - lost, 0], 70 - lost as u64)
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_restored_shard_processes_messages_again() {
+    let mut world = World::with_shards(Kind::Owned, 2);
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.bill(40).await;
+    let lost = world.database().backup().effects.len() - backup.effects.len();
+    world.database().restore(&backup);
+    assert_eq!((world.run().await.reread, world.tally()), (lost as u64, [0, 50, 0]));
+    assert!((1..40).contains(&lost));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failover_is_noticed_although_nothing_fails_and_the_checkpoint_is_the_same() {
+    for (kind, consumers) in [(Kind::Owned, 1), (Kind::Shared, 2)] {
+        let mut world = World::new(kind);
+        let processes: Vec<_> = (0..consumers).map(|_| world.start()).collect();
+        sleep(2 * SECOND + SECOND / 5).await;
+        let replica = world.database().backup();
+        world.publish(20);
+        world.drained().await;
+        assert_eq!(world.database().backup().rows, replica.rows);
+        world.database().fail_over(&replica);
+        world.publish(20);
+        world.settled().await;
+        assert_eq!(world.tally(), [0, 40, 0]);
+        for process in processes {
+            assert_eq!(process.stop().await.unchecked, 0);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_the_broker_has_deleted_is_reported_with_its_number_and_time() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.bill(40).await;
+    world.broker.lock().first = 35;
+    world.database().restore(&backup);
+    let test = async { assert_eq!(world.run().await.unchecked, 25) };
+    let reports = events(Level::ERROR, "cannot read up to 25", test).await;
+    assert_eq!((reports.len(), world.tally()), (1, [25, 25, 0]));
+    assert_eq!(
+        [&reports[0]["position"], &reports[0]["since"]],
+        ["10", "1970-01-01T00:00:08Z"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_can_stop_instead() {
+    let mut world = World::new(Kind::Shared);
+    world.checkpointing = Checkpointing::StopAtLoss;
+    world.bill_and_crash(10).await;
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.bill(10).await;
+    world.database().restore(&backup);
+    world.publish(5);
+    let error = world.start().task.await.unwrap().unwrap_err();
+    assert!(
+        error.kind() == ErrorKind::Store && error.to_string().contains("up to 10 messages"),
+        "{error}"
+    );
+    assert_eq!(world.tally(), [15, 20, 0]);
+
+    assert_eq!(world.inbox().reset_checkpoints().await.unwrap(), 1);
+    assert_eq!((world.run().await.reread, world.tally()), (0, [10, 25, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn purge_after_a_crash_spares_the_gap() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill_and_crash(20).await;
+        world.purge().await;
+        assert!(world.inbox().purge_delay().await.unwrap() >= 2 * RETENTION);
+        let counts = world.run().await;
+        assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 0, [0, 20, 0]));
+        world.purge().await;
+        assert!(world.database().backup().records.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gap_whose_records_somebody_else_has_deleted_is_reported_and_left() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill_and_crash(20).await;
+        sleep(2 * RETENTION).await;
+        world.purge_blindly().await;
+        let counts = world.run().await;
+        assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 20, [0, 20, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_copy_in_a_gap_does_not_run_after_the_first_record_is_deleted() {
+    let mut world = World::new(Kind::Shared);
+    world.retention = Some(RETENTION);
+    let process = world.start();
+    world.publish(1);
+    sleep(RETENTION / 4 + SECOND / 2).await;
+    world.broker.lock().log.push("m0".into());
+    world.drained().await;
+    process.crash().await;
+    sleep(RETENTION * 3 / 4).await;
+    world.purge_blindly().await;
+    assert!(!world.database().backup().records.is_empty(), "a younger canary lives");
+    assert_eq!((world.run().await.unchecked, world.tally()), (1, [0, 1, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_to_an_unknown_position_is_not_overruled() {
+    let mut world = World::new(Kind::Shared);
+    world.bill_and_crash(10).await;
+    world.publish(10);
+    world.broker.lock().move_to(20);
+    world.broker.lock().since = None;
+    assert_eq!((world.bill(10).await.unchecked, world.tally()), (10, [10, 20, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_job_purges_but_spares_a_record_whose_ack_was_lost_before_a_long_pause() {
+    for checkpointing in [Checkpointing::On, Checkpointing::Off] {
+        let mut world = World::new(Kind::Shared);
+        world.checkpointing = checkpointing;
+        world.bill(30).await;
+        sleep(2 * RETENTION).await;
+        world.broker.lock().drops_acks = true;
+        world.publish(1);
+        let process = world.start();
+        sleep(SECOND).await;
+        process.crash().await;
+        sleep(100 * RETENTION).await;
+
+        world.retention = Some(RETENTION);
+        world.broker.lock().drops_acks = false;
+        world.broker.lock().postpone(3 * SECOND);
+        assert_eq!((world.run().await.duplicates, world.tally()), (1, [0, 31, 0]));
+        assert!(world.database().backup().records.len() < 10);
+    }
+}

@@ -1,0 +1,175 @@
+//! Checkpoints, with a simulated log and database.
+
+mod database;
+mod log;
+mod losses;
+mod model;
+mod replays;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_consumer::{Checkpointing, Consumer, ConsumerCounts};
+use inbox_core::{Error, Inbox, Message, Purge, Result, Upkeep};
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use self::database::{Database, Tx};
+use self::log::{Client, Kind, Server};
+
+const SECOND: Duration = Duration::from_secs(1);
+const RETENTION: Duration = Duration::from_secs(20);
+const KINDS: [Kind; 2] = [Kind::Shared, Kind::Owned];
+
+struct World {
+    broker: Arc<Mutex<Server>>,
+    /// One per shard.
+    inboxes: Vec<Inbox<Database>>,
+    checkpointing: Checkpointing,
+    retention: Option<Duration>,
+    published: usize,
+}
+
+struct Process {
+    task: JoinHandle<Result<ConsumerCounts>>,
+    stop: CancellationToken,
+}
+
+impl World {
+    fn new(kind: Kind) -> Self {
+        Self::with_shards(kind, 1)
+    }
+
+    fn with_shards(kind: Kind, shards: usize) -> Self {
+        Self {
+            broker: Server::new(kind),
+            inboxes: (0..shards)
+                .map(|_| Inbox::new(Database::new(), "billing").unwrap())
+                .collect(),
+            checkpointing: Checkpointing::On,
+            retention: None,
+            published: 0,
+        }
+    }
+
+    fn inbox(&self) -> &Inbox<Database> {
+        &self.inboxes[0]
+    }
+
+    fn database(&self) -> &Database {
+        self.inbox().store()
+    }
+
+    /// The ids are `m0`, `m1` and so on.
+    fn publish(&mut self, count: usize) {
+        let ids = (self.published..self.published + count).map(|number| format!("m{number}"));
+        self.broker.lock().log.extend(ids);
+        self.published += count;
+    }
+
+    /// Deletes the log and its subscription, and creates both again.
+    fn replace_log(&self) {
+        let mut broker = self.broker.lock();
+        broker.log.clear();
+        broker.move_to(0);
+    }
+
+    fn start(&self) -> Process {
+        let (stop, shards) = (CancellationToken::new(), self.inboxes.len());
+        let mut consumer = Consumer::new(Client::new(&self.broker), self.inbox().clone())
+            .sharded(self.inboxes.clone(), move |message| {
+                usize::from(message.id.as_bytes()[0]) % shards
+            })
+            .checkpoints(self.checkpointing)
+            .batch(4)
+            .concurrency(2)
+            .until(stop.clone().cancelled_owned());
+        if let Some(retention) = self.retention {
+            consumer = consumer.retention(retention);
+        }
+        let task = tokio::spawn(consumer.run(async |tx: &mut Tx, message: &Message| {
+            tx.effects.push(message.original_id.clone());
+            Ok::<_, Error>(())
+        }));
+        Process { task, stop }
+    }
+
+    async fn drained(&self) {
+        let deadline = Instant::now() + 600 * SECOND;
+        while !self.broker.lock().is_drained() {
+            assert!(Instant::now() < deadline, "the consumer is stuck");
+            sleep(SECOND / 100).await;
+        }
+    }
+
+    /// Waits until the consumers have nothing left to do, also with their checkpoints.
+    async fn settled(&self) {
+        self.drained().await;
+        sleep(8 * SECOND).await;
+    }
+
+    /// Runs a consumer until it has nothing left to do.
+    async fn run(&self) -> ConsumerCounts {
+        let process = self.start();
+        self.settled().await;
+        process.stop().await
+    }
+
+    /// Publishes and processes messages.
+    async fn bill(&mut self, count: usize) -> ConsumerCounts {
+        self.publish(count);
+        self.run().await
+    }
+
+    /// Processes messages, and crashes before the next checkpoint.
+    async fn bill_and_crash(&mut self, count: usize) {
+        let process = self.start();
+        sleep(SECOND / 10).await;
+        self.publish(count);
+        self.drained().await;
+        process.crash().await;
+    }
+
+    /// Lets the retention pass, and purges.
+    async fn purge(&self) {
+        sleep(2 * RETENTION).await;
+        for inbox in &self.inboxes {
+            inbox.purge(RETENTION).await.unwrap();
+        }
+    }
+
+    /// Deletes old records without a look at the checkpoints, as an older version does.
+    async fn purge_blindly(&self) {
+        self.database().purge(&Purge::older_than(RETENTION)).await.unwrap();
+    }
+
+    /// Returns how often the effect of each message is stored.
+    fn effects(&self) -> BTreeMap<String, usize> {
+        let mut counts: BTreeMap<_, _> = (0..self.published).map(|number| (format!("m{number}"), 0)).collect();
+        for effect in self.inboxes.iter().flat_map(|inbox| inbox.store().backup().effects) {
+            *counts.get_mut(&effect).unwrap() += 1;
+        }
+        counts
+    }
+
+    /// Returns how many messages have no effect, one, and more.
+    fn tally(&self) -> [usize; 3] {
+        let effects = self.effects();
+        [0, 1, 2].map(|times| effects.values().filter(|count| times == (**count).min(2)).count())
+    }
+}
+
+impl Process {
+    async fn stop(self) -> ConsumerCounts {
+        self.stop.cancel();
+        self.task.await.unwrap().unwrap()
+    }
+
+    async fn crash(self) {
+        self.task.abort();
+        assert!(self.task.await.unwrap_err().is_cancelled());
+    }
+}

@@ -1,0 +1,175 @@
+//! Mixes deliveries, crashes, purges, restores, rewinds and new logs at random. Each message has exactly one effect, or it
+//! is in a gap that was reported.
+
+use std::collections::HashSet;
+use std::ops::Range;
+
+use tokio::time::sleep;
+use tracing::Level;
+
+use super::database::Data;
+use super::{KINDS, Kind, Process, RETENTION, World};
+use crate::chaos::Random;
+use crate::logs::events;
+
+const STEPS: usize = 50;
+
+struct Model {
+    world: World,
+    random: Random,
+    processes: Vec<Process>,
+    most_processes: usize,
+    /// Oldest first. A restore ends the history of the later ones.
+    backups: Vec<Data>,
+    /// Whether records are deleted behind the consumers' backs, and logs are replaced.
+    is_hostile: bool,
+    /// Since the last purge.
+    is_restored: bool,
+    has_lost: bool,
+    story: Vec<&'static str>,
+}
+
+impl Model {
+    async fn step(&mut self) {
+        let action = match self.random.below(if self.is_hostile { 24 } else { 22 }) {
+            0..=6 => {
+                self.world.publish(1 + self.random.below(25) as usize);
+                "publish"
+            }
+            7..=10 if self.processes.len() < self.most_processes => {
+                self.processes.push(self.world.start());
+                "start"
+            }
+            11 | 12 if !self.processes.is_empty() => {
+                self.processes.remove(0).crash().await;
+                "crash"
+            }
+            13 if !self.processes.is_empty() => {
+                self.processes.remove(0).stop().await;
+                "stop"
+            }
+            14 | 15 => {
+                self.backups.push(self.world.database().backup());
+                "back up"
+            }
+            16 | 17 => self.restore().await,
+            18 | 19 => {
+                // Otherwise, the purge makes the gap behind a closed checkpoint unreadable.
+                if std::mem::take(&mut self.is_restored) && !self.is_hostile {
+                    self.ensure_process();
+                }
+                self.world.purge().await;
+                "purge"
+            }
+            20 => {
+                let mut broker = self.world.broker.lock();
+                // A later position could be a move past messages that a restore has lost.
+                broker.move_to(0);
+                "rewind"
+            }
+            22 => {
+                self.world.replace_log();
+                "new log"
+            }
+            23 => {
+                // An unacknowledged message needs its record, with or without checkpoints.
+                self.ensure_process();
+                self.world.drained().await;
+                self.crash_all().await;
+                sleep(2 * RETENTION).await;
+                self.world.purge_blindly().await;
+                "foreign purge"
+            }
+            _ => "wait",
+        };
+        self.story.push(action);
+        sleep(self.random.millis([10, 100, 2_000][self.random.below(3) as usize])).await;
+    }
+
+    async fn restore(&mut self) -> &'static str {
+        self.backups
+            .truncate(1 + self.random.below(u32::try_from(self.backups.len()).unwrap() + 3) as usize);
+        let backup = self.backups.last().unwrap().clone();
+        self.is_restored = true;
+        self.has_lost |= backup.effects.len() < self.world.database().backup().effects.len();
+        if self.random.below(2) == 0 {
+            self.world.database().fail_over(&backup);
+            return "fail over";
+        }
+        self.crash_all().await;
+        self.world.database().restore(&backup);
+        "restore"
+    }
+
+    fn ensure_process(&mut self) {
+        if self.processes.is_empty() {
+            self.processes.push(self.world.start());
+        }
+    }
+
+    async fn crash_all(&mut self) {
+        for process in self.processes.drain(..) {
+            process.crash().await;
+        }
+    }
+}
+
+/// Returns whether commits were lost, and all of them were repaired.
+async fn run(kind: Kind, seed: u64) -> bool {
+    let (mut world, is_hostile) = (World::new(kind), seed % 2 == 1);
+    world.retention = (!is_hostile).then_some(RETENTION);
+    world.run().await;
+    let mut model = Model {
+        backups: vec![world.database().backup()],
+        world,
+        random: Random::new(seed),
+        processes: Vec::new(),
+        most_processes: if kind == Kind::Shared { 2 } else { 1 },
+        is_hostile,
+        is_restored: false,
+        has_lost: false,
+        story: Vec::new(),
+    };
+    let reports = events(Level::ERROR, "cannot read up to", async {
+        for _ in 0..STEPS {
+            model.step().await;
+        }
+        model.ensure_process();
+        model.world.settled().await;
+    })
+    .await;
+    model.crash_all().await;
+
+    let reported = reports
+        .iter()
+        .map(|report| ["position", "messages", "reason"].map(|field| &report[field]));
+    let reported: Vec<_> = reported.collect();
+    let context = format!("{kind:?}, seed {seed}: {}; {reported:?}", model.story.join(", "));
+    let gap = |report: &crate::logs::Fields| {
+        let [start, length] = ["position", "messages"].map(|field| report[field].parse::<usize>().unwrap());
+        start..start + length
+    };
+    let gaps: Vec<Range<usize>> = reports.iter().map(gap).collect();
+    let log = model.world.broker.lock().log.clone();
+    let in_log: HashSet<&String> = log.iter().collect();
+    let in_gap: HashSet<&String> = gaps.into_iter().flatten().filter_map(|at| log.get(at)).collect();
+    for (id, effects) in model.world.effects() {
+        // Messages of a log that is gone cannot be read again, which its own warning says.
+        let is_excused = in_gap.contains(&id) || (!in_log.contains(&id) && (effects == 0 || !reports.is_empty()));
+        assert!(effects == 1 || is_excused, "{id} has {effects} effects; {context}");
+    }
+    model.has_lost && reports.is_empty()
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_message_has_one_effect_or_its_gap_is_reported() {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = number("INBOX_TEST_SEED", 0);
+    let seeds = first..first + number("INBOX_TEST_SEEDS", 5);
+    let mut repaired = 0;
+    for (kind, seed) in seeds.clone().flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
+        repaired += u64::from(run(kind, seed).await);
+    }
+    // Reports must not excuse everything.
+    assert!(repaired >= (seeds.end - seeds.start) / 2, "{repaired}");
+}
