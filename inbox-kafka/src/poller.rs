@@ -209,6 +209,10 @@ impl Poller {
         offsets::find_coordinator(&self.client, PROBE_TIMEOUT)?;
         (self.shared.assignment.lock().partitions_mut()).for_each(Partition::commit_again);
         self.commit()?;
+        // A new partition has nothing to commit until the start of its log is known.
+        if self.any_partition(|partition| !partition.is_committed()) {
+            return Ok(());
+        }
         let has_partitions = self.has_partitions();
         self.shared.health.lock().prove(Instant::now(), has_partitions);
         Ok(())

@@ -13,6 +13,7 @@ use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::metadata::MetadataTopic;
 use rdkafka::{ClientConfig, Message as _, Offset, TopicPartitionList};
 use tokio::sync::oneshot;
 
@@ -96,10 +97,8 @@ impl Login {
                 continue;
             }
             let result = self.read(&mut client, &query);
-            let has_failed = result.is_err();
             answer.send(result).ok();
-            // A client can be stuck, for example with what it knows of a topic that was created again.
-            client.take_if(|_| has_failed);
+            client.take_if(|client| client.may_be_stuck);
         }
     }
 
@@ -108,7 +107,12 @@ impl Login {
             Some(client) => client,
             None => client.insert(self.connect()?),
         };
-        let found = client.read(query);
+        client.forget_errors();
+        let found = client.find_leader(&query.partition).and_then(|()| {
+            let found = client.read(query);
+            client.may_be_stuck = found.is_err();
+            found
+        });
         found.map_err(|error| error::of_reader(error, &query.partition, client.last_reason()))
     }
 
@@ -118,7 +122,10 @@ impl Login {
         let client = client.map_err(|error| unavailable(error::of_settings(error)))?;
         // Gets the first OAuth token.
         client.poll(Duration::from_millis(1));
-        Ok(Client(client))
+        Ok(Client {
+            client,
+            may_be_stuck: false,
+        })
     }
 }
 
@@ -136,14 +143,30 @@ fn next_request(requests: &Receiver<Request>, client: &mut Option<Client>) -> Op
 }
 
 /// Has a partition only during a read. It discards what it has fetched when it loses that, so no read sees an earlier log.
-struct Client(BaseConsumer<Member>);
+struct Client {
+    client: BaseConsumer<Member>,
+    /// Set if a read has failed. For example, the client ignores a leader whose epoch is lower than in a deleted topic.
+    may_be_stuck: bool,
+}
 
 impl Client {
+    /// Fails at once if a partition has no leader. A read would wait for one, and hold up the other partitions.
+    fn find_leader(&self, PartitionName { topic, number, .. }: &PartitionName) -> KafkaResult<()> {
+        let metadata = self.client.fetch_metadata(Some(topic), TIMEOUT)?;
+        let mut partitions = metadata.topics().iter().flat_map(MetadataTopic::partitions);
+        if partitions.any(|partition| partition.id() == *number && partition.leader() >= 0) {
+            return Ok(());
+        }
+        let error = metadata.topics().iter().find_map(MetadataTopic::error);
+        Err(KafkaError::MetadataFetch(
+            error.map_or(RDKafkaErrorCode::LeaderNotAvailable, Into::into),
+        ))
+    }
+
     fn read(&self, query: &Query) -> KafkaResult<Found> {
         let (PartitionName { topic, number, .. }, Range { start, end }) = (&query.partition, query.offsets.clone());
-        self.forget_errors();
         // For this client, the log ends at its first open transaction.
-        let (log_start, log_end) = self.0.fetch_watermarks(topic, *number, TIMEOUT)?;
+        let (log_start, log_end) = self.client.fetch_watermarks(topic, *number, TIMEOUT)?;
         let [log_start, log_end] = [log_start, log_end].map(|offset| offset.max(0).unsigned_abs());
         let mut found = Found {
             messages: Vec::new(),
@@ -155,9 +178,9 @@ impl Client {
             let mut partition = TopicPartitionList::new();
             let first = Offset::Offset(readable.start.try_into().unwrap_or(i64::MAX));
             partition.add_partition_offset(topic, *number, first)?;
-            self.0.assign(&partition)?;
+            self.client.assign(&partition)?;
             found.end = self.collect(readable.end, query.limit, &mut found.messages)?;
-            self.0.unassign()?;
+            self.client.unassign()?;
         }
         Ok(found)
     }
@@ -166,7 +189,7 @@ impl Client {
     fn collect(&self, end: u64, limit: FetchLimit, messages: &mut Vec<(u64, Received)>) -> KafkaResult<u64> {
         let (mut bytes, mut deadline) = (0, Instant::now() + TIMEOUT);
         while let Some(wait) = deadline.checked_duration_since(Instant::now()) {
-            let message = match self.0.poll(wait) {
+            let message = match self.client.poll(wait) {
                 Some(Ok(message)) => message,
                 // The last offsets have no messages.
                 Some(Err(KafkaError::PartitionEOF(_))) => return Ok(end),
@@ -189,14 +212,14 @@ impl Client {
 
     /// Errors between reads, such as a closed connection, do not concern the next one.
     fn forget_errors(&self) {
-        while self.0.poll(Duration::ZERO).is_some() {}
-        self.0.context().reason.lock().take();
+        while self.client.poll(Duration::ZERO).is_some() {}
+        self.client.context().reason.lock().take();
     }
 
     /// Explains an error, which itself has only a code. A timeout can be a refused login.
     fn last_reason(&self) -> Option<String> {
-        let reason = || self.0.context().reason.lock().take();
-        reason().or_else(|| self.0.poll(Duration::ZERO).and_then(|_| reason()))
+        let reason = || self.client.context().reason.lock().take();
+        reason().or_else(|| self.client.poll(Duration::ZERO).and_then(|_| reason()))
     }
 }
 

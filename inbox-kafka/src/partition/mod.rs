@@ -250,6 +250,11 @@ impl Partition {
         self.confirmed = None;
     }
 
+    /// Returns whether Kafka has confirmed a commit of this owner, after the last [`commit_again`](Self::commit_again).
+    pub(crate) const fn is_committed(&self) -> bool {
+        self.confirmed.is_some()
+    }
+
     pub(crate) fn is_finished(&self) -> bool {
         self.unfinished.is_empty()
     }

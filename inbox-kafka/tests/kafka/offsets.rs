@@ -139,7 +139,21 @@ async fn partition_without_a_leader_is_an_outage_until_it_has_a_new_one() {
     receive(&broker, 1).await;
     cluster.broker_down(2).unwrap();
     failure(&broker, |error| error.to_string().contains("partitions")).await;
+
+    // A read of the log does not wait for a leader.
+    cluster.partition_leader(&topic.name, 0, None).unwrap();
+    let (log, partition) = (broker.log().unwrap(), format!("{}/0", topic.name));
+    let read = async || log.read(&partition, 0..1, FetchLimit::new(1, 1)).await;
+    eventually("the cause", async || {
+        read().await.unwrap_err().to_string().contains("LeaderNotAvailable")
+    })
+    .await;
+
     cluster.partition_leader(&topic.name, 0, Some(1)).unwrap();
+    eventually("the message", async || {
+        read().await.is_ok_and(|excerpt| numbers(&excerpt.messages) == [0])
+    })
+    .await;
     eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
 }
 
