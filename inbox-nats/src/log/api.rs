@@ -38,7 +38,10 @@ impl Api<'_> {
         if !answer["config"].is_object() {
             return Err(refused(&subject, &answer));
         }
-        let is_in_cluster = self.consumer.cluster.is_some() || self.context.client().server_info().cluster.is_some();
+        // A leaf node without a cluster names itself as one.
+        let server = self.context.client().server_info();
+        let is_in_cluster =
+            self.consumer.cluster.is_some() || server.cluster.is_some_and(|name| name != server.server_name);
         Some(Durable::new(answer))
             .filter(|durable| durable.is_from_leader(is_in_cluster))
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, format!("the consumer {name} has no leader")))

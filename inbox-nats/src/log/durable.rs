@@ -114,7 +114,7 @@ impl Durable {
 }
 
 /// The sorted filter subjects of a consumer. None selects all messages.
-#[derive(Debug, Clone)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Filter(Vec<String>);
 
 impl Filter {

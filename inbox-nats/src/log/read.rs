@@ -24,6 +24,10 @@ const OPEN_BYTES: usize = 24 << 20;
 
 const OPEN_REQUESTS: usize = 32;
 
+/// After so many messages of other subjects in a row, the server searches for the next that the filter selects. It does not
+/// say what is deleted on the way, but the stream then seems to keep its messages.
+const UNSELECTED: u32 = 16;
+
 pub(super) async fn read(
     api: Api<'_>,
     filter: &Filter,
@@ -34,19 +38,24 @@ pub(super) async fn read(
     let mut excerpt = Excerpt::new(Vec::new(), positions.start);
     if positions.end.saturating_sub(positions.start) > 1 {
         // A stream deletes its oldest messages by the million.
-        let first = api.next_position(json!({"seq": positions.start.max(1)}), ">").await?;
-        excerpt.end = first.unwrap_or(u64::MAX).clamp(positions.start, positions.end);
+        excerpt.end = next_of(api, &[">"], positions.clone()).await?;
         excerpt.deleted = excerpt.end - positions.start;
     }
     let largest = api.context.client().server_info().max_payload.max(1);
-    let mut answers = stream::iter(excerpt.end..positions.end.min(excerpt.end.saturating_add(REQUESTS)))
-        .map(|position| api.message_at(position))
-        .buffered((OPEN_BYTES / largest).clamp(1, OPEN_REQUESTS));
-    let mut bytes = 0;
-    while let Some(answer) = answers.next().await {
-        let stored = answer?;
+    let open = (OPEN_BYTES / largest).clamp(1, OPEN_REQUESTS);
+    let ask_from = |start| {
+        stream::iter(start..positions.end)
+            .map(move |at| api.message_at(at))
+            .buffered(open)
+    };
+    let (mut answers, mut bytes, mut unselected) = (ask_from(excerpt.end), 0, 0);
+    for _ in 0..REQUESTS {
+        let Some(stored) = answers.next().await.transpose()? else {
+            break;
+        };
         excerpt.deleted += u64::from(stored.is_none());
-        let selected = stored.filter(|stored| filter.selects(&stored.subject));
+        let is_unselected = stored.as_ref().is_some_and(|stored| !filter.selects(&stored.subject));
+        let selected = stored.filter(|_| !is_unselected);
         if let Some(fetched) = selected.and_then(|stored| convert_stored(&stored, &api.consumer.stream_name, ids)) {
             bytes += fetched.message.size();
             if !excerpt.messages.is_empty() && (bytes > limit.bytes || excerpt.messages.len() >= limit.messages) {
@@ -55,6 +64,24 @@ pub(super) async fn read(
             excerpt.messages.push(fetched);
         }
         excerpt.end += 1;
+        unselected = if is_unselected { unselected + 1 } else { 0 };
+        if unselected == UNSELECTED {
+            let patterns: Vec<&str> = filter.patterns().collect();
+            excerpt.end = next_of(api, &patterns, excerpt.end..positions.end).await?;
+            (answers, unselected) = (ask_from(excerpt.end), 0);
+        }
     }
     Ok(excerpt)
+}
+
+/// Returns the first of these positions that has a message with one of the subjects, or else their end.
+async fn next_of(api: Api<'_>, subjects: &[&str], positions: Range<u64>) -> Result<u64> {
+    let mut first = positions.end;
+    for subject in subjects {
+        let found = api
+            .next_position(json!({"seq": positions.start.max(1)}), subject)
+            .await?;
+        first = first.min(found.unwrap_or(u64::MAX));
+    }
+    Ok(first)
 }

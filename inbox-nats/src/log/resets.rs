@@ -3,8 +3,12 @@
 //! A reset numbers the deliveries from 1 again. That shows to a client that is running, and to the first that starts
 //! afterwards. Later clients take the positions that it has passed for acknowledged ones, but by then the checkpoint is
 //! beyond them.
+//!
+//! A server that passes messages without delivering them has the same effect. nats-server 2.9.10 does that after a filter
+//! has gained a wildcard.
 
 use inbox_core::Result;
+use serde_json::{Value, json};
 
 use super::api::Api;
 use super::durable::Durable;
@@ -32,20 +36,29 @@ pub(super) struct Look {
 /// Returns the last reset. `own` are this client's deliveries after the answer `now`.
 pub(super) async fn find(api: Api<'_>, before: Option<&Look>, now: &Durable, own: Deliveries) -> Result<Option<Reset>> {
     match before {
-        Some(before) if before.durable.created() == now.created() => Ok(since(before, now, own).or(before.reset)),
+        Some(before) if before.durable.created() == now.created() => {
+            Ok(since(api, before, now, own).await?.or(before.reset))
+        }
         Some(_) => before_deliveries(api, now, None).await,
         None => before_deliveries(api, now, own.very_first).await,
     }
 }
 
-/// The numbers also go back if the server loses its last state. Unless the floor has risen, the difference is harmless.
-fn since(before: &Look, now: &Durable, own: Deliveries) -> Option<Reset> {
-    let has_gone_back = now.deliveries() < before.durable.deliveries() || own.setbacks > before.setbacks;
-    let has_passed = has_gone_back && now.floor() > before.durable.floor();
-    (has_passed && now.can_be_reset()).then(|| Reset {
+async fn since(api: Api<'_>, before: &Look, now: &Durable, own: Deliveries) -> Result<Option<Reset>> {
+    let earlier = &before.durable;
+    let has_gone_back = now.deliveries() < earlier.deliveries() || own.setbacks > before.setbacks;
+    let has_passed = if has_gone_back {
+        // The numbers also go back if the server loses its last state. Unless the floor has risen, that is harmless.
+        now.can_be_reset() && now.floor() > earlier.floor()
+    } else {
+        let (from, end) = (earlier.delivered_until(), now.delivered_until());
+        let has_jumped = now.deliveries() == earlier.deliveries() && from < end && now.filter() == earlier.filter();
+        has_jumped && selects_any(api, now, json!({"seq": from}), end).await?
+    };
+    Ok(has_passed.then(|| Reset {
         start: (now.deliveries() == 0).then(|| now.floor()),
         floor: now.floor(),
-    })
+    }))
 }
 
 /// A consumer was reset if it has passed one of its messages before its first delivery.
@@ -54,15 +67,20 @@ async fn before_deliveries(api: Api<'_>, now: &Durable, very_first: Option<u64>)
     let (Some(start), Some(configured)) = (start, now.start_before_resets()) else {
         return Ok(None);
     };
-    let filter = now.filter();
+    Ok(selects_any(api, now, configured, start).await?.then_some(Reset {
+        start: Some(start),
+        floor: start,
+    }))
+}
+
+/// Returns whether the stream has a message for the consumer, from a position or time to below `end`.
+async fn selects_any(api: Api<'_>, durable: &Durable, from: Value, end: u64) -> Result<bool> {
+    let filter = durable.filter();
     for subject in filter.patterns() {
-        let first = api.next_position(configured.clone(), subject).await?;
-        if first.is_some_and(|first| first < start) {
-            return Ok(Some(Reset {
-                start: Some(start),
-                floor: start,
-            }));
+        let first = api.next_position(from.clone(), subject).await?;
+        if first.is_some_and(|first| first < end) {
+            return Ok(true);
         }
     }
-    Ok(None)
+    Ok(false)
 }

@@ -1,5 +1,7 @@
 //! What the log reports of a durable consumer, beyond the laws for all brokers.
 
+use std::sync::atomic::Ordering;
+
 use inbox_consumer::broker::{Log, LogProgress};
 use inbox_consumer::{Broker, Committed, FetchLimit, Fetched};
 use inbox_core::ErrorKind;
@@ -137,6 +139,27 @@ async fn reset_under_a_running_client_begins_a_tenure() {
     let after = progress(&*log).await;
     assert!(after.tenure != before.tenure && after.since.is_none(), "{after:?}");
     assert_eq!(progress(&*log).await.tenure, after.tenure);
+}
+
+#[tokio::test]
+async fn read_does_not_get_all_messages_of_other_subjects() {
+    let server = Server::with_durable(json!({"filter_subject": "orders.a"})).await;
+    for first in [0, 1_000] {
+        server.publish_both(first..first + 500).await;
+        server.publish_orders(first + 500..first + 502).await;
+    }
+    let (log, traffic) = (
+        server.broker().await.log().unwrap(),
+        server.context.client().statistics(),
+    );
+    let before = traffic.out_messages.load(Ordering::Relaxed);
+    let excerpt = log
+        .read("ORDERS", 1..1_004, FetchLimit::new(10, 1 << 20))
+        .await
+        .unwrap();
+    let read: Vec<u64> = excerpt.messages.iter().map(|fetched| fetched.receipt).collect();
+    assert_eq!((read, excerpt.end, excerpt.deleted), (vec![501, 502, 1_003], 1_004, 0));
+    assert!(traffic.out_messages.load(Ordering::Relaxed) - before < 200);
 }
 
 #[tokio::test]
