@@ -56,7 +56,7 @@ impl Gap<'_, '_> {
         };
         let excerpt = self.log.read(&self.checkpoint.partition, next..end).await?;
         let has_deleted = excerpt.deleted > 0 && next >= reread_from;
-        if has_deleted && self.checkpoint.is_open && self.look.now < self.checkpoint.written_at + LIVE {
+        if has_deleted && self.look.now < self.checkpoint.written_at + LIVE {
             return Ok(Step::Later);
         }
         let anchor = last_anchor(&excerpt);

@@ -87,9 +87,14 @@ impl Partition {
 
         let mut found = Found::Same;
         let is_recent = self.identified_at.is_some_and(|time| time.elapsed() < IDENTIFICATION);
-        if self.track.is_none() || !is_recent || asked.iter().any(|position| checkpoint.covers(*position)) {
+        let needs_anchor = self.track.is_none() || asked.iter().any(|position| checkpoint.covers(*position));
+        if needs_anchor || !is_recent {
             found = identify(log, &mut checkpoint).await?;
             self.identified_at = Some(Instant::now());
+        }
+        // A work queue deletes each anchor at once. That is no reason to doubt the acks.
+        if !needs_anchor && found != Found::Another {
+            found = Found::Same;
         }
         let Some(track) = self.track.as_mut().filter(|_| found == Found::Same) else {
             return self.begin(setup, table, &look, checkpoint, found).await;
@@ -189,10 +194,24 @@ async fn identify(log: &Reader, checkpoint: &mut Checkpoint) -> Result<Found, Fa
         .checked_anchor
         .replace(anchor)
         .filter(|earlier| *earlier != anchor);
-    match earlier {
-        Some(earlier) if find(log, &checkpoint.partition, earlier).await? == Found::Another => Ok(Found::Another),
-        _ => find(log, &checkpoint.partition, anchor).await,
+    if let Some(earlier) = earlier {
+        if find(log, &checkpoint.partition, earlier).await? == Found::Another {
+            return Ok(Found::Another);
+        }
     }
+    let found = find(log, &checkpoint.partition, anchor).await?;
+    let first = checkpoint
+        .finished
+        .iter()
+        .next()
+        .map_or(anchor.position, |first| first.start);
+    if found == Found::Nothing && first < anchor.position {
+        let older = log.read(&checkpoint.partition, first..anchor.position).await?;
+        if !older.messages.is_empty() {
+            return Ok(Found::Hole);
+        }
+    }
+    Ok(found)
 }
 
 async fn find(log: &Reader, partition: &str, anchor: Anchor) -> Result<Found, Failure> {
@@ -217,6 +236,11 @@ fn warn_of(change: Change, setup: &Setup, checkpoint: &Checkpoint) {
             %group, partition,
             "the log was created again or truncated, or the ids are read differently; its checkpoint begins again, \
              and commits that were lost before cannot be found"
+        ),
+        Change::NoAnchor => tracing::warn!(
+            %group, partition,
+            "the broker has deleted the message by which the checkpoint recognizes the log, as in a compaction; the \
+             checkpoint begins again, and only records skip older messages"
         ),
         Change::OtherFilter => tracing::warn!(
             %group, partition,

@@ -48,6 +48,8 @@ pub(super) enum Found {
     /// The same message, or the checkpoint has no anchor.
     Same,
     Another,
+    /// Nothing, although it has older messages.
+    Hole,
     Nothing,
 }
 
@@ -56,6 +58,7 @@ pub(super) enum Found {
 pub(super) enum Change {
     OtherLog,
     OtherFilter,
+    NoAnchor,
     /// The subscription has passed this many positions without a consumer that keeps checkpoints.
     MovedForward(u64),
 }
@@ -84,12 +87,16 @@ impl Track {
         let mut change = match found {
             _ if checkpoint.filter != progress.filter => Some(Change::OtherFilter),
             Found::Another => Some(Change::OtherLog),
-            Found::Nothing if !anchor_was_reached => Some(Change::OtherLog),
+            Found::Hole | Found::Nothing if !anchor_was_reached => Some(Change::OtherLog),
+            Found::Hole => Some(Change::NoAnchor),
             // With nothing, the broker's retention has deleted the message.
             Found::Nothing | Found::Same => None,
         };
         if change.is_some() || found != Found::Same {
             (checkpoint.finished, checkpoint.anchor, checkpoint.checked_anchor) = (Ranges::default(), None, None);
+        }
+        let is_other = matches!(change, Some(Change::OtherLog | Change::OtherFilter));
+        if is_other {
             checkpoint.renew_generation();
         }
         // A truncation just after the anchor would go unnoticed.
@@ -102,7 +109,7 @@ impl Track {
             None => checkpoint.since.is_some() || checkpoint.tenure != progress.tenure,
         };
         checkpoint.reread_from = match progress.since {
-            _ if change.is_some() => frontier,
+            _ if is_other => frontier,
             Some(since) if has_moved => since.max(stopped_at).max(checkpoint.reread_from.min(frontier)),
             None if has_moved => frontier,
             _ => checkpoint.reread_from.min(frontier),

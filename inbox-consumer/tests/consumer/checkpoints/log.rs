@@ -31,6 +31,7 @@ pub(super) struct Server {
     pub(super) log: Vec<String>,
     /// The messages below this position are deleted.
     pub(super) first: u64,
+    pub(super) compacted: Option<u64>,
     /// The end of the ids that the subscription gets.
     pub(super) filter: &'static str,
     pub(super) subscription: &'static str,
@@ -41,6 +42,7 @@ pub(super) struct Server {
     /// When each unacknowledged message is due again.
     open: BTreeMap<u64, Instant>,
     pub(super) drops_acks: bool,
+    pub(super) is_work_queue: bool,
     pub(super) read_refusal: Option<ErrorKind>,
 }
 
@@ -83,7 +85,8 @@ impl Server {
         let id = self.log.get(usize::try_from(position).unwrap())?;
         let mut message = Message::new(MessageId::new(id).unwrap(), []);
         message.original_id.clone_from(id);
-        (position >= self.first && id.ends_with(self.filter)).then(|| Fetched::new(message, receipt))
+        (position >= self.first && self.compacted != Some(position) && id.ends_with(self.filter))
+            .then(|| Fetched::new(message, receipt))
     }
 }
 
@@ -145,6 +148,9 @@ impl Broker for Client {
         let (mut server, (tenure, position)) = (self.server.lock(), delivery.receipt());
         if *tenure == server.tenure && !server.drops_acks {
             server.open.remove(position);
+            if server.is_work_queue {
+                server.first = server.floor();
+            }
         }
         Ok(())
     }

@@ -78,6 +78,38 @@ async fn what_the_broker_has_deleted_is_reported_with_its_number_and_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn gap_is_read_again_even_if_compaction_has_deleted_the_anchor() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.bill(10).await;
+    world.broker.lock().compacted = Some(9);
+    world.database().restore(&backup);
+    let test = async { assert_eq!(world.run().await.reread, 10) };
+    assert_eq!(events(Level::WARN, "compaction", test).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_queue_has_no_gap_in_a_long_run_or_a_rolling_restart() {
+    let mut world = World::new(Kind::Shared);
+    world.broker.lock().is_work_queue = true;
+    let mut processes = vec![world.start()];
+    for tick in 0..1_400 {
+        world.publish(1);
+        sleep(SECOND / 2).await;
+        match tick {
+            20 => processes.push(world.start()),
+            40 => assert_eq!(processes.remove(0).stop().await.unchecked, 0),
+            _ => {}
+        }
+    }
+    assert_eq!(
+        (processes.remove(0).stop().await.unchecked, world.tally()),
+        (0, [0, 1_400, 0])
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn consumer_can_stop_instead() {
     let mut world = World::new(Kind::Shared);
     world.checkpointing = Checkpointing::StopAtLoss;
