@@ -48,7 +48,7 @@ pub(super) trait Records: Checkpoints {
 
     fn as_checkpoints(&self) -> &dyn Checkpoints;
 
-    /// Returns the deliveries that have no committed record, or one with another fingerprint.
+    /// Returns the deliveries that have no committed record, an unfinished one, or one with another fingerprint.
     async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>>;
 
     /// Commits a record without any effect.
@@ -103,6 +103,8 @@ impl<S: Transactions> Records for Store<S> {
             claims.extend(chunk.iter().map(Delivery::id).zip(answers.into_iter().map(Some)));
         }
         let is_recorded = |delivery: &Delivery| match &claims[&delivery.id()] {
+            // Its dead letter may be among the lost commits.
+            Some(Claim::Duplicate(record)) if record.is_unfinished => false,
             Some(Claim::Duplicate(record)) => record
                 .fingerprint
                 .zip(delivery.fingerprint())

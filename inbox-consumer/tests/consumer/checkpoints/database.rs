@@ -19,6 +19,8 @@ pub(super) struct Data {
     pub(super) records: HashMap<MessageId, Instant>,
     pub(super) effects: Vec<String>,
     pub(super) rows: BTreeMap<String, String>,
+    /// A record that a handler has committed too early.
+    pub(super) unfinished: Option<MessageId>,
 }
 
 #[derive(Default)]
@@ -80,7 +82,9 @@ impl InboxStore for Database {
 
     async fn try_claim(&self, tx: &mut Tx, _: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         if tx.claimed.contains(&delivery.id()) || self.server.lock().data.records.contains_key(&delivery.id()) {
-            return Ok(Claim::Duplicate(Processed::new(None, None)));
+            let mut record = Processed::new(None, None);
+            record.is_unfinished = self.server.lock().data.unfinished == Some(delivery.id());
+            return Ok(Claim::Duplicate(record));
         }
         tx.claimed.push(delivery.id());
         Ok(Claim::New)

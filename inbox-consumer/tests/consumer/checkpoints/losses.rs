@@ -1,7 +1,7 @@
 //! Lost commits are repaired, and nothing else runs again.
 
 use inbox_consumer::Checkpointing;
-use inbox_core::ErrorKind;
+use inbox_core::{ErrorKind, MessageId};
 use tokio::time::sleep;
 use tracing::Level;
 
@@ -107,6 +107,20 @@ async fn work_queue_has_no_gap_in_a_long_run_or_a_rolling_restart() {
         (processes.remove(0).stop().await.unchecked, world.tally()),
         (0, [0, 1_400, 0])
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_record_in_a_gap_counts_as_a_loss() {
+    let mut world = World::new(Kind::Owned);
+    world.checkpointing = Checkpointing::StopAtLoss;
+    world.run().await;
+    let rows = world.database().backup().rows;
+    world.bill(3).await;
+    let mut replica = world.database().backup();
+    (replica.rows, replica.unfinished) = (rows, MessageId::new("m1").ok());
+    world.database().fail_over(&replica);
+    let ended = tokio::time::timeout(60 * SECOND, world.start().task).await;
+    assert_eq!(ended.unwrap().unwrap().unwrap_err().kind(), ErrorKind::Store);
 }
 
 #[tokio::test(start_paused = true)]
