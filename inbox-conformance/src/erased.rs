@@ -241,6 +241,14 @@ impl<F: Fixture> Transactions for Erased<F> {
     async fn enqueue(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         self.store.enqueue(tx.get::<F>(), message, delay).await
     }
+
+    async fn enqueue_batch(
+        &self,
+        tx: &mut Tx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        self.store.enqueue_batch(tx.get::<F>(), messages).await
+    }
 }
 
 #[async_trait]
@@ -325,6 +333,28 @@ impl<F: Fixture> Pending for Erased<F> {
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
         self.inner()?.fail(key, token, error, retry_after).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.inner()?.postpone_batch(group, leases, reason, delay).await
+    }
+
+    fn can_block_keys(&self) -> bool {
+        self.inner().is_ok_and(Pending::can_block_keys)
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.inner()?.block(key, token, error).await
+    }
+
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        self.inner()?.listen(group, wake).await
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {

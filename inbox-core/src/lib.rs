@@ -48,13 +48,14 @@
 //! | effects outside the database | [`Inbox::process_leased`], [`Lease`] |
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
 //! | work for later | [`Inbox::enqueue`], [`NewMessage`] |
-//! | tools for operators | [`operators`], [`Inbox::repair`], [`Inbox::checkpoints`], [`input`] |
+//! | tools for operators | [`operators`], [`Inbox::repair`], [`Inbox::pause`], [`Inbox::checkpoints`], [`input`] |
 //! | unit tests | [`MemoryInbox`] |
 //! | authors of stores | [`store`] |
 //! | authors of consumers | [`for_consumers`] |
 //! | errors | [`Error`], [`ErrorKind`] |
 
 mod checkpoint;
+mod delay;
 mod deprecated;
 mod early_end;
 mod error;
@@ -69,6 +70,7 @@ pub mod store;
 mod telemetry;
 
 pub use async_trait::async_trait;
+pub use delay::Delay;
 #[allow(deprecated, reason = "programs still use them")]
 pub use deprecated::{
     DeadLetter, DeadLetterInfo, DeadLetterPlace, DeadLetterState, DeadLetters, RetryIf, Turn, TurnQueue,

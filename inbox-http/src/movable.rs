@@ -87,6 +87,15 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().enqueue(tx, message, delay).await
     }
 
+    async fn enqueue_batch(
+        &self,
+        tx: &mut Self::Tx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let tx = tx.as_mut().ok_or_else(kept)?;
+        self.0.store().enqueue_batch(tx, messages).await
+    }
+
     fn limit_statements(&self, tx: &mut Self::Tx, limit: Duration) {
         if let Some(tx) = tx {
             self.0.store().limit_statements(tx, limit);

@@ -180,6 +180,15 @@ impl Transactions for Shards {
         // Any shard can explain why it refuses the transaction of another inbox.
         shard.unwrap_or(&self.stores()[0]).enqueue(tx, message, delay).await
     }
+
+    async fn enqueue_batch(
+        &self,
+        tx: &mut RedisTx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let shard = self.stores().iter().find(|store| store.shares_slot_with(tx));
+        shard.unwrap_or(&self.stores()[0]).enqueue_batch(tx, messages).await
+    }
 }
 
 #[async_trait]
@@ -290,6 +299,28 @@ impl Pending for Shards {
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
         self.only()?.fail(key, token, error, retry_after).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.only()?.postpone_batch(group, leases, reason, delay).await
+    }
+
+    fn can_block_keys(&self) -> bool {
+        self.stores()[0].can_block_keys()
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.only()?.block(key, token, error).await
+    }
+
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        self.only()?.listen(group, wake).await
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {

@@ -121,6 +121,7 @@ forward! {
         call begin() -> S::Tx;
         call begin_with_claim(group: &ConsumerGroup, delivery: Delivery) -> (S::Tx, bool);
         call enqueue(tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Enqueued;
+        call enqueue_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;
         call rollback(tx: S::Tx) -> ();
         change commit(tx: S::Tx) -> ();
         change mark_processed(group: &ConsumerGroup, deliveries: &[Delivery]) -> ();
@@ -214,5 +215,15 @@ forward! {
         change discard(key: &Key) -> bool;
         change change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
         change repair(repaired: &PendingMessage) -> bool;
+        change postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
+        change block(key: &Key, token: i64, error: &str) -> bool;
+    }
+
+    fn can_block_keys(&self) -> bool {
+        self.store.can_block_keys()
+    }
+
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        self.store.listen(group, wake).await
     }
 }

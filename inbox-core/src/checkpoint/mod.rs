@@ -6,6 +6,7 @@ mod notes;
 mod ranges;
 mod table;
 
+use std::ops::Range;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use uuid::Uuid;
 pub use self::notes::{Canary, GroupNotes};
 pub use self::ranges::Ranges;
 pub use self::table::CheckpointTable;
-use crate::Message;
+use crate::{Message, MessageId};
 
 /// How far a consumer group has got in one partition of a broker's log, as its database knows it.
 ///
@@ -82,7 +83,13 @@ impl Checkpoint {
 
     /// Returns whether the message at a position is finished, provided that the log still has the [anchor](Self::anchor).
     pub fn covers(&self, position: u64) -> bool {
-        self.anchor.is_some_and(|anchor| position <= anchor.position) && self.finished.around(position).is_some()
+        self.covered_around(position).is_some()
+    }
+
+    /// Returns the positions next to `position` that are all [covered](Self::covers), if it is covered itself.
+    pub fn covered_around(&self, position: u64) -> Option<Range<u64>> {
+        let (finished, anchor) = (self.finished.around(position)?, self.anchor?);
+        (position <= anchor.position).then(|| finished.start..finished.end.min(anchor.position + 1))
     }
 
     /// Makes all consumers check again what they have concluded from this checkpoint.
@@ -102,6 +109,16 @@ pub struct Anchor {
 }
 
 impl Anchor {
+    /// Returns the one with the highest position.
+    pub fn highest(a: Option<Self>, b: Option<Self>) -> Option<Self> {
+        a.into_iter().chain(b).max_by_key(|anchor| anchor.position)
+    }
+
+    /// Returns the id of the message.
+    pub fn id(&self) -> MessageId {
+        MessageId::from_uuid(Uuid::from_bytes(self.id)).unwrap_or(MessageId::MAX)
+    }
+
     /// Describes a message by its id and the time at which it was published.
     pub fn new(position: u64, message: &Message) -> Self {
         let nanos = |time| crate::to_ticks(time, std::time::Duration::from_nanos(1));

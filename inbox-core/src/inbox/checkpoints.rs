@@ -115,6 +115,13 @@ impl<S: InboxStore> Inbox<S> {
             Err(error) if error.is_retryable() => return Err(error),
             Ok(None) | Err(_) => return Ok(()),
         };
+        if let Ok(Some(since)) = self.paused_since().await {
+            let since = humantime::format_rfc3339_seconds(since);
+            health.warning(
+                format!("the group {} is paused since {since}, so its messages wait", self.group),
+                "when the reason is gone, run `inbox resume` for it",
+            );
+        }
         let notes = table.notes().unwrap_or_default();
         let sources: Vec<&str> = notes.current_sources(table.now()).collect();
         if sources.len() > 1 {

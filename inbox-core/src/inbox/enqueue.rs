@@ -1,10 +1,10 @@
 //! [`Inbox::enqueue`]: messages that come from the application, and not from a broker.
 
+use std::collections::HashMap;
+
 use super::conflicts::{Enqueuing, OnConflict};
 use super::wakeups::Wakeup;
-#[cfg(doc)]
-use crate::ErrorKind;
-use crate::{EnqueueIn, Enqueued, Inbox, InboxStore, NewMessage, Result};
+use crate::{EnqueueIn, Enqueued, Error, ErrorKind, Inbox, InboxStore, NewMessage, Result};
 
 impl<S: InboxStore> Inbox<S> {
     /// Enqueues a message for this inbox's group. If `tx` commits, a consumer of the group processes the message.
@@ -70,6 +70,53 @@ impl<S: InboxStore> Inbox<S> {
         self.enqueue_with(tx, message, OnConflict::Fail).await
     }
 
+    /// Like [`enqueue`](Self::enqueue) for many messages, but in few round trips. Returns one answer per message.
+    ///
+    /// Messages with the same ordering key keep their order. If an id occurs twice, the second is a duplicate.
+    ///
+    /// ```
+    /// use inbox_core::{Enqueued, Inbox, MemoryInbox, NewMessage, Transactions};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// let mails = Inbox::new(MemoryInbox::new(), "mails")?;
+    /// let messages = [NewMessage::new("mail-1", "Hello")?, NewMessage::new("mail-1", "Hello")?];
+    /// let mut tx = mails.store().begin().await?;
+    /// assert_eq!(mails.enqueue_batch(&mut tx, messages).await?, [Enqueued::New, Enqueued::Duplicate]);
+    /// mails.store().commit(tx).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`enqueue`](Self::enqueue), and is as cancel safe. After an error, `tx` may contain some of
+    /// the messages, so roll it back.
+    pub async fn enqueue_batch<T>(&self, tx: &mut T, messages: impl Into<Vec<NewMessage>>) -> Result<Vec<Enqueued>>
+    where
+        T: Send,
+        S: EnqueueIn<T>,
+    {
+        let answers = self.enqueue_batch_with(tx, messages.into(), OnConflict::Warn).await?;
+        answers.into_iter().collect()
+    }
+
+    /// Like [`enqueue_batch`](Self::enqueue_batch), but a message whose id belongs to a different one gets the error of
+    /// [`enqueue_checked`](Self::enqueue_checked) as its answer. The other messages are enqueued, and `tx` still works.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`enqueue_batch`](Self::enqueue_batch), and is as cancel safe.
+    pub async fn enqueue_batch_checked<T>(
+        &self,
+        tx: &mut T,
+        messages: impl Into<Vec<NewMessage>>,
+    ) -> Result<Vec<Result<Enqueued>>>
+    where
+        T: Send,
+        S: EnqueueIn<T>,
+    {
+        self.enqueue_batch_with(tx, messages.into(), OnConflict::Fail).await
+    }
+
     async fn enqueue_with<T>(&self, tx: &mut T, message: NewMessage, on_conflict: OnConflict) -> Result<Enqueued>
     where
         T: Send,
@@ -83,4 +130,58 @@ impl<S: InboxStore> Inbox<S> {
         }
         Ok(enqueued)
     }
+
+    async fn enqueue_batch_with<T>(
+        &self,
+        tx: &mut T,
+        messages: Vec<NewMessage>,
+        on_conflict: OnConflict,
+    ) -> Result<Vec<Result<Enqueued>>>
+    where
+        T: Send,
+        S: EnqueueIn<T>,
+    {
+        let enqueuing = |message| Enqueuing::new(message, self.group.clone(), on_conflict);
+        let batch: Vec<Enqueuing> = messages.into_iter().map(enqueuing).collect();
+        let mut answers = vec![Ok(Enqueued::Duplicate); batch.len()];
+        let mut has_due_message = false;
+        for places in places_of_distinct_ids(&batch) {
+            let row = |&place: &usize| (&batch[place].pending, batch[place].delay);
+            let rows: Vec<_> = places.iter().map(row).collect();
+            let stored = self.store.enqueue_batch_in(tx, &rows).await?;
+            if stored.len() != rows.len() {
+                let text = format!(
+                    "the store gave {} answers for {} messages; it has a bug",
+                    stored.len(),
+                    rows.len()
+                );
+                return Err(Error::new(ErrorKind::Store, text));
+            }
+            for (place, answer) in places.into_iter().zip(stored) {
+                has_due_message |= matches!(answer, Ok(Enqueued::New)) && batch[place].delay.is_zero();
+                answers[place] = batch[place].finish(answer);
+            }
+        }
+        tracing::debug!(group = %self.group, messages = batch.len(), "enqueued");
+        if has_due_message {
+            self.wakeups.send(&self.group, Wakeup::Enqueued);
+        }
+        Ok(answers)
+    }
+}
+
+/// Returns the places of the first message with each id, then those of the second ones, and so on. Only the first can be
+/// stored, so the order of keys is kept.
+fn places_of_distinct_ids(batch: &[Enqueuing]) -> Vec<Vec<usize>> {
+    let mut calls: Vec<Vec<usize>> = Vec::new();
+    let mut copies = HashMap::with_capacity(batch.len());
+    for (place, new) in batch.iter().enumerate() {
+        let earlier = copies.entry(new.pending.message.id).or_insert(0);
+        if *earlier == calls.len() {
+            calls.push(Vec::new());
+        }
+        calls[*earlier].push(place);
+        *earlier += 1;
+    }
+    calls
 }

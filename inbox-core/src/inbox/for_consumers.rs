@@ -91,6 +91,26 @@ pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Res
     answer(inbox, released).await.map(drop)
 }
 
+/// Ends leases without counting their attempts, and makes the messages due after `delay`. Returns how many were valid.
+///
+/// # Errors
+///
+/// Returns the errors of [`Pending::postpone_batch`](crate::Pending::postpone_batch). The leases then expire.
+pub async fn postpone<S: Transactions>(
+    inbox: &Inbox<S>,
+    leases: &[Lease],
+    reason: &str,
+    delay: Duration,
+) -> Result<usize> {
+    let leases = Lease::newest(leases.to_vec());
+    let postponed = inbox.pending()?.postpone_batch(inbox.group(), &leases, reason, delay);
+    Ok(answer(inbox, postponed)
+        .await?
+        .into_iter()
+        .filter(|is_valid| *is_valid)
+        .count())
+}
+
 /// Deletes taken messages whose work was outside the store.
 ///
 /// # Errors

@@ -8,6 +8,7 @@ mod enqueue;
 pub mod for_consumers;
 mod lease;
 pub(crate) mod operators;
+mod pause;
 mod probe;
 pub(crate) mod process;
 mod purge;

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use serde::Serialize;
 
 use crate::telemetry::trace::is_trace_header;
 use crate::{
     Claim, ConsumerGroup, Error, ErrorKind, Fingerprint, InboxStore, Key, Message, MessageId, PendingMessage,
     PendingState, Processed, Result, Transactions,
 };
+
+const CONTENT_TYPE: &str = "Content-Type";
 
 /// A message to [enqueue](crate::Inbox::enqueue).
 ///
@@ -47,6 +50,32 @@ impl NewMessage {
         let mut message = Message::new(MessageId::new(&id)?, payload);
         id.as_ref().clone_into(&mut message.original_id);
         Ok(message.into())
+    }
+
+    /// Creates a message whose payload is `value` as JSON.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `id` is blank or the nil UUID, or if `value` has no JSON form.
+    pub fn json(id: impl AsRef<str>, value: &(impl Serialize + ?Sized)) -> Result<Self> {
+        Self::new(id, [])?.with_json(value)
+    }
+
+    /// Replaces the payload with `value` as JSON, and sets the header `Content-Type`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `value` has no JSON form, such as a map whose keys are not text.
+    pub fn with_json(mut self, value: &(impl Serialize + ?Sized)) -> Result<Self> {
+        self.message.payload = serde_json::to_vec(value).map_err(|error| {
+            Error::new(
+                ErrorKind::InvalidInput,
+                "cannot write the payload as JSON; change its type",
+            )
+            .with_source(error)
+        })?;
+        self.message.headers.remove(CONTENT_TYPE);
+        Ok(self.header(CONTENT_TYPE, "application/json"))
     }
 
     /// Sets the subject, topic or routing key.
@@ -178,12 +207,48 @@ pub trait EnqueueIn<T: Send>: InboxStore {
     ///
     /// Implementations return the same errors as [`Transactions::enqueue`].
     async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued>;
+
+    /// Like [`Transactions::enqueue_batch`], but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Transactions::enqueue_batch`].
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut T,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        one_by_one(self, tx, messages).await
+    }
+}
+
+pub(super) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
+    store: &S,
+    tx: &mut T,
+    messages: &[(&PendingMessage, Duration)],
+) -> Result<Vec<Result<Enqueued>>> {
+    let mut answers = Vec::with_capacity(messages.len());
+    for &(message, delay) in messages {
+        match store.enqueue_in(tx, message, delay).await {
+            Err(error) if error.kind() != ErrorKind::PayloadMismatch => return Err(error),
+            answer => answers.push(answer),
+        }
+    }
+    Ok(answers)
 }
 
 #[async_trait]
 impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
     async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         self.enqueue(tx, message, delay).await
+    }
+
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut S::Tx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        self.enqueue_batch(tx, messages).await
     }
 }
 

@@ -9,11 +9,12 @@
 //! | the caller's own transactions | [`ClaimIn`], [`EnqueueIn`] |
 //! | stored answers | [`write_answer`](InboxStore::write_answer), [`find_answer`](InboxStore::find_answer) |
 //! | retries, dead letters, leases, order and the outbox | [`Pending`], returned by [`Transactions::pending`] |
-//! | restores and replays | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |
+//! | dead letters that block their key | [`can_block_keys`](Pending::can_block_keys), [`block`](Pending::block) |
+//! | restores, replays and pauses | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |
 //! | records that expire | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) |
 //! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
 //! | **operators** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
-//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`enqueue`](Transactions::enqueue) |
+//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen) |
 
 pub(crate) mod blocking;
 pub(crate) mod checkpoints;
@@ -354,6 +355,25 @@ pub trait Transactions: InboxStore {
     /// or leased. That is no duplicate, because the other side may still fail.
     async fn enqueue(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         enqueue::claim_and_park(self, tx, message, delay).await
+    }
+
+    /// [Enqueues](Self::enqueue) distinct messages of one group, each with its delay. Returns one answer per message.
+    ///
+    /// Messages with the same ordering key get their positions in this order, but lock the ids in ascending order, so that
+    /// overlapping batches cannot deadlock. A batch can be empty, or larger than one statement of the database.
+    ///
+    /// The default implementation enqueues one message at a time.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::PayloadMismatch`] is the answer of its message, and the others are still enqueued. Implementations
+    /// return all other errors of [`enqueue`](Self::enqueue) for the whole batch.
+    async fn enqueue_batch(
+        &self,
+        tx: &mut Self::Tx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        enqueue::one_by_one(self, tx, messages).await
     }
 }
 

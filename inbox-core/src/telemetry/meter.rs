@@ -36,6 +36,8 @@ mod on {
     const ID_CONFLICTS: &str = "inbox.id_conflicts";
     const OUTAGES: &str = "inbox.outages";
     const RELAYS: &str = "inbox.relays";
+    const PAUSED: &str = "inbox.paused";
+    const POSTPONED: &str = "inbox.postponed";
     const PURGED: &str = "inbox.purged_records";
     const OLDEST_RECORD: &str = "inbox.oldest_record.age";
     const RETENTION: &str = "inbox.retention";
@@ -122,6 +124,8 @@ mod on {
             Unit::Count,
             "Above 0 while a consumer waits for its store or broker"
         );
+        describe_gauge!(PAUSED, Unit::Count, "Consumers and relays that an operator has paused");
+        describe_counter!(POSTPONED, Unit::Count, "Times that a handler has postponed a message");
         describe_gauge!(RELAYS, Unit::Count, "Relays that are running for an outbox");
         describe_gauge!(
             OLDEST_RECORD,
@@ -148,6 +152,7 @@ mod on {
             // Not `set`, because another consumer of the group may be waiting.
             outages(group, server).increment(0);
         }
+        gauge!(PAUSED, GROUP => name(group)).increment(0);
         for outcome in ["processed", "duplicate", "in_flight"] {
             messages(group, outcome).increment(0);
         }
@@ -167,6 +172,7 @@ mod on {
             SKIPPED,
             REREAD,
             UNCHECKED,
+            POSTPONED,
         ] {
             counter!(rare, GROUP => name(group)).increment(0);
         }
@@ -181,6 +187,11 @@ mod on {
             Err(error) => failures(group, error.kind()),
         };
         counter.increment(1);
+    }
+
+    /// Counts processed messages.
+    pub fn processed(group: &ConsumerGroup, count: u64) {
+        messages(group, "processed").increment(count);
     }
 
     fn messages(group: &ConsumerGroup, outcome: &'static str) -> Counter {
@@ -279,6 +290,16 @@ mod on {
         fn drop(&mut self) {
             self.0.decrement(1);
         }
+    }
+
+    /// Reports that a consumer is paused, until the result is dropped.
+    pub fn paused(group: &ConsumerGroup) -> impl Send + use<> {
+        Outage::begin(gauge!(PAUSED, GROUP => name(group)))
+    }
+
+    /// Counts a message that its handler has postponed.
+    pub fn postponed(group: &ConsumerGroup) {
+        counter!(POSTPONED, GROUP => name(group)).increment(1);
     }
 
     /// Reports that a relay runs, until the result is dropped.
@@ -421,6 +442,7 @@ mod off {
 
     pub fn start(_: &ConsumerGroup) {}
     pub fn message<T>(_: &ConsumerGroup, _: Result<&Outcome<T>, &Error>) {}
+    pub fn processed(_: &ConsumerGroup, _: u64) {}
     pub fn dead_letter(_: &ConsumerGroup) {}
     pub fn retry(_: &ConsumerGroup, _: ErrorKind) {}
     pub fn out_of_order(_: &ConsumerGroup) {}
@@ -434,6 +456,12 @@ mod off {
     pub(crate) fn purged(_: &ConsumerGroup, _: u64) {}
 
     pub fn store_outage(_: &ConsumerGroup) -> Outage {
+        Outage
+    }
+
+    pub fn postponed(_: &ConsumerGroup) {}
+
+    pub fn paused(_: &ConsumerGroup) -> impl Send + use<> {
         Outage
     }
 

@@ -8,7 +8,7 @@ use crate::{Headers, Inbox, Pending, PendingMessage, Result};
 pub struct BlockedKey {
     /// The key.
     pub ordering_key: String,
-    /// The waiting or running message that blocks it, without headers and payload.
+    /// The message that blocks it, without headers and payload.
     pub first: PendingMessage,
     /// The number of messages that wait for it.
     pub behind: u64,

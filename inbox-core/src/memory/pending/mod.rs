@@ -1,6 +1,7 @@
 //! The implementation of [`Pending`] for [`MemoryInbox`].
 
 mod operators;
+mod take;
 
 use std::time::{Duration, SystemTime};
 
@@ -8,7 +9,7 @@ use async_trait::async_trait;
 
 use super::{MemoryInbox, NO_TX, State, TxNumber};
 use crate::{
-    Acquired, ConsumerGroup, InFlight, Key, Message, Pending, PendingChange, PendingCounts, PendingMessage,
+    Acquired, ConsumerGroup, InFlight, Key, Lease, Message, Pending, PendingChange, PendingCounts, PendingMessage,
     PendingState, Processed, Result, Revision, ScanPage, Scanned, Take,
 };
 
@@ -28,7 +29,7 @@ impl Row {
     }
 
     fn is_active(&self) -> bool {
-        matches!(self.message.state, PendingState::Waiting | PendingState::Running)
+        matches!(self.message.state, PendingState::Waiting | PendingState::Running) || self.message.blocks_key
     }
 
     pub(super) fn is_discarded(&self) -> bool {
@@ -45,11 +46,6 @@ impl Row {
         self.locked_by.is_none() && self.message.available_at.is_some_and(|at| at <= now)
     }
 
-    /// Returns `true` if the message has a lease that lasts, or is being settled. No holder has the token 0.
-    fn is_in_use(&self, now: SystemTime) -> bool {
-        self.is_held() && self.message.message.token != 0 && !self.is_due(now)
-    }
-
     /// Returns `true` if later messages with this ordering key must wait for this one.
     fn blocks(&self, group: &ConsumerGroup, key: &str) -> bool {
         self.is_active() && self.message.group == *group && self.message.ordering_key.as_deref() == Some(key)
@@ -57,17 +53,6 @@ impl Row {
 }
 
 impl<W> State<W> {
-    /// Returns the waiting and running messages of each ordering key, in order. A message without a key is alone.
-    fn queues(&self, group: &ConsumerGroup) -> Vec<Vec<&Row>> {
-        let rows = self.pending.values();
-        let mut rows: Vec<&Row> = rows
-            .filter(|row| row.is_active() && row.message.group == *group)
-            .collect();
-        rows.sort_by_key(|row| (&row.message.ordering_key, row.position));
-        let queues = rows.chunk_by(|a, b| a.message.ordering_key.as_ref().is_some_and(|key| b.blocks(group, key)));
-        queues.map(<[_]>::to_vec).collect()
-    }
-
     fn next_token(&mut self) -> i64 {
         let now = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now = i64::try_from(now.as_micros()).unwrap_or_default();
@@ -138,6 +123,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             let message = PendingMessage {
                 created_at: now,
                 available_at: (message.state != PendingState::Dead).then(|| later(now, delay)),
+                blocks_key: message.blocks_key && message.state == PendingState::Dead,
                 ..message.clone()
             };
             let row = Row {
@@ -156,29 +142,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     }
 
     async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        let mut state = self.shared.lock();
-        let now = state.now();
-        let mut queues = state.queues(group);
-        queues.retain(|queue| queue[0].is_due(now) && !queue.iter().any(|row| row.is_in_use(now)));
-        queues.sort_by_key(|queue| (queue[0].message.available_at, queue[0].position));
-        // An interrupted message may have crashed its process, so it runs alone.
-        let due: Vec<Key> = if let Some(interrupted) = queues.iter().find(|queue| queue[0].is_held()) {
-            vec![interrupted[0].message.key()]
-        } else {
-            let runs = queues.iter().flat_map(|queue| {
-                let run = queue.iter().take_while(|row| row.is_due(now) && !row.is_held());
-                run.take(take.per_key as usize)
-            });
-            runs.take(take.limit as usize).map(|row| row.message.key()).collect()
-        };
-        let chosen = queues
-            .iter()
-            .filter(|queue| queue.len() > 1 && due.contains(&queue[0].message.key()));
-        let expired = chosen.flatten().filter(|row| row.is_held());
-        for key in expired.map(|row| row.message.key()).collect::<Vec<_>>() {
-            state.pending.entry(key).and_modify(|row| row.message.message.token = 0);
-        }
-        Ok(due.iter().filter_map(|key| state.lease(key, take.lease)).collect())
+        Ok(self.shared.lock().take(group, take))
     }
 
     async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
@@ -217,6 +181,41 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         let change = |message: &mut PendingMessage, now| {
             message.message.attempt = message.message.attempt.saturating_sub(1);
             message.available_at = Some(now);
+        };
+        self.wait_for(NO_TX, |state| state.end(key, token, change)).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let change = |message: &mut PendingMessage, now| {
+            reason.clone_into(&mut message.error);
+            message.message.attempt = message.message.attempt.saturating_sub(1);
+            message.available_at = Some(later(now, delay));
+        };
+        let mut postponed = Vec::with_capacity(leases.len());
+        for lease in leases {
+            let key = Key::new(group.clone(), lease.id);
+            postponed.push(
+                self.wait_for(NO_TX, |state| state.end(&key, lease.token, change))
+                    .await?,
+            );
+        }
+        Ok(postponed)
+    }
+
+    fn can_block_keys(&self) -> bool {
+        true
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        let change = |message: &mut PendingMessage, _| {
+            error.clone_into(&mut message.error);
+            (message.state, message.available_at, message.blocks_key) = (PendingState::Dead, None, true);
         };
         self.wait_for(NO_TX, |state| state.end(key, token, change)).await
     }

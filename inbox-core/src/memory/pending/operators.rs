@@ -48,7 +48,7 @@ impl<W> State<W> {
             return Err(holder);
         }
         let pending = &mut row.message;
-        pending.state = change.result();
+        (pending.state, pending.blocks_key) = (change.result(), false);
         pending.available_at = (change != PendingChange::Restore).then_some(now);
         if change == PendingChange::Retry {
             pending.message.attempt = 0;

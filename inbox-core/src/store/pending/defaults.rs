@@ -62,7 +62,8 @@ pub(super) async fn queues(
     let is_asked = |key: &String| only.as_ref().is_none_or(|only| *only == stored_ordering_key(key));
     // For each key, the position of its first message, and its length.
     let mut keys = HashMap::new();
-    for state in [PendingState::Running, PendingState::Waiting] {
+    let dead = store.can_block_keys().then_some(PendingState::Dead);
+    for state in [PendingState::Running, PendingState::Waiting].into_iter().chain(dead) {
         let mut last = None;
         loop {
             let page = store
@@ -70,7 +71,8 @@ pub(super) async fn queues(
                 .await?;
             last = page.get(PAGE as usize - 1).cloned();
             for Scanned { pending, position, .. } in page {
-                let Some(key) = pending.ordering_key.filter(is_asked) else {
+                let is_queued = state != PendingState::Dead || pending.blocks_key;
+                let Some(key) = pending.ordering_key.filter(|key| is_queued && is_asked(key)) else {
                     continue;
                 };
                 let this = (position, pending.created_at, pending.message.id);

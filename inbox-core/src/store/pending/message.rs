@@ -25,6 +25,8 @@ pub struct PendingMessage {
     /// When the next attempt is due, when the current lease expires, or when the message was discarded, by the store's
     /// clock. `None` for a dead letter. [`Pending::park`] sets it.
     pub available_at: Option<SystemTime>,
+    /// Whether this dead letter holds back the later messages with its ordering key. See [`Pending::block`].
+    pub blocks_key: bool,
     /// Only set while the message is being enqueued.
     pub(crate) content: Option<Fingerprint>,
 }
@@ -40,6 +42,7 @@ impl PendingMessage {
             error: String::new(),
             created_at: SystemTime::UNIX_EPOCH,
             available_at: None,
+            blocks_key: false,
             content: None,
         }
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::{
-    ConsumerGroup, InFlight, InboxStore, Key, KeyQueue, Lease, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Processed, Result, Revision, ScanPage, Scanned,
+    ConsumerGroup, Error, ErrorKind, InFlight, InboxStore, Key, KeyQueue, Lease, PendingChange, PendingCounts,
+    PendingMessage, PendingState, Processed, Result, Revision, ScanPage, Scanned,
 };
 
 /// The optional part of a store that keeps messages which still need work: retries, dead letters and leases.
@@ -54,7 +54,8 @@ pub trait Pending: InboxStore {
     ///
     /// - [`Waiting`](PendingState::Waiting): a consumer processes it.
     /// - [`Running`](PendingState::Running): it may crash its process, so [`take`](Self::take) returns it alone.
-    /// - [`Dead`](PendingState::Dead): nothing. The store ignores `delay`.
+    /// - [`Dead`](PendingState::Dead): nothing. The store ignores `delay`. If it [can block keys](Self::can_block_keys),
+    ///   it keeps [`blocks_key`](PendingMessage::blocks_key), which means nothing in the other states.
     ///
     /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces an expired
     /// lease.
@@ -62,7 +63,7 @@ pub trait Pending: InboxStore {
     /// # Errors
     ///
     /// Implementations return the same errors as [`InboxStore::try_claim`], and
-    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput) if the message is too large for the store.
+    /// [`ErrorKind::InvalidInput`] if the message is too large for the store.
     async fn park(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<bool>;
 
     /// Leases at most `limit` due messages to the caller for the duration `lease`, and counts an attempt for each.
@@ -72,8 +73,8 @@ pub trait Pending: InboxStore {
     /// its process, so it is returned **alone**, and before the others. The returned messages have their previous
     /// state, so that the caller can distinguish the two cases.
     ///
-    /// Of the messages with the same ordering key, only the one that was parked first can be returned. Dead letters and
-    /// discarded messages do not block their key.
+    /// Of the messages with the same ordering key, only the one that was parked first can be returned. Discarded
+    /// messages do not block their key, and dead letters only after [`block`](Self::block).
     ///
     /// A late commit or a retry can put a message in front of running ones. It is not returned while one of them has an
     /// unexpired lease or is being [settled](Self::settle). When it is returned, their expired leases become invalid.
@@ -136,8 +137,8 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn release(&self, key: &Key, token: i64) -> Result<bool>;
 
-    /// Returns which of the ordering `keys` have waiting or running messages. Later messages with these keys must wait,
-    /// so the caller [parks](Self::park) them in `tx`.
+    /// Returns which of the ordering `keys` have waiting or running messages, or a dead letter that
+    /// [blocks](Self::block) them. Later messages with these keys must wait, so the caller [parks](Self::park) them in `tx`.
     ///
     /// # Errors
     ///
@@ -207,11 +208,21 @@ pub trait Pending: InboxStore {
         Ok(parked)
     }
 
-    /// Like [`take`](Self::take), but can return up to [`Take::per_key`] messages with the same ordering key.
+    /// Like [`take`](Self::take), but within the limits of a [`Take`]. These rules specify both methods:
     ///
-    /// These are the key's first message and those that follow it without a gap, in the order in which they were parked.
-    /// All of them are waiting and due. A message with an expired lease is still returned alone, and only if it is the
-    /// first of its key. The cost should not depend on the number of pending messages.
+    /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled. Only
+    ///    messages of free keys are returned, and the key's other leases become invalid.
+    /// 2. **Nothing overtakes.** Of each key, the result has its first message and those that follow without a gap, in the
+    ///    order in which they were parked. All are due.
+    /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, however the
+    ///    transactions that enqueued, took or settled the key's messages have overlapped. A message without a key counts as
+    ///    a key of its own. The store may pass over a message that another call has locked.
+    /// 4. **Interrupted messages** come first and alone, if [`Take::isolates_interrupted`]. Otherwise, a store may treat them
+    ///    as waiting, and should.
+    ///
+    /// Recommended: choose the first messages of as many keys as fit, in the order in which they became due, and fill what
+    /// is left with their followers. So a busy key holds no other up. The cost should not depend on the number of pending
+    /// messages. [`MemoryInbox`](crate::MemoryInbox) is the reference.
     ///
     /// # Errors
     ///
@@ -268,6 +279,66 @@ pub trait Pending: InboxStore {
         Ok(released)
     }
 
+    /// Like [`release_batch`](Self::release_batch), but the messages are due after `delay`, and `reason` is stored as their
+    /// error. Returns one answer per lease, in the same order.
+    ///
+    /// The default implementation [fails](Self::fail) each message, so its attempt counts.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let mut postponed = Vec::with_capacity(leases.len());
+        for lease in leases {
+            let key = Key::new(group.clone(), lease.id);
+            postponed.push(self.fail(&key, lease.token, reason, Some(delay)).await?);
+        }
+        Ok(postponed)
+    }
+
+    /// Returns whether the store implements [`block`](Self::block). The default is `false`.
+    fn can_block_keys(&self) -> bool {
+        false
+    }
+
+    /// Like [`fail`](Self::fail) without a retry, but the dead letter keeps its place among the messages with its ordering
+    /// key, and holds the later ones back until it is retried or discarded.
+    ///
+    /// In every other way, it is a dead letter. It is read with [`blocks_key`](PendingMessage::blocks_key), and counts in
+    /// [`queues`](Self::queues). A store can keep it as a waiting message that is never due.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`].
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        let _ = (key, token, error);
+        Err(Error::new(
+            ErrorKind::Unsupported,
+            "the dead letters of this store cannot block their key",
+        ))
+    }
+
+    /// Calls `wake` soon after another process has committed a due message for `group`, until the future is dropped.
+    ///
+    /// A call is only a hint, because consumers poll anyway. The store may leave calls out, or make needless ones. It makes
+    /// one when it has begun to listen, for the messages before that.
+    ///
+    /// Returns `Ok` if the store cannot listen, as the default implementation does.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors. The caller listens again after a pause.
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        let _ = (group, wake);
+        Ok(())
+    }
+
     /// Returns the next messages of a group, in the order in which they were parked. Returns fewer than
     /// [`ScanPage::limit`] only if there are no more.
     ///
@@ -289,7 +360,7 @@ pub trait Pending: InboxStore {
     ///
     /// # Errors
     ///
-    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported)
+    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`]
     /// for [`PendingChange::Restore`].
     async fn change_batch(
         &self,
@@ -309,7 +380,7 @@ pub trait Pending: InboxStore {
     /// # Errors
     ///
     /// Returns the same errors as [`park`](Self::park). The default implementation returns
-    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
+    /// [`ErrorKind::Unsupported`].
     async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
         let _ = repaired;
         Err(defaults::unsupported("replace a payload"))
@@ -338,6 +409,11 @@ pub struct Take {
     pub per_key: u32,
     /// The duration of the leases.
     pub lease: Duration,
+    /// The store should add no message once the payloads of those before it have this many bytes. So the first is always
+    /// returned, if this is not 0.
+    pub bytes: usize,
+    /// Whether a message with an expired lease is returned alone, because it may have crashed its process.
+    pub isolates_interrupted: bool,
 }
 
 impl Take {
@@ -347,7 +423,23 @@ impl Take {
             limit,
             per_key: 1,
             lease,
+            bytes: usize::MAX,
+            isolates_interrupted: true,
         }
+    }
+
+    /// Limits the bytes of the payloads. 0 counts as 1.
+    #[must_use]
+    pub fn bytes(mut self, bytes: usize) -> Self {
+        self.bytes = bytes.max(1);
+        self
+    }
+
+    /// Says whether a message with an expired lease is returned alone. A relay runs no handler, so it needs no isolation.
+    #[must_use]
+    pub const fn isolates_interrupted(mut self, is_isolated: bool) -> Self {
+        self.isolates_interrupted = is_isolated;
+        self
     }
 
     /// Asks for up to this many messages per ordering key. 0 counts as 1.

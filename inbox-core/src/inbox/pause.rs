@@ -1,0 +1,93 @@
+//! Pauses and resumes a group. The pause is a row beside the checkpoints, whose name and text are part of the stored format.
+
+use std::time::{Duration, SystemTime};
+
+use serde::Deserialize;
+
+use crate::{CheckpointRows, Checkpoints, Error, ErrorKind, Inbox, InboxStore, Result, from_ticks, to_ticks};
+
+const ROW: &str = "paused";
+const SECOND: Duration = Duration::from_secs(1);
+
+/// How often a change is tried beside other operators.
+const ATTEMPTS: usize = 5;
+
+#[derive(Default, Deserialize)]
+struct Pause {
+    /// In seconds since 1970.
+    since: i64,
+}
+
+impl<S: InboxStore> Inbox<S> {
+    /// Pauses the group's consumers, or its relays, in all processes. Returns `false` if it was paused already. Cancel safe.
+    ///
+    /// Within about two seconds, they fetch and take nothing more, and finish the messages that they have. Messages can still
+    /// be enqueued, and [`process`](Self::process) still works. The pause outlasts restarts.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Checkpoints`], and [`ErrorKind::Unsupported`] if the store has none.
+    pub async fn pause(&self) -> Result<bool> {
+        self.set_paused(true).await
+    }
+
+    /// Ends a [pause](Self::pause). Returns `false` if there was none. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`pause`](Self::pause).
+    pub async fn resume(&self) -> Result<bool> {
+        self.set_paused(false).await
+    }
+
+    /// Returns when the group was [paused](Self::pause), by the store's clock, or `None` if it is not paused. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Checkpoints::read_checkpoints`], except that a database without their table has no pause.
+    pub async fn paused_since(&self) -> Result<Option<SystemTime>> {
+        let read = match self.read_pause().await {
+            Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => return Ok(None),
+            read => read?.1,
+        };
+        let since = |text: &String| serde_json::from_str::<Pause>(text).unwrap_or_default().since;
+        Ok(read
+            .rows
+            .values()
+            .map(since)
+            .min()
+            .map(|since| from_ticks(since, SECOND).unwrap_or(read.now)))
+    }
+
+    async fn set_paused(&self, is_paused: bool) -> Result<bool> {
+        let mut has_changed = false;
+        let mut refusals = 0;
+        while refusals < ATTEMPTS {
+            let (store, read) = self.read_pause().await?;
+            let text = format!(r#"{{"since":{}}}"#, to_ticks(read.now, SECOND));
+            // A store with shards has a row for each that is paused.
+            let swap = match read.rows.keys().next() {
+                None if is_paused => read.swap(ROW, Some(&text)),
+                Some(name) if !is_paused => read.swap(name, None),
+                _ => return Ok(has_changed),
+            };
+            if store.swap_checkpoint(&self.group, swap).await? {
+                has_changed = true;
+            } else {
+                refusals += 1;
+            }
+        }
+        Err(Error::new(
+            ErrorKind::Conflict,
+            "somebody else keeps pausing or resuming the group; try again",
+        ))
+    }
+
+    async fn read_pause(&self) -> Result<(&dyn Checkpoints, CheckpointRows)> {
+        let Some(store) = self.store.checkpoints() else {
+            let text = "this store cannot pause a group, because it keeps no checkpoints; stop the consumers instead";
+            return Err(Error::new(ErrorKind::Unsupported, text));
+        };
+        Ok((store, store.read_checkpoints(&self.group, ROW).await?))
+    }
+}
