@@ -36,6 +36,25 @@ impl SqliteTable {
         new.finish(self.enqueue(tx, &new.pending, new.delay))
     }
 
+    /// Enqueues messages for `group` in `tx`, like [`Inbox::enqueue_batch`](inbox_core::Inbox::enqueue_batch). Returns one
+    /// answer per message.
+    ///
+    /// Messages with the same ordering key keep their order. If an id occurs twice, the second is a duplicate.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue). After an error, `tx` may contain some of
+    /// the messages, so roll it back.
+    pub fn enqueue_batch(
+        &self,
+        tx: &Transaction<'_>,
+        group: &ConsumerGroup,
+        messages: impl IntoIterator<Item = NewMessage>,
+    ) -> Result<Vec<Enqueued>> {
+        let enqueue = |message| self.enqueue_in(tx, group, message);
+        messages.into_iter().map(enqueue).collect()
+    }
+
     pub(crate) fn enqueue(&self, tx: &Connection, pending: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         error::ensure_open(tx)?;
         let (group, id) = (&pending.group, pending.message.id);
@@ -54,6 +73,7 @@ impl SqliteTable {
     pub(crate) fn park(&self, tx: &Connection, pending: &PendingMessage, delay: Duration) -> Result<bool> {
         error::ensure_open(tx)?;
         let message = &pending.message;
+        let is_dead = pending.state == PendingState::Dead;
         let insert = || {
             tx.prepare_cached(&self.sql.pending.park)?.execute(params![
                 message.id.as_bytes(),
@@ -61,7 +81,7 @@ impl SqliteTable {
                 message.token,
                 pending.state.as_str(),
                 message.attempt,
-                (pending.state != PendingState::Dead).then(|| millis(delay)),
+                (!is_dead).then(|| millis(delay)),
                 message.original_id,
                 pending.error,
                 message.published_at.map(|time| to_ticks(time, MILLISECOND)),
@@ -70,6 +90,7 @@ impl SqliteTable {
                 pending.ordering_key,
                 message.headers.to_json(),
                 message.payload,
+                is_dead && pending.blocks_key && pending.ordering_key.is_some(),
             ])
         };
         Ok(insert().map_err(|error| error::of_statement("store the message", error))? == 1)

@@ -10,7 +10,7 @@ use inbox_core::{
 use rusqlite::types::Type;
 use rusqlite::{Connection, Params, Row};
 
-use crate::sql::MILLISECOND;
+use crate::sql::{MILLISECOND, NEVER};
 
 /// Returns a duration in milliseconds, at most 100 years, so that it can be added to the current time.
 pub(crate) fn millis(duration: Duration) -> i64 {
@@ -55,7 +55,11 @@ pub(crate) fn read(row: &Row<'_>, group: &ConsumerGroup) -> rusqlite::Result<Pen
     pending.ordering_key = row.get("ordering_key")?;
     pending.error = row.get("error")?;
     pending.created_at = time("created_at")?.unwrap_or(SystemTime::UNIX_EPOCH);
-    pending.available_at = time("available_at")?;
+    if row.get::<_, Option<i64>>("available_at")? == Some(NEVER) {
+        (pending.state, pending.blocks_key) = (PendingState::Dead, true);
+    } else {
+        pending.available_at = time("available_at")?;
+    }
     Ok(pending)
 }
 

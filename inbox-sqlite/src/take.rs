@@ -6,12 +6,16 @@ use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Take};
 use rusqlite::{Connection, Result, Row, params};
 
 use crate::SqliteTable;
-use crate::row::{millis, new_token, query, read_with_content};
+use crate::row::{millis, new_token, query, read_state, read_with_content};
+use crate::sql;
 
-/// A message that no earlier one blocks.
+/// A due message that no earlier one blocks, and whose key is free.
 struct Head {
     position: i64,
+    state: PendingState,
     ordering_key: Option<String>,
+    /// The positions of the key's other messages that have a valid but expired lease.
+    rivals: Vec<i64>,
 }
 
 /// A running message with a valid lease.
@@ -29,82 +33,133 @@ impl SqliteTable {
     }
 
     pub(crate) fn take(&self, tx: &Connection, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        // A message whose run was interrupted may have crashed its process, so it is returned alone.
-        let (state, positions) = match self
-            .due_heads(tx, group, PendingState::Running, take.limit.min(1))?
-            .pop()
-        {
-            Some(interrupted) => (PendingState::Running, vec![interrupted.position]),
-            None => (PendingState::Waiting, self.due_waiting(tx, group, take)?),
+        let taking = Taking {
+            sql: &self.sql.take,
+            tx,
+            group,
+            take,
+            taken: Vec::new(),
+            bytes: 0,
         };
-        let mut taken = Vec::with_capacity(positions.len());
-        for position in positions {
-            let params = (position, new_token(), millis(take.lease));
-            taken.extend(query(tx, &self.sql.take.lease, params, |row| {
-                read_with_content(row, group)
-            })?);
+        taking.run()
+    }
+}
+
+/// One take, in a transaction that has the write lock.
+struct Taking<'a> {
+    sql: &'a sql::Take,
+    tx: &'a Connection,
+    group: &'a ConsumerGroup,
+    take: Take,
+    taken: Vec<PendingMessage>,
+    /// The size of the payloads in `taken`.
+    bytes: usize,
+}
+
+impl Taking<'_> {
+    fn run(mut self) -> Result<Vec<PendingMessage>> {
+        let leases = self.leases_by_key()?;
+        let wanted = if self.take.isolates_interrupted {
+            self.room().min(1)
+        } else {
+            self.room()
+        };
+        let mut heads = self.due_heads(PendingState::Running, wanted, &leases)?;
+        if self.take.isolates_interrupted && !heads.is_empty() {
+            self.take.limit = 1;
         }
-        for message in &mut taken {
-            message.state = state; // the row has the new state
+        heads.extend(self.due_heads(PendingState::Waiting, self.room() - heads.len(), &leases)?);
+
+        for head in &heads {
+            if self.room() == 0 {
+                break;
+            }
+            for rival in &head.rivals {
+                self.tx.prepare_cached(&self.sql.revoke)?.execute([rival])?;
+            }
+            self.lease(head.position, head.state)?;
         }
-        Ok(taken)
+        // Followers only get the room that is left, because different keys can run in parallel.
+        for head in &heads {
+            for (position, state) in self.due_followers(head)? {
+                if self.room() > 0 {
+                    self.lease(position, state)?;
+                }
+            }
+        }
+        Ok(self.taken)
     }
 
-    fn leases_by_key(&self, tx: &Connection, group: &ConsumerGroup) -> Result<HashMap<String, Vec<Leased>>> {
+    /// Returns how many more messages may be taken.
+    fn room(&self) -> usize {
+        if self.bytes < self.take.bytes {
+            self.take.limit as usize - self.taken.len()
+        } else {
+            0
+        }
+    }
+
+    /// Leases a message, and adds it to the result with the state that it had.
+    fn lease(&mut self, position: i64, state: PendingState) -> Result<()> {
+        let params = (position, new_token(), millis(self.take.lease));
+        for mut pending in query(self.tx, &self.sql.lease, params, |row| {
+            read_with_content(row, self.group)
+        })? {
+            pending.state = state;
+            self.bytes += pending.message.payload.len();
+            self.taken.push(pending);
+        }
+        Ok(())
+    }
+
+    fn leases_by_key(&self) -> Result<HashMap<String, Vec<Leased>>> {
         let mut leases: HashMap<_, Vec<_>> = HashMap::new();
         let read = |row: &Row<'_>| row.try_into();
-        for (key, position, lasts) in query(tx, &self.sql.take.leases, [group.as_str()], read)? {
+        for (key, position, lasts) in query(self.tx, &self.sql.leases, [self.group.as_str()], read)? {
             leases.entry(key).or_default().push(Leased { position, lasts });
         }
         Ok(leases)
     }
 
-    /// Returns due heads whose key nobody has, and revokes the expired leases of these keys. A retry can put a head in
-    /// front of running messages.
-    fn due_heads(&self, tx: &Connection, group: &ConsumerGroup, state: PendingState, limit: u32) -> Result<Vec<Head>> {
-        let mut leases = self.leases_by_key(tx, group)?;
-        let mut statement = tx.prepare_cached(&self.sql.take.due_heads)?;
-        let mut rows = statement.query([group.as_str(), state.as_str()])?;
+    /// Passes over heads whose key somebody has: a retry can put a head in front of running messages.
+    fn due_heads(&self, state: PendingState, limit: usize, leases: &HashMap<String, Vec<Leased>>) -> Result<Vec<Head>> {
+        let mut statement = self.tx.prepare_cached(&self.sql.due_heads)?;
+        let mut rows = statement.query([self.group.as_str(), state.as_str()])?;
         let mut heads = Vec::new();
-        while heads.len() < limit as usize {
+        while heads.len() < limit {
             let Some(row) = rows.next()? else { break };
-            let head = Head {
-                position: row.get(0)?,
-                ordering_key: row.get(1)?,
-            };
-            let rivals = head.ordering_key.as_ref().and_then(|key| leases.remove(key));
-            let mut rivals = rivals.unwrap_or_default();
-            rivals.retain(|rival| rival.position != head.position);
-            if rivals.iter().any(|rival| rival.lasts) {
-                continue;
+            let (position, ordering_key): (i64, Option<String>) = row.try_into()?;
+            let of_key = ordering_key.as_ref().and_then(|key| leases.get(key));
+            let rivals = of_key.into_iter().flatten().filter(|rival| rival.position != position);
+            if !rivals.clone().any(|rival| rival.lasts) {
+                heads.push(Head {
+                    position,
+                    state,
+                    ordering_key,
+                    rivals: rivals.map(|rival| rival.position).collect(),
+                });
             }
-            for rival in rivals {
-                tx.prepare_cached(&self.sql.take.revoke)?.execute([rival.position])?;
-            }
-            heads.push(head);
         }
         Ok(heads)
     }
 
-    /// Returns the positions of waiting messages. Heads are preferred, because different keys can run in parallel.
-    fn due_waiting(&self, tx: &Connection, group: &ConsumerGroup, take: Take) -> Result<Vec<i64>> {
-        let heads = self.due_heads(tx, group, PendingState::Waiting, take.limit)?;
-        let mut room = take.limit as usize - heads.len();
-        let mut statement = tx.prepare_cached(&self.sql.take.followers)?;
-        let mut positions = Vec::new();
-        for head in heads {
-            positions.push(head.position);
-            let params = params![group.as_str(), head.ordering_key, head.position];
-            let followers = statement.query_map(params, |row| Ok((row.get(0)?, row.get(1)?)))?;
-            for follower in followers.take(room.min(take.per_key.saturating_sub(1) as usize)) {
-                let (position, is_due): (i64, bool) = follower?;
-                if !is_due {
-                    break;
-                }
-                positions.push(position);
-                room -= 1;
-            }
+    /// Returns the positions and states of the due messages that follow a head without a gap.
+    fn due_followers(&self, head: &Head) -> Result<Vec<(i64, PendingState)>> {
+        let limit = self.room().min(self.take.per_key.saturating_sub(1) as usize);
+        let mut followers = Vec::new();
+        if limit == 0 || head.ordering_key.is_none() {
+            return Ok(followers);
         }
-        Ok(positions)
+        let mut statement = self.tx.prepare_cached(&self.sql.followers)?;
+        let params = params![self.group.as_str(), head.ordering_key, head.position];
+        let rows = statement.query_map(params, |row| Ok((row.get(0)?, read_state(row)?, row.get(2)?)))?;
+        for row in rows.take(limit) {
+            let (position, state, is_due): (i64, PendingState, bool) = row?;
+            if !is_due || (self.take.isolates_interrupted && state == PendingState::Running) {
+                break;
+            }
+            followers.push((position, state));
+        }
+        Ok(followers)
     }
 }

@@ -109,25 +109,34 @@ impl Pending for SqliteInbox {
             .await
     }
 
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
+    fn can_block_keys(&self) -> bool {
+        true
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
         let (id, group) = params_of(key);
-        self.change("release the lease", |sql| &sql.pending.release, (id, group, token))
+        let params = (id, group, token, error.to_owned());
+        self.change("record that the message failed", |sql| &sql.pending.block, params)
             .await
     }
 
+    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
+        Ok(self.release_all(vec![(key.clone(), token)], 0, None).await? == [true])
+    }
+
     async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        let leases = held(group, leases);
-        self.write("release the leases", move |table, tx| {
-            let release = |(key, token): &Held| {
-                execute(
-                    tx,
-                    &table.sql.pending.release,
-                    (key.id().as_bytes(), key.group().as_str(), token),
-                )
-            };
-            leases.iter().map(release).collect()
-        })
-        .await
+        self.release_all(held(group, leases), 0, None).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.release_all(held(group, leases), millis(delay), Some(reason.to_owned()))
+            .await
     }
 
     async fn blocked_keys(&self, tx: &mut SqliteTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
@@ -229,6 +238,18 @@ impl SqliteInbox {
             (Some(old @ SchemaVersion::V1), value) => old.require_current().map(|()| value),
             (_, value) => Ok(value),
         }
+    }
+
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    async fn release_all(&self, leases: Vec<Held>, delay_millis: i64, reason: Option<String>) -> Result<Vec<bool>> {
+        self.write("release the leases", move |table, tx| {
+            let release = |(key, token): &Held| {
+                let params = (*key.id().as_bytes(), key.group().as_str(), token, delay_millis, &reason);
+                execute(tx, &table.sql.pending.release, params)
+            };
+            leases.iter().map(release).collect()
+        })
+        .await
     }
 
     async fn renew_all(&self, leases: Vec<Held>, millis: i64) -> Result<Vec<bool>> {

@@ -12,6 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 use names::Names;
+pub(crate) use pending::{NEVER, Take};
 
 /// The unit of times in the database.
 pub(crate) const MILLISECOND: Duration = Duration::from_millis(1);
@@ -23,7 +24,7 @@ pub(crate) struct Statements {
     pub(crate) claims: claim::Claims,
     pub(crate) pending: pending::Pending,
     pub(crate) operators: operators::Operators,
-    pub(crate) take: pending::Take,
+    pub(crate) take: Take,
     pub(crate) upkeep: upkeep::Upkeep,
     /// Separate from `purge_all`, because SQLite uses the index only if the condition always compares the group.
     pub(crate) purge_group: upkeep::Purge,
@@ -38,7 +39,7 @@ impl Statements {
             claims: claim::Claims::new(&names),
             pending: pending::Pending::new(&names),
             operators: operators::Operators::new(&names),
-            take: pending::Take::new(&names),
+            take: Take::new(&names),
             upkeep: upkeep::Upkeep::new(&names),
             purge_group: upkeep::Purge::of_group(&names),
             purge_all: upkeep::Purge::of_all(&names),

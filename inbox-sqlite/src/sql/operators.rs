@@ -1,6 +1,7 @@
 //! The statements with which operators read and change many pending messages. `?1` is the group.
 
 use super::names::{NOW, Names};
+use super::pending::state;
 
 pub(crate) struct Operators {
     /// Takes the state, the last position, the limit, and the size below which messages are whole.
@@ -16,7 +17,8 @@ pub(crate) struct Operators {
 impl Operators {
     pub(super) fn new(Names { pending, by_key, .. }: &Names) -> Self {
         let is_small = "length(payload) < ?5 AND length(payload) + length(CAST(headers AS BLOB)) < ?5";
-        let is_same = "consumer_group = ?1 AND event_id = ?2 AND state = ?3 AND token = coalesce(?4, token)";
+        let state = state();
+        let is_same = format!("consumer_group = ?1 AND event_id = ?2 AND {state} = ?3 AND token = coalesce(?4, token)");
         Self {
             // With an index, each page would sort the whole group.
             scan: format!(
@@ -24,7 +26,8 @@ impl Operators {
                      origin, ordering_key, position, token, {is_small} AS is_whole,
                      iif({is_small}, headers, '[]') AS headers, iif({is_small}, payload, x'') AS payload
                  FROM {pending} NOT INDEXED
-                 WHERE consumer_group = ?1 AND state = coalesce(?2, state) AND position > ?3 ORDER BY position LIMIT ?4"
+                 WHERE consumer_group = ?1 AND (?2 IS NULL OR {state} = ?2) AND position > ?3
+                 ORDER BY position LIMIT ?4"
             ),
             change: format!(
                 "UPDATE {pending} SET state = ?5, attempts = iif(?5 = 'waiting', 0, attempts),

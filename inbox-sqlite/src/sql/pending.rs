@@ -2,6 +2,15 @@
 
 use super::names::{NOW, Names};
 
+/// A dead letter that blocks its key is stored as a waiting message that is due at this time, in the year 9999. So the
+/// indexes, the triggers and earlier versions keep it in its key's queue. Those versions fail on a queue with a NULL.
+pub(crate) const NEVER: i64 = 253_370_764_800_000;
+
+/// Returns an expression for the state that callers see.
+pub(super) fn state() -> String {
+    format!("iif(available_at = {NEVER}, 'dead', state)")
+}
+
 /// Changes and reads pending messages.
 pub(crate) struct Pending {
     pub(crate) park: String,
@@ -11,6 +20,8 @@ pub(crate) struct Pending {
     pub(crate) set_time: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
+    pub(crate) block: String,
+    /// Also takes the delay, and the error or NULL.
     pub(crate) release: String,
     pub(crate) is_blocked: String,
     pub(crate) find: String,
@@ -24,12 +35,14 @@ impl Pending {
         let Names {
             table, pending, by_key, ..
         } = names;
+        let state = state();
         Self {
             // Replaces the message's row, unless another consumer holds a lease.
             park: format!(
                 "REPLACE INTO {pending} (event_id, consumer_group, token, state, attempts, available_at, message_id,
                      error, published_at, subject, origin, ordering_key, headers, payload)
-                 SELECT ?1, ?2, ?3, ?4, ?5, {NOW} + ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14
+                 SELECT ?1, ?2, ?3, iif(?15, 'waiting', ?4), ?5, iif(?15, {NEVER}, {NOW} + ?6), ?7,
+                     ?8, ?9, ?10, ?11, ?12, ?13, ?14
                  WHERE NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2
                                    AND state IN ('running', 'leased') AND token <> ?3 AND available_at > {NOW})"
             ),
@@ -61,9 +74,14 @@ impl Pending {
                      state = CASE WHEN ?5 IS NULL THEN 'dead' WHEN state = 'running' THEN 'waiting' ELSE state END
                  WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
             ),
+            block: format!(
+                "UPDATE {pending} SET error = ?4, token = token + 1, state = iif(ordering_key IS NULL, 'dead', 'waiting'),
+                     available_at = iif(ordering_key IS NULL, NULL, {NEVER})
+                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+            ),
             release: format!(
-                "UPDATE {pending} SET attempts = attempts - 1, available_at = {NOW}, token = token + 1,
-                     state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
+                "UPDATE {pending} SET attempts = attempts - 1, available_at = {NOW} + ?4, token = token + 1,
+                     error = coalesce(?5, error), state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
                  WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
             ),
             is_blocked: format!(
@@ -73,12 +91,18 @@ impl Pending {
             find: format!("SELECT * FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2"),
             list: format!(
                 "SELECT * FROM {pending}
-                 WHERE consumer_group = ?1 AND state = coalesce(?2, state) AND (created_at, event_id) > (?3, ?4)
+                 WHERE consumer_group = ?1 AND (?2 IS NULL OR {state} = ?2) AND (created_at, event_id) > (?3, ?4)
                  ORDER BY created_at, event_id LIMIT ?5"
             ),
+            // Grouping by an expression would sort all messages.
             count: format!(
-                "SELECT state, count(*), min(created_at) FROM {pending}
-                 WHERE consumer_group = ?1 GROUP BY state"
+                "SELECT state, sum(count), min(oldest) FROM (
+                     SELECT state, count(*) AS count, min(created_at) AS oldest FROM {pending}
+                     WHERE consumer_group = ?1 AND available_at IS NOT {NEVER} GROUP BY state
+                     UNION ALL
+                     SELECT 'dead', count(*), min(created_at) FROM {pending}
+                     WHERE consumer_group = ?1 AND state = 'waiting' AND available_at = {NEVER} GROUP BY state)
+                 GROUP BY state"
             ),
             is_held: format!(
                 "SELECT 1 FROM {pending}
@@ -119,7 +143,7 @@ impl Take {
             ),
             revoke: format!("UPDATE {pending} SET token = 0 WHERE position = ?1"),
             followers: format!(
-                "SELECT position, state = 'waiting' AND available_at <= {NOW} FROM {pending} INDEXED BY {by_key}
+                "SELECT position, state, available_at <= {NOW} FROM {pending} INDEXED BY {by_key}
                  WHERE consumer_group = ?1 AND ordering_key = ?2 AND state IN ('waiting', 'running') AND position > ?3
                  ORDER BY position"
             ),

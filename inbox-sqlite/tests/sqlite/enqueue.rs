@@ -1,6 +1,8 @@
 //! Enqueuing in the application's own transactions.
 
-use inbox_core::{Enqueued, ErrorKind, NewMessage};
+use std::time::Duration;
+
+use inbox_core::{Enqueued, ErrorKind, NewMessage, Pending, Take, Transactions};
 use inbox_sqlite::SqliteTable;
 use inbox_sqlite::rusqlite::limits::Limit;
 
@@ -20,4 +22,37 @@ async fn message_joins_the_callers_transaction_unless_it_is_too_large() {
         if commits { tx.commit() } else { tx.rollback() }.unwrap();
         assert_eq!(inbox.count_pending().await.unwrap().waiting, u64::from(commits));
     }
+}
+
+#[tokio::test]
+async fn batch_in_the_callers_transaction_keeps_its_order() {
+    let database = Database::new();
+    let (inbox, mut connection) = (database.inbox().await, database.connect());
+    let messages = ["c", "a", "c", "b"].map(|name| NewMessage::new(name, name).unwrap().ordering_key("key"));
+    let tx = connection.transaction().unwrap();
+    let answers = SqliteTable::default().enqueue_batch(&tx, inbox.group(), messages);
+    assert_eq!(
+        answers.unwrap(),
+        [Enqueued::New, Enqueued::New, Enqueued::Duplicate, Enqueued::New]
+    );
+    tx.commit().unwrap();
+    let take = Take::new(9, Duration::from_secs(3600)).per_key(9);
+    let taken = inbox.store().take_batch(inbox.group(), take).await.unwrap();
+    assert!(taken.iter().map(|taken| &taken.message.original_id).eq(["c", "a", "b"]));
+
+    // A deferred transaction finds a duplicate without the write lock, which the message's handler has.
+    let mut handler = inbox.store().begin().await.unwrap();
+    let settled = inbox
+        .store()
+        .settle(&mut handler, &taken[0].key(), taken[0].message.token)
+        .await;
+    assert!(settled.unwrap().is_some());
+    let (tx, again) = (
+        connection.transaction().unwrap(),
+        NewMessage::new("c", "c").unwrap().ordering_key("key"),
+    );
+    assert_eq!(
+        SqliteTable::default().enqueue_in(&tx, inbox.group(), again).unwrap(),
+        Enqueued::Duplicate
+    );
 }

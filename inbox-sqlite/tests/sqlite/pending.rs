@@ -119,3 +119,25 @@ async fn long_key_works_and_too_large_message_is_invalid_input() {
     park(&inbox, 2, |_| ("k".repeat(30_000), Duration::ZERO)).await.unwrap();
     assert_eq!(take(&inbox, HOUR).await.len(), 2);
 }
+
+/// Earlier versions know no other way to keep the key blocked, and need a time that they can show.
+#[tokio::test]
+async fn blocking_dead_letter_is_stored_as_waiting_for_the_year_9999() {
+    let database = Database::new();
+    let inbox = database.inbox().await;
+    park(&inbox, 1, ONE_KEY).await.unwrap();
+    let lease = take(&inbox, HOUR).await[0];
+    assert!(
+        inbox
+            .store()
+            .block(&inbox.key(lease.id), lease.token, "failed")
+            .await
+            .unwrap()
+    );
+    let stored = "SELECT state || ' ' || date(available_at / 1000, 'unixepoch') FROM inbox_pending";
+    let stored: String = database.connect().query_row(stored, [], |row| row.get(0)).unwrap();
+    assert_eq!(stored, "waiting 9999-01-01");
+    let counts = inbox.count_pending().await.unwrap();
+    assert_eq!((counts.waiting, counts.dead), (0, 1));
+    assert_eq!(inbox.check().await.unwrap().findings(), []);
+}
