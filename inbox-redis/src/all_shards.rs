@@ -11,6 +11,7 @@ use std::error::Error as StdError;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use inbox_core::store::change_one;
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
@@ -24,6 +25,9 @@ use crate::shards::Shards;
 use crate::store::RedisInbox;
 use crate::tx::RedisTx;
 
+/// The name of the row that [`Inbox::pause`] writes.
+const PAUSED: &str = "paused";
+
 impl Shards {
     /// Returns the store for work that belongs to one shard.
     fn only(&self) -> Result<&RedisInbox> {
@@ -33,6 +37,12 @@ impl Shards {
         let message = "this inbox has several shards, and only the application knows the shard of a new message; use \
                        `Shards::store_of`, or another prefix";
         Err(Error::new(ErrorKind::Unsupported, message))
+    }
+
+    /// Returns the shard of a transaction. Any shard can explain why it refuses the transaction of another inbox.
+    fn shard_of(&self, tx: &RedisTx) -> &RedisInbox {
+        let shard = self.stores().iter().find(|store| store.shares_slot_with(tx));
+        shard.unwrap_or(&self.stores()[0])
     }
 
     /// Asks one shard after the other.
@@ -81,7 +91,7 @@ impl InboxStore for Shards {
 }
 
 /// Has the rows of all shards. Those of the first have their own names, and the others end with `@` and the shard's index.
-/// The timeline lists those of the shards.
+/// The timeline lists those of the shards. A pause is written to all of them.
 #[async_trait]
 impl Checkpoints for Shards {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
@@ -105,7 +115,15 @@ impl Checkpoints for Shards {
             return Ok(false);
         };
         (swap.name, swap.timeline) = (name, timeline);
-        store.swap_checkpoint(group, swap).await
+        let is_pause = name == PAUSED && swap.new.is_some();
+        let is_swapped = store.swap_checkpoint(group, swap).await?;
+        if is_swapped && is_pause {
+            // The consumer of a shard reads only that shard's row.
+            for store in self.stores() {
+                Inbox::new(store.clone(), group.as_str())?.pause().await?;
+            }
+        }
+        Ok(is_swapped)
     }
 }
 
@@ -176,9 +194,7 @@ impl Transactions for Shards {
 
     /// Enqueues the message in the shard of `tx`.
     async fn enqueue(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        let shard = self.stores().iter().find(|store| store.shares_slot_with(tx));
-        // Any shard can explain why it refuses the transaction of another inbox.
-        shard.unwrap_or(&self.stores()[0]).enqueue(tx, message, delay).await
+        self.shard_of(tx).enqueue(tx, message, delay).await
     }
 
     async fn enqueue_batch(
@@ -186,8 +202,7 @@ impl Transactions for Shards {
         tx: &mut RedisTx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let shard = self.stores().iter().find(|store| store.shares_slot_with(tx));
-        shard.unwrap_or(&self.stores()[0]).enqueue_batch(tx, messages).await
+        self.shard_of(tx).enqueue_batch(tx, messages).await
     }
 }
 
@@ -320,7 +335,8 @@ impl Pending for Shards {
     }
 
     async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-        self.only()?.listen(group, wake).await
+        let listeners = self.stores().iter().map(|store| store.listen(group, wake));
+        try_join_all(listeners).await.map(drop)
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {

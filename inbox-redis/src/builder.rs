@@ -168,6 +168,7 @@ impl Builder {
                 group_retentions: RwLock::default(),
                 undos: Mutex::default(),
                 has_transactions: false.into(),
+                subscriber: tokio::sync::Mutex::default(),
             }),
             last_estimates: Arc::default(),
             required_fsync: self.required_fsync,

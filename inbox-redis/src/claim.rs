@@ -27,15 +27,6 @@ impl RedisInbox {
             );
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        self.claim_without_limit(tx, group, deliveries).await
-    }
-
-    pub(crate) async fn claim_without_limit(
-        &self,
-        tx: &mut RedisTx,
-        group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<Claim>> {
         let earlier = tx.records.len();
         if deliveries.is_empty() {
             return Ok(Vec::new());
@@ -84,19 +75,9 @@ impl RedisInbox {
         keys: &[String],
         old_keys: &[String],
     ) -> Result<(SystemTime, Vec<Option<String>>)> {
-        let with_keys = |name: &str| {
-            let mut command = Cmd::with_capacity(1 + keys.len(), name.len() + keys.len() * keys[0].len());
-            command.arg(name).arg(keys);
-            command
-        };
-        let (mut watch, mut read) = (with_keys("WATCH"), with_keys("MGET"));
+        let mut read = with_keys("MGET", keys);
         read.arg(old_keys);
-        if self.shared.wait_for.is_some() || !self.shared.pool.is_single() {
-            // Before the commit, the server can become a replica, load a full copy with the record, and become the
-            // primary again. Redis reports this only to those who watch a key that already existed.
-            watch.arg(&self.shared.keys.schema);
-        }
-        let commands = pipeline([watch, read, cmd("TIME")]);
+        let commands = pipeline([self.watch_command(keys), read, cmd("TIME")]);
         let (_, mut values, now): (Reply, Vec<Option<String>>, _) =
             tx.connection.send(&commands, "look up the message's record").await?;
         let old_values = values.split_off(keys.len());
@@ -105,6 +86,24 @@ impl RedisInbox {
         }
         Ok((record::time(now), values))
     }
+
+    /// Returns the command that watches keys, among which are records that the commit will write.
+    pub(crate) fn watch_command(&self, keys: &[String]) -> Cmd {
+        let mut watch = with_keys("WATCH", keys);
+        if self.shared.wait_for.is_some() || !self.shared.pool.is_single() {
+            // Before the commit, the server can become a replica, load a full copy with the record, and become the
+            // primary again. Redis reports this only to those who watch a key that already existed.
+            watch.arg(&self.shared.keys.schema);
+        }
+        watch
+    }
+}
+
+fn with_keys(name: &str, keys: &[String]) -> Cmd {
+    let bytes = keys.len() * keys.first().map_or(0, String::len);
+    let mut command = Cmd::with_capacity(1 + keys.len(), name.len() + bytes);
+    command.arg(name).arg(keys);
+    command
 }
 
 #[async_trait]

@@ -1,11 +1,24 @@
 //! Enqueues messages.
 
-use std::time::Duration;
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime};
 
-use inbox_core::{Claim, Enqueued, Error, ErrorKind, Pending, PendingMessage, Result};
+use inbox_core::{ConsumerGroup, Enqueued, Error, ErrorKind, MessageId, PendingMessage, Result};
 
 use crate::store::RedisInbox;
-use crate::tx::RedisTx;
+use crate::tx::{NewRecord, RedisTx};
+use crate::{record, script};
+
+/// The most messages for one round trip, because the server does nothing else while it watches their keys.
+const STEP: usize = 500;
+
+/// What the server has under an id.
+enum Found {
+    Record(String),
+    Lease,
+    /// With the time of the look-up.
+    Nothing(SystemTime),
+}
 
 impl RedisInbox {
     /// Returns whether a cluster would let `tx` write the keys of this store.
@@ -13,12 +26,15 @@ impl RedisInbox {
         self.shared.keys.tag() == tx.shared.keys.tag()
     }
 
-    pub(crate) async fn claim_and_park(
+    /// Enqueues distinct messages of one group. After an error, the commit would write none of them.
+    pub(crate) async fn enqueue_all(
         &self,
         tx: &mut RedisTx,
-        pending: &PendingMessage,
-        delay: Duration,
-    ) -> Result<Enqueued> {
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let Some((PendingMessage { group, .. }, _)) = messages.first() else {
+            return Ok(Vec::new());
+        };
         if !self.shares_slot_with(tx) {
             let message = format!(
                 "a transaction of {} cannot enqueue a message in {}, which has another hash tag; with shards, enqueue \
@@ -27,19 +43,76 @@ impl RedisInbox {
             );
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        // The handlers of a full batch can enqueue too. Watching one more key at a time does not block the server.
-        let claims = self
-            .claim_without_limit(tx, &pending.group, &[pending.delivery()])
-            .await?;
-        if let Claim::Duplicate(record) = claims[0] {
-            return Enqueued::duplicate_of(pending, record);
+        let mut ids: Vec<MessageId> = messages.iter().map(|(pending, _)| pending.message.id).collect();
+        self.shared.finish_undos(group, &ids).await?;
+        // Duplicates are not watched. Otherwise, the commit would fail if a consumer finished one of them meanwhile.
+        let mut found = self.find_ids(tx, group, &ids, false).await?;
+        ids.retain(|id| matches!(found.get(id), Some(Found::Nothing(_))));
+        found.extend(self.find_ids(tx, group, &ids, true).await?);
+        if found.values().any(|found| matches!(found, Found::Record(_))) {
+            self.shared.confirm(&mut tx.connection).await?;
         }
-        // Without its message, the record would turn the next attempt into a duplicate.
-        let record = tx.records.pop();
-        if !self.park(tx, pending, delay).await? {
-            return Err(Error::not_enqueued(&pending.key()));
+
+        let retention_millis = self.shared.retention_millis(group);
+        let (mut answers, mut records, mut new) = (Vec::new(), Vec::new(), Vec::new());
+        for &(pending, delay) in messages {
+            let key = self.key(group, pending.message.id);
+            let own = tx.records.iter().find(|record| record.key == key);
+            answers.push(match (found.get(&pending.message.id), own) {
+                (Some(Found::Record(value)), _) | (_, Some(NewRecord { value, .. })) => {
+                    Enqueued::duplicate_of(pending, record::read(&key, value)?)
+                }
+                (Some(Found::Nothing(now)), None) => {
+                    let value = record::with_fingerprint(&record::at(*now), pending.delivery().fingerprint());
+                    records.push(NewRecord {
+                        key,
+                        value,
+                        retention_millis,
+                    });
+                    new.push((pending, delay));
+                    Ok(Enqueued::New)
+                }
+                (Some(Found::Lease) | None, None) => return Err(Error::not_enqueued(&pending.key())),
+            });
         }
-        tx.records.extend(record);
-        Ok(Enqueued::New)
+        self.check_size(&new).await?;
+        tx.records.extend(records);
+        self.park_at_commit(tx, &new);
+        Ok(answers)
+    }
+
+    /// Looks up records and leases. If it `watches` them, the commit fails after any of them has changed.
+    async fn find_ids(
+        &self,
+        tx: &mut RedisTx,
+        group: &ConsumerGroup,
+        ids: &[MessageId],
+        watches: bool,
+    ) -> Result<HashMap<MessageId, Found>> {
+        let keys = &self.shared.keys;
+        let old_keys = self.schema.old_keys(&self.shared).await?;
+        let mut found = HashMap::with_capacity(ids.len());
+        for step in ids.chunks(STEP) {
+            let watch = watches.then(|| {
+                let names = step
+                    .iter()
+                    .flat_map(|id| [keys.record(group, *id), keys.pending(group, *id)]);
+                self.watch_command(&names.collect::<Vec<_>>())
+            });
+            let old_key = |id| old_keys.as_ref().map(|old| old.record(group, id)).unwrap_or_default();
+            let find = self.shared.script(&script::FIND_IDS, group).arg(watches);
+            let find = find.args(step.iter().map(|id| (id.to_string(), old_key(*id))));
+            let (now, rows): (_, Vec<(Option<String>, bool)>) = tx
+                .connection
+                .call(watch, &find, "look up the ids of new messages")
+                .await?;
+            let now = record::time(now);
+            found.extend(step.iter().copied().zip(rows.into_iter().map(|row| match row {
+                (Some(record), _) => Found::Record(record),
+                (None, true) => Found::Lease,
+                (None, false) => Found::Nothing(now),
+            })));
+        }
+        Ok(found)
     }
 }

@@ -47,6 +47,11 @@ impl Keys {
         format!("{}:extended:{group}", self.prefix)
     }
 
+    /// Returns the channel on which scripts say that a group has a due message.
+    pub(crate) fn channel(&self, group: &ConsumerGroup) -> String {
+        format!("{}:due:{group}", self.prefix)
+    }
+
     /// Returns the message and group of a record's key, or `None` if this is another key.
     pub(crate) fn parse_record(&self, key: &str) -> Option<Key> {
         let (id, group) = key.strip_prefix(&self.prefix)?.strip_prefix(':')?.split_once(':')?;

@@ -81,6 +81,7 @@ mod durability;
 mod enqueue;
 mod error;
 mod keys;
+mod listen;
 mod message;
 mod pending;
 mod record;

@@ -20,6 +20,9 @@ pub(crate) fn micros(duration: Duration) -> i64 {
     duration_to_ticks(duration, MICROSECOND)
 }
 
+/// What scripts call the state of a dead letter that blocks its key.
+pub(crate) const BLOCKING: &str = "blocking";
+
 /// Adds the arguments of the Lua function `park`. Without `created_at`, the message goes behind all others.
 pub(crate) fn write(call: Call, pending: &PendingMessage, delay: Duration, created_at: Option<SystemTime>) -> Call {
     let message = &pending.message;
@@ -45,7 +48,11 @@ pub(crate) fn write(call: Call, pending: &PendingMessage, delay: Duration, creat
             .map(|at| ("published_at", to_ticks(at, MICROSECOND))),
     );
     numbers.extend(created_at.map(|at| ("created_at", to_ticks(at, MICROSECOND))));
-    call.arg((message.id.to_string(), pending.state.as_str(), micros(delay)))
+    let state = match pending.state {
+        PendingState::Dead if pending.blocks_key => BLOCKING,
+        state => state.as_str(),
+    };
+    call.arg((message.id.to_string(), state, micros(delay)))
         .arg(texts.len() + numbers.len())
         .args(texts)
         .args(numbers)
@@ -79,6 +86,7 @@ pub(crate) fn read(group: &ConsumerGroup, fields: &Fields) -> Result<Option<Pend
     let state = PendingState::from_name(&text("state")).unwrap_or(PendingState::Dead);
     let mut pending = PendingMessage::new(group.clone(), message, state);
     pending.ordering_key = fields.contains_key("ordering_key").then(|| text("ordering_key"));
+    pending.blocks_key = fields.contains_key("blocks_key");
     pending.error = text("error");
     pending.created_at = time("created_at").unwrap_or(UNIX_EPOCH);
     pending.available_at = time("available_at").filter(|_| state != PendingState::Dead);

@@ -10,9 +10,9 @@ pub(crate) struct Script {
 }
 
 macro_rules! script {
-    ($file:literal) => {
+    ($($file:literal),+) => {
         Script {
-            text: concat!(include_str!("lua/common.lua"), include_str!($file)),
+            text: concat!(include_str!("lua/common.lua"), $(include_str!($file)),+),
             hashed: OnceLock::new(),
         }
     };
@@ -20,21 +20,23 @@ macro_rules! script {
 
 pub(crate) static ACQUIRE: Script = script!("lua/acquire.lua");
 pub(crate) static BLOCKED_KEYS: Script = script!("lua/blocked_keys.lua");
-pub(crate) static CHANGE: Script = script!("lua/change.lua");
+pub(crate) static CHANGE: Script = script!("lua/wake.lua", "lua/change.lua");
 pub(crate) static CHECKPOINTS: Script = script!("lua/checkpoints.lua");
 pub(crate) static COUNT: Script = script!("lua/count.lua");
 pub(crate) static EXTEND: Script = script!("lua/extend.lua");
 pub(crate) static FAIL: Script = script!("lua/fail.lua");
 pub(crate) static FIND: Script = script!("lua/find.lua");
+pub(crate) static FIND_IDS: Script = script!("lua/find_ids.lua");
 pub(crate) static FIND_LEASED: Script = script!("lua/find_leased.lua");
 pub(crate) static FORGET: Script = script!("lua/forget.lua");
 pub(crate) static IS_TAKEN: Script = script!("lua/is_taken.lua");
+pub(crate) static MAY_WAKE: Script = script!("lua/wake.lua", "lua/may_wake.lua");
 pub(crate) static MIGRATE: Script = script!("lua/migrate.lua");
-pub(crate) static PARK: Script = script!("lua/park.lua");
+pub(crate) static PARK: Script = script!("lua/wake.lua", "lua/park.lua");
 pub(crate) static PERMISSIONS: Script = script!("lua/permissions.lua");
 pub(crate) static RELEASE: Script = script!("lua/release.lua");
 pub(crate) static RENEW: Script = script!("lua/renew.lua");
-pub(crate) static REPAIR: Script = script!("lua/repair.lua");
+pub(crate) static REPAIR: Script = script!("lua/wake.lua", "lua/repair.lua");
 pub(crate) static SCAN: Script = script!("lua/scan.lua");
 pub(crate) static SETTLE: Script = script!("lua/settle.lua");
 pub(crate) static TAKE: Script = script!("lua/take.lua");

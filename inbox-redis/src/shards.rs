@@ -40,8 +40,8 @@ const MAX_SHARDS: u16 = 256;
 /// **All deliveries of a message must have the same business key.** Another shard does not have its record.
 ///
 /// For operators, `Shards` is itself a store: [`Upkeep`] and [`Pending`] find, count, retry and discard the messages of
-/// all shards, and an inbox with this store lists and resets their checkpoints. Claims and leases need the store of one
-/// shard, and return [`ErrorKind::Unsupported`] if there are several.
+/// all shards, and an inbox with this store lists and resets their checkpoints, and pauses and resumes them all. Claims and
+/// leases need the store of one shard, and return [`ErrorKind::Unsupported`] if there are several.
 #[derive(Debug, Clone)]
 pub struct Shards {
     /// At least one.

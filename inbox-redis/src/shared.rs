@@ -1,8 +1,8 @@
 //! [`Shared`], what the clones of a store and their transactions have in common.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, Key, MessageId, Result};
@@ -12,6 +12,7 @@ use redis::{Cmd, FromRedisValue, cmd};
 use crate::connection::{Connection, Pool, Purpose, pipeline};
 use crate::durability::WaitFor;
 use crate::keys::Keys;
+use crate::listen::Subscriber;
 use crate::script::{Call, Script};
 
 pub(crate) struct Shared {
@@ -26,6 +27,8 @@ pub(crate) struct Shared {
     pub(crate) undos: Mutex<HashMap<Key, Call>>,
     /// Whether the server is known to accept `MULTI`. If it does not, it runs the commands of a commit one by one.
     pub(crate) has_transactions: AtomicBool,
+    /// Locked while it connects, so that listeners that start together share one connection.
+    pub(crate) subscriber: tokio::sync::Mutex<Weak<Subscriber>>,
 }
 
 impl Shared {

@@ -137,7 +137,16 @@ impl Transactions for RedisInbox {
 
     /// Takes two round trips for a new message, and one for a duplicate.
     async fn enqueue(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        self.claim_and_park(tx, message, delay).await
+        self.enqueue_all(tx, &[(message, delay)]).await?.swap_remove(0)
+    }
+
+    /// Takes two round trips per 500 messages.
+    async fn enqueue_batch(
+        &self,
+        tx: &mut RedisTx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        self.enqueue_all(tx, messages).await
     }
 }
 

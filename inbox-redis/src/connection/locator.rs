@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redis::aio::MultiplexedConnection;
+use redis::aio::{MultiplexedConnection, PubSub};
 use redis::cluster_routing::Slot;
 use redis::sentinel::{Sentinel, SentinelNodeConnectionInfo};
 use redis::{
@@ -51,15 +51,21 @@ impl Locator {
     }
 
     pub(super) async fn connect(&self) -> RedisResult<MultiplexedConnection> {
-        let connect = async {
-            let primary = match &self.servers.topology {
-                Topology::Sentinel { name, primary } => self.ask_sentinels(name, primary).await?,
-                _ if self.is_single() => self.servers.addresses[0].clone(),
-                _ => self.ask_nodes().await?,
-            };
-            open(primary).await
-        };
+        let connect = async { open(self.primary().await?).await };
         timeout(self.timeout, connect).await.map_err(|_| timed_out())?
+    }
+
+    pub(super) async fn connect_subscriber(&self) -> RedisResult<PubSub> {
+        let connect = async { Client::open(self.primary().await?)?.get_async_pubsub().await };
+        timeout(self.timeout, connect).await.map_err(|_| timed_out())?
+    }
+
+    async fn primary(&self) -> RedisResult<ConnectionInfo> {
+        match &self.servers.topology {
+            Topology::Sentinel { name, primary } => self.ask_sentinels(name, primary).await,
+            _ if self.is_single() => Ok(self.servers.addresses[0].clone()),
+            _ => self.ask_nodes().await,
+        }
     }
 
     fn next_turn(&self) -> Vec<ConnectionInfo> {

@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redis::aio::MultiplexedConnection;
+use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{Pipeline, RedisResult, Value as Reply};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
@@ -61,6 +61,13 @@ impl Pool {
             opened,
             ..Socket::new(driver)
         })
+    }
+
+    /// Opens a connection for subscriptions, which never enters the pool.
+    pub(crate) async fn connect_subscriber(&self) -> RedisResult<PubSub> {
+        Box::pin(self.locator.connect_subscriber())
+            .await
+            .map_err(error::of_connection)
     }
 
     /// Stops using the existing sockets if the timeline is new. They may lead to a replaced primary, which accepts commits

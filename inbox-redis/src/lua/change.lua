@@ -13,4 +13,5 @@ end
 
 if new_state == 'discarded' then remove_expired() end
 for i = 5, #ARGV, 3 do changed[#changed + 1] = change(unpack(ARGV, i, i + 2)) end
+wake_listeners(now)
 return changed

@@ -83,8 +83,11 @@ local function remove_expired()
 end
 
 -- Changes the state of a message and the time when it is available. Without a state, deletes the message.
+-- `blocking` stands for a dead letter that stays among the messages with its ordering key.
 local function move(id, state, at)
-  local old, created_at, ordering_key = get(id, 'state'), get(id, 'created_at'), get(id, 'ordering_key')
+  local old, created_at, ordering_key = unpack(call('HMGET', hash(id), 'state', 'created_at', 'ordering_key'))
+  local is_blocking = state == 'blocking'
+  if is_blocking then state = 'dead' end
   if old and old ~= state then
     call('ZREM', key(old), id)
     call('ZREM', key('created-' .. old), id)
@@ -107,16 +110,17 @@ local function move(id, state, at)
     call('ZADD', key(state), state == 'dead' and created_at or at, id)
   end
   if not ordering_key then return end
-  if state == 'waiting' or state == 'running' then
-    call('ZADD', key(state), -at, id)
+  local is_active = state == 'waiting' or state == 'running'
+  if is_active then call('ZADD', key(state), -at, id) end
+  if is_active or is_blocking then
     call('ZADD', key(order(ordering_key)), created_at, id)
   else
     call('ZREM', key(order(ordering_key)), id)
   end
   -- Only the first message can be due, so the second gets a negative time. All others already have one.
   for position, id in ipairs(range(order(ordering_key), 0, '+inf', 2)) do
-    local at = available_at(id)
-    call('ZADD', key(get(id, 'state')), position == 1 and at or -at, id)
+    local state, at = get(id, 'state'), available_at(id)
+    call('ZADD', key(state), (position == 1 or state == 'dead') and at or -at, id)
   end
 end
 
@@ -128,24 +132,30 @@ end
 
 local FIELDS = {'state', 'created_at', 'attempts', 'token', 'message_id', 'subject', 'origin', 'published_at',
                 'ordering_key', 'error', 'headers', 'payload'}
--- Returns the first fields of a message, with their names.
+-- Returns the first fields of a message, with their names. The last of all is the payload.
 local function read(id, count)
+  local values = call('HMGET', hash(id), unpack(FIELDS, 1, count))
+  local state, ordering_key = values[1], values[9]
   local fields = {'id', id, 'available_at', string.format('%.0f', available_at(id))}
-  for i, value in ipairs(call('HMGET', hash(id), unpack(FIELDS, 1, count))) do
+  if state == 'dead' and ordering_key and call('ZSCORE', key(order(ordering_key)), id) then
+    fields[5], fields[6] = 'blocks_key', ''
+  end
+  for i, value in ipairs(values) do
     if value then fields[#fields + 1], fields[#fields + 2] = FIELDS[i], value end
   end
   return fields
 end
 
 -- Stores the message whose arguments start at `first`: id, state, delay, number of fields, fields and their values.
--- Returns where the next message starts. Deletes the answer, because the transaction that wrote it may have failed.
-local function park(first)
+-- The delay begins at the time `start`. Returns where the next message starts.
+-- Deletes the answer, because the transaction that wrote it may have failed.
+local function park(first, start)
   local id, state, delay, fields = unpack(ARGV, first, first + 3)
   local last = first + 3 + 2 * fields
   call('DEL', key('answer:' .. id))
   if get(id, 'state') then move(id) end
   call('HSET', hash(id), unpack(ARGV, first + 4, last))
-  move(id, state, now + delay)
+  move(id, state, start + delay)
   call('PERSIST', key(id))
   return last + 1
 end

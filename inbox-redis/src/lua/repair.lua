@@ -4,4 +4,5 @@ call('HSET', hash(id), 'attempts', 0, 'token', next_token(id), 'headers', ARGV[7
 call('PERSIST', hash(id))
 call('PERSIST', key(id))
 move(id, 'waiting', now)
+wake_listeners(now)
 return 1

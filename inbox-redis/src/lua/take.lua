@@ -1,13 +1,19 @@
--- Arguments: limit, limit per ordering key, lease. Returns the messages with the state that they had.
-local limit, per_key, duration = tonumber(ARGV[4]), tonumber(ARGV[5]), ARGV[6]
+-- Arguments: limit, limit per ordering key, lease, limit of bytes, whether a message whose lease has expired runs alone.
+-- Returns the messages with the state that they had.
+local limit, per_key, duration, bytes = tonumber(ARGV[4]), tonumber(ARGV[5]), ARGV[6], tonumber(ARGV[7])
+local isolates = ARGV[8] == '1'
 local taken = {}
 
 -- Also if nothing is due, so that a consumer reports a missing permission before a message needs it.
 require_permissions()
 
+-- Returns how many more messages may be taken.
+local function room() return bytes > 0 and limit - #taken or 0 end
+
 local function take(id, old_state)
   lease(id, 'running', duration)
   local fields = read(id)
+  bytes = bytes - #fields[#fields]
   fields[#fields + 1], fields[#fields + 2] = 'state', old_state
   taken[#taken + 1] = fields
 end
@@ -16,8 +22,10 @@ end
 local function take_followers(ordering_key, count)
   local queue = range(order(ordering_key), 0, '+inf', count + 1)
   for i = 2, #queue do
-    if get(queue[i], 'state') ~= 'waiting' or available_at(queue[i]) > now then return end
-    take(queue[i], 'waiting')
+    local state = get(queue[i], 'state')
+    local may_follow = state == 'waiting' or state == 'running' and not isolates
+    if room() == 0 or not may_follow or available_at(queue[i]) > now then return end
+    take(queue[i], state)
   end
 end
 
@@ -35,42 +43,44 @@ local function find_rivals()
   return rivals
 end
 
--- Returns whether nobody has another message with the same ordering key. Revokes their leases if they have expired.
 local rivals
-local function free_key_of(id)
-  local ordering_key = get(id, 'ordering_key')
-  if not ordering_key then return true end
+local function rivals_of(ordering_key)
+  if not ordering_key then return {} end
   rivals = rivals or find_rivals()
-  for _, rival in ipairs(rivals[ordering_key] or {}) do
+  return rivals[ordering_key] or {}
+end
+
+local function is_free(ordering_key)
+  for _, rival in ipairs(rivals_of(ordering_key)) do
     if available_at(rival) > now then return false end
-    call('HSET', hash(rival), 'token', 0)
   end
   return true
 end
 
 -- Returns at most `count` due messages whose key is free. Reads `extra` more, to get past the others.
-local function first_due(state, count, extra)
-  local ids, found = {}, range(state, 0, now, count + extra)
+local function due_heads(state, count, extra)
+  if count == 0 then return {} end
+  local heads, found = {}, range(state, 0, now, count + extra)
   for _, id in ipairs(found) do
-    if #ids < count and free_key_of(id) then ids[#ids + 1] = id end
+    local ordering_key = get(id, 'ordering_key')
+    if is_free(ordering_key) then heads[#heads + 1] = {id = id, state = state, ordering_key = ordering_key} end
+    if #heads == count then return heads end
   end
-  if #ids < count and #found == count + extra then return first_due(state, count, 2 * #found) end
-  return ids
+  return #found == count + extra and due_heads(state, count, 2 * #found) or heads
 end
 
--- A message whose lease has expired may have crashed its process, so it runs alone.
-local expired = first_due('running', math.min(limit, 1), 0)[1]
-if expired then
-  take(expired, 'running')
-  return taken
-end
+local heads = due_heads('running', isolates and math.min(limit, 1) or limit, 0)
+if isolates and heads[1] then limit = 1 end
+for _, head in ipairs(due_heads('waiting', limit - #heads, 0)) do heads[#heads + 1] = head end
 
--- Followers only get the room that other keys leave, because different keys can run at the same time.
-local due = first_due('waiting', limit, 0)
-for position, id in ipairs(due) do
-  take(id, 'waiting')
-  local room = math.min(per_key - 1, limit - #taken - (#due - position))
-  local ordering_key = room > 0 and get(id, 'ordering_key')
-  if ordering_key then take_followers(ordering_key, room) end
+for _, head in ipairs(heads) do
+  if room() == 0 then break end
+  for _, rival in ipairs(rivals_of(head.ordering_key)) do call('HSET', hash(rival), 'token', 0) end
+  take(head.id, head.state)
+end
+-- Followers only get the room that is left, because different keys can run at the same time.
+for _, head in ipairs(heads) do
+  local count = math.min(per_key - 1, room())
+  if head.ordering_key and count > 0 then take_followers(head.ordering_key, count) end
 end
 return taken

@@ -11,10 +11,11 @@
 //! | `inbox:discarded:GROUP` | discarded messages | when they were discarded |
 //! | `inbox:created:GROUP` | all of these | when they were parked |
 //! | `inbox:created-STATE:GROUP` | messages in this state | when they were parked |
-//! | `inbox:order:LENGTH:KEY:GROUP` | waiting and running messages with this ordering key | when they were parked |
+//! | `inbox:order:LENGTH:KEY:GROUP` | the queue of this ordering key | when they were parked |
 //!
-//! Of the messages with one ordering key, only the first can be due. The others have negative times in
-//! `inbox:waiting` and `inbox:running`.
+//! The queue of a key has its waiting and running messages, and the dead letters that block it. Nothing else marks
+//! those, so earlier versions also keep the key blocked. Only the first message of a queue can be due. The others have
+//! negative times in `inbox:waiting` and `inbox:running`.
 //!
 //! The set `inbox:groups` contains the groups that have pending messages.
 //!
@@ -37,6 +38,7 @@ use redis::{FromRedisValue, cmd};
 
 use crate::check::read_settings;
 use crate::claim::MAX_CLAIMS;
+use crate::listen::listen;
 use crate::message::{self, Fields, micros};
 use crate::record::{self, MICROSECOND};
 use crate::script::{self, Call};
@@ -60,16 +62,8 @@ impl Pending for RedisInbox {
         let leases: Vec<Lease> = leases.collect();
         let is_taken = self.shared.script(&script::IS_TAKEN, group);
         let is_taken: Vec<bool> = self.watch(tx, group, &leases, is_taken).await?;
-        let mut park = self.shared.script(&script::PARK, group);
-        for (&(pending, delay), _) in messages.iter().zip(&is_taken).filter(|(_, is_taken)| !**is_taken) {
-            park = message::write(park, pending, delay, None);
-            if pending.state != PendingState::Dead {
-                tx.ordering_keys.extend(pending.ordering_key.clone());
-            }
-        }
-        if is_taken.contains(&false) {
-            tx.changes.push(park.with_text().into());
-        }
+        let free = messages.iter().zip(&is_taken).filter(|(_, is_taken)| !**is_taken);
+        self.park_at_commit(tx, &free.map(|(message, _)| *message).collect::<Vec<_>>());
         Ok(is_taken.into_iter().map(|is_taken| !is_taken).collect())
     }
 
@@ -83,7 +77,8 @@ impl Pending for RedisInbox {
         let call = self
             .shared
             .script(&script::TAKE, group)
-            .arg((limit, take.per_key, micros(take.lease)));
+            .arg((limit, take.per_key, micros(take.lease)))
+            .arg((take.bytes, take.isolates_interrupted));
         let taken: Vec<Fields> = self.shared.call(&call, "take due messages").await?;
         message::read_all(group, &taken)
     }
@@ -166,12 +161,22 @@ impl Pending for RedisInbox {
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.shared.finish_undos(key.group(), &[key.id()]).await?;
-        let fail = self
-            .shared
-            .script_for(&script::FAIL, key)
-            .arg((token, error, retry_after.map(micros)));
-        self.shared.call(&fail, "store a failed attempt").await
+        let next = retry_after.map_or_else(|| PendingState::Dead.as_str().into(), |delay| micros(delay).to_string());
+        self.end_attempt(key, token, error, &next).await
+    }
+
+    fn can_block_keys(&self) -> bool {
+        true
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.end_attempt(key, token, error, message::BLOCKING).await
+    }
+
+    /// Subscribes to the channel `PREFIX:due:GROUP`, on one connection for all groups of the store. Returns `Ok` if the
+    /// server does not allow that.
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        listen(&self.shared, group, wake).await
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {
@@ -179,9 +184,17 @@ impl Pending for RedisInbox {
     }
 
     async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        let release = self.shared.script(&script::RELEASE, group);
-        let release = self.with_leases(release, group, leases).await?;
-        self.shared.call(&release, "release leases").await
+        self.release_all(group, leases, Duration::ZERO, None).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.release_all(group, leases, delay, Some(reason)).await
     }
 
     async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
@@ -254,6 +267,40 @@ impl Pending for RedisInbox {
 }
 
 impl RedisInbox {
+    /// Makes the commit store messages of one group. The caller has watched them, and seen that nobody has a lease.
+    pub(crate) fn park_at_commit(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) {
+        let Some((first, _)) = messages.first() else { return };
+        let mut park = self.shared.script(&script::PARK, &first.group);
+        for &(pending, delay) in messages {
+            park = message::write(park, pending, delay, None);
+            if pending.state != PendingState::Dead || pending.blocks_key {
+                tx.ordering_keys.extend(pending.ordering_key.clone());
+            }
+        }
+        tx.changes.push(park.with_text().into());
+    }
+
+    /// Ends a lease after a failed attempt. `next` is the delay in microseconds, or the state of a dead letter.
+    async fn end_attempt(&self, key: &Key, token: i64, error: &str, next: &str) -> Result<bool> {
+        self.shared.finish_undos(key.group(), &[key.id()]).await?;
+        let fail = self.shared.script_for(&script::FAIL, key).arg((token, error, next));
+        self.shared.call(&fail, "store a failed attempt").await
+    }
+
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    async fn release_all(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        delay: Duration,
+        reason: Option<&str>,
+    ) -> Result<Vec<bool>> {
+        let arguments = (micros(delay), reason.is_some(), reason.unwrap_or_default());
+        let release = self.shared.script(&script::RELEASE, group).arg(arguments);
+        let release = self.with_leases(release, group, leases).await?;
+        self.shared.call(&release, "release leases").await
+    }
+
     /// Adds the ids and tokens of leases to a call, after it has finished the undos of their messages.
     async fn with_leases(&self, call: Call, group: &ConsumerGroup, leases: &[Lease]) -> Result<Call> {
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
@@ -300,7 +347,7 @@ impl RedisInbox {
     }
 
     /// Refuses payloads for which the server would close the connection, because that would look like an outage.
-    async fn check_size(&self, messages: &[(&PendingMessage, Duration)]) -> Result<()> {
+    pub(crate) async fn check_size(&self, messages: &[(&PendingMessage, Duration)]) -> Result<()> {
         /// The lowest value of both limits.
         const MEGABYTE: usize = 1 << 20;
         let largest = messages

@@ -1,10 +1,12 @@
 //! Enqueuing with shards, and at the limits of a transaction.
 
-use inbox_core::{Delivery, Enqueued, ErrorKind, Inbox, NewMessage, Transactions};
+use std::time::Duration;
+
+use inbox_core::{Delivery, Enqueued, ErrorKind, Inbox, NewMessage, Pending, Transactions};
 use inbox_redis::RedisInbox;
 use inbox_test_servers::{Redis, redis_url, unique_name};
 
-use crate::{Database, id};
+use crate::{Database, id, proxy_before};
 
 fn mail(size: usize) -> NewMessage {
     NewMessage::new("mail", vec![0; size]).unwrap()
@@ -41,4 +43,34 @@ async fn full_batch_can_enqueue_a_message_unless_it_is_too_large() {
     assert_eq!(inbox.enqueue(&mut tx, mail(1)).await.unwrap(), Enqueued::New);
     inbox.store().commit(tx).await.unwrap();
     assert_eq!(inbox.count_pending().await.unwrap().waiting, 1);
+}
+
+#[tokio::test]
+async fn batch_takes_few_round_trips_and_commits_although_a_duplicate_was_processed_meanwhile() {
+    const HOUR: Duration = Duration::from_secs(3600);
+    let database = Database::new().await;
+    let (proxy, url) = proxy_before(&database.url);
+    let inbox = database.inbox_with(RedisInbox::builder().timeout(HOUR), &url).await;
+    let (store, group) = (inbox.store(), inbox.group());
+    let mut tx = store.begin().await.unwrap();
+    assert_eq!(inbox.enqueue(&mut tx, mail(1)).await.unwrap(), Enqueued::New);
+    store.commit(tx).await.unwrap();
+    let running = store.take(group, 1, HOUR).await.unwrap()[0].message.lease();
+
+    let mut batch = vec![mail(1)];
+    batch.extend((0..600).map(|number| NewMessage::new(number.to_string(), "").unwrap()));
+    let mut tx = store.begin().await.unwrap();
+    proxy.round_trips();
+    let answers = inbox.enqueue_batch(&mut tx, batch).await.unwrap();
+    assert!(proxy.round_trips() < 60);
+    assert_eq!(answers, [&[Enqueued::Duplicate][..], &[Enqueued::New; 600]].concat());
+    store.finish_batch(group, &[running]).await.unwrap();
+    store.commit(tx).await.unwrap();
+    let taken = store.take(group, 1_000, HOUR).await.unwrap();
+    assert!(
+        taken
+            .into_iter()
+            .map(|taken| taken.message.original_id)
+            .eq((0..600).map(|number| number.to_string()))
+    );
 }

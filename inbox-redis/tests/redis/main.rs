@@ -8,6 +8,7 @@ mod conformance;
 mod connection;
 mod consumer;
 mod enqueue;
+mod listen;
 mod outages;
 mod pending;
 mod permissions;

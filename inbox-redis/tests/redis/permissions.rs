@@ -50,7 +50,7 @@ impl User {
         let database = Database::on(&server.url()).await;
         let name = &database.prefix;
         database
-            .run_words(&format!("ACL SETUSER {name} on >secret ~* +@all"))
+            .run_words(&format!("ACL SETUSER {name} on >secret ~* &* +@all"))
             .await;
         let url = server.url().replace("//", &format!("//{name}:secret@"));
         let patient = RedisInbox::builder().timeout(Duration::from_secs(60));

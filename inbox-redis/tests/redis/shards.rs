@@ -104,6 +104,27 @@ async fn operators_see_all_shards_as_one_store() {
     assert_eq!(all.store().begin().await.unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
+#[tokio::test]
+async fn pause_and_resume_reach_every_shard() {
+    let shards = connect(&unique_prefix(), 7).await.unwrap();
+    let all = Inbox::new(shards.clone(), "group").unwrap();
+    for is_paused in [true, false] {
+        for is_first in [true, false] {
+            let has_changed = if is_paused {
+                all.pause().await
+            } else {
+                all.resume().await
+            };
+            assert_eq!(has_changed.unwrap(), is_first);
+        }
+        assert_eq!(all.paused_since().await.unwrap().is_some(), is_paused);
+        for store in shards.stores() {
+            let shard = Inbox::new(store.clone(), "group").unwrap();
+            assert_eq!(shard.paused_since().await.unwrap().is_some(), is_paused);
+        }
+    }
+}
+
 #[test]
 fn urls_are_read_and_never_show_a_password() {
     for (url, expected) in [

@@ -8,7 +8,7 @@ use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::RedisCluster;
 
 use crate::load::Load;
-use crate::{connect, id, patiently, query, timeline};
+use crate::{assert_wakes, connect, id, patiently, query, timeline};
 
 async fn spread_and_reshard(mut cluster: RedisCluster) {
     let shards = connect(&format!("{}?replicas=1", cluster.url()), 6).await;
@@ -34,6 +34,7 @@ async fn spread_and_reshard(mut cluster: RedisCluster) {
     cluster.fail_over(&key(0));
     load.advance().await;
     assert_ne!(timeline(&shards.stores()[0]).await, before);
+    assert_wakes(&shards.stores()[0]).await;
     let old = cluster.crash_primary(&key(1));
     cluster.start_again(old);
     load.finish().await;

@@ -10,7 +10,7 @@ mod waiting;
 
 use std::time::Duration;
 
-use inbox_core::{Checkpoints, ConsumerGroup, MessageId, Result, Transactions, Upkeep};
+use inbox_core::{Checkpoints, ConsumerGroup, Inbox, MessageId, NewMessage, Pending, Result, Transactions, Upkeep};
 use inbox_redis::redis::{Cmd, FromRedisValue};
 use inbox_redis::{RedisInbox, Shards};
 use inbox_test_servers::unique_name;
@@ -36,6 +36,27 @@ async fn query<T: FromRedisValue>(store: &RedisInbox, command: &Cmd) -> T {
 async fn timeline(store: &RedisInbox) -> String {
     let group = ConsumerGroup::new("group").unwrap();
     patiently(|| store.read_checkpoints(&group, "")).await.timeline
+}
+
+/// Listens as a consumer does, and waits until an enqueued message wakes it.
+async fn assert_wakes(store: &RedisInbox) {
+    let inbox = Inbox::new(store.clone(), unique_name()).unwrap();
+    let calls = tokio::sync::watch::Sender::new(0);
+    let wake = || calls.send_modify(|calls| *calls += 1);
+    let enqueue = async || {
+        let mut tx = store.begin().await?;
+        let _ = inbox.enqueue(&mut tx, NewMessage::new(unique_name(), "")?).await?;
+        store.commit(tx).await
+    };
+    let is_woken = async {
+        calls.subscribe().wait_for(|calls| *calls > 0).await.unwrap();
+        patiently(enqueue).await;
+        calls.subscribe().wait_for(|calls| *calls > 1).await.unwrap();
+    };
+    tokio::select! {
+        () = patiently(|| store.listen(inbox.group(), &wake)) => panic!("the store does not listen"),
+        woken = tokio::time::timeout(Duration::from_secs(120), is_woken) => woken.unwrap(),
+    }
 }
 
 /// Repeats a call while its errors are temporary, as a consumer does.

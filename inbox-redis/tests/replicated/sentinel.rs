@@ -4,7 +4,7 @@ use inbox_core::Upkeep;
 use inbox_test_servers::{Proxy, RedisSentinel};
 
 use crate::load::Load;
-use crate::{connect, timeline};
+use crate::{assert_wakes, connect, timeline};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_of_the_primary_loses_and_repeats_nothing() {
@@ -15,6 +15,7 @@ async fn crash_of_the_primary_loses_and_repeats_nothing() {
     let old = servers.crash_primary();
     Load::start(&without_waiting).await.finish().await;
     assert_ne!(timeline(&without_waiting.stores()[0]).await, before);
+    assert_wakes(&without_waiting.stores()[0]).await;
     servers.start_again(old);
     load.finish().await;
 }

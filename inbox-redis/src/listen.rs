@@ -1,0 +1,124 @@
+//! Wakes consumers when another process has committed a due message.
+//!
+//! The scripts publish with `PUBLISH`, which also reaches replicas and all nodes of a cluster. So a listener need not
+//! follow a failover or a moved hash slot, as long as its server answers.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
+use parking_lot::Mutex;
+use redis::aio::PubSubSink;
+use redis::{RedisError, RedisResult, cmd};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use crate::shared::Shared;
+use crate::{error, script};
+
+/// Completes the message "could not ..".
+const LISTEN: &str = "listen for new messages";
+
+/// The shortest silence after which a listener tests its connection.
+const MIN_SILENCE: Duration = Duration::from_secs(1);
+
+/// The listeners of each channel.
+type Channels = Mutex<HashMap<String, watch::Sender<()>>>;
+
+/// The connection that the listeners of a store share. It closes with the last of them.
+pub(crate) struct Subscriber {
+    sink: PubSubSink,
+    /// Belongs to the reader, so that all listeners notice its end.
+    channels: Weak<Channels>,
+    reader: JoinHandle<()>,
+}
+
+impl Subscriber {
+    /// Returns the store's subscriber, or a new one if that has ended.
+    async fn of(shared: &Shared) -> RedisResult<Arc<Self>> {
+        let mut current = shared.subscriber.lock().await;
+        if let Some(subscriber) = current.upgrade().filter(|current| current.channels.strong_count() > 0) {
+            return Ok(subscriber);
+        }
+        let (sink, mut messages) = shared.pool.connect_subscriber().await?.split();
+        let channels = Arc::new(Channels::default());
+        let subscriber = Arc::new(Self {
+            sink,
+            channels: Arc::downgrade(&channels),
+            reader: tokio::spawn(async move {
+                while let Some(message) = messages.next().await {
+                    if let Some(listeners) = channels.lock().get(message.get_channel_name()) {
+                        listeners.send_replace(());
+                    }
+                }
+            }),
+        });
+        *current = Arc::downgrade(&subscriber);
+        Ok(subscriber)
+    }
+
+    /// Calls `wake` for the messages of a channel, until the connection ends or the server refuses.
+    async fn follow(&self, channel: &str, limit: Duration, wake: &(dyn Fn() + Send + Sync)) -> RedisResult<()> {
+        let join = |channels: Arc<Channels>| channels.lock().entry(channel.into()).or_default().subscribe();
+        let mut news = self.channels.upgrade().map(join).ok_or_else(closed)?;
+        self.subscribe(channel, limit).await?;
+        wake();
+        loop {
+            match timeout(limit.max(MIN_SILENCE), news.changed()).await {
+                Ok(Ok(())) => wake(),
+                Ok(Err(_)) => return Err(closed()),
+                // This tests the connection like `PING`, but needs no further permission.
+                Err(_) => self.subscribe(channel, limit).await?,
+            }
+        }
+    }
+
+    /// Closes the connection for all listeners if the server does not answer.
+    async fn subscribe(&self, channel: &str, limit: Duration) -> RedisResult<()> {
+        let answer = timeout(limit, self.sink.clone().subscribe(channel)).await;
+        answer.unwrap_or_else(|_| {
+            self.reader.abort();
+            Err(error::timed_out())
+        })
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.reader.abort();
+    }
+}
+
+fn closed() -> RedisError {
+    (redis::ErrorKind::Io, "the connection has ended").into()
+}
+
+pub(crate) async fn listen(shared: &Shared, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+    let failed = |error| error::of_command(LISTEN, error);
+    let subscriber = Subscriber::of(shared).await.map_err(failed)?;
+    let channel = shared.keys.channel(group);
+    match subscriber.follow(&channel, shared.pool.timeout, wake).await {
+        Err(refusal) if error::kind_of(&refusal) != ErrorKind::Unavailable => {
+            // A proxy that cannot reach its server can answer with any error, but then refuses other commands too.
+            let _: Option<String> = shared.run(cmd("GET").arg(&shared.keys.absent), LISTEN).await?;
+            tracing::debug!(%group, %refusal, "the server rejects SUBSCRIBE, so consumers only poll");
+            Ok(())
+        }
+        ended => ended.map_err(failed),
+    }
+}
+
+/// Warns if this user cannot send or receive wake-ups.
+pub(crate) async fn check(shared: &Shared, health: &mut Health) -> Result<()> {
+    let ask = shared.script(&script::MAY_WAKE, &ConsumerGroup::new("check")?);
+    if !shared.call::<bool>(&ask, "check the permissions for channels").await? {
+        health.warning(
+            "the server rejects PUBLISH or SUBSCRIBE, so consumers find the messages of other processes only when they poll",
+            format!("allow this user to run them on channels that start with `{}:`", shared.keys.prefix),
+        );
+    }
+    Ok(())
+}

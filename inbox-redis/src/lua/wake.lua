@@ -1,0 +1,15 @@
+-- Follows `common.lua` in the scripts that can make a message due for another process.
+local channel = key('due')
+
+-- Asking first keeps refusals out of the server's log. Raises an error if the server does not have the command.
+local function may(...) return not redis.acl_check_cmd or redis.acl_check_cmd(...) end
+
+-- Tells the group's consumers if a message is due at this time. Never fails, because they poll anyway.
+local function wake_listeners(at)
+  pcall(function()
+    if may('PUBLISH', channel, '') and call('ZRANGEBYSCORE', key('waiting'), 0, at, 'LIMIT', 0, 1)[1] then
+      redis.call('PUBLISH', channel, '')
+    end
+  end)
+end
+
