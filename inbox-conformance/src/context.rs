@@ -9,7 +9,9 @@ use std::time::Duration;
 use inbox_core::{ConsumerGroup, Error, MessageId};
 use tokio::task::{JoinError, JoinSet};
 
+use crate::Law;
 use crate::erased::AnyFixture;
+use crate::pending::LONG;
 
 /// The result of a law, or of a part of a law.
 pub(crate) type Check<T = ()> = Result<T, Problem>;
@@ -21,6 +23,8 @@ pub(crate) struct Problem {
     pub(crate) got: String,
     /// If this is `None`, the likely cause of the current case applies.
     pub(crate) likely_cause: Option<String>,
+    /// The store lacks something that is only recommended.
+    pub(crate) is_optional: bool,
 }
 
 impl Problem {
@@ -29,6 +33,7 @@ impl Problem {
             expected: expected.into(),
             got: got.to_string(),
             likely_cause: None,
+            is_optional: false,
         }
     }
 
@@ -68,6 +73,14 @@ pub(crate) fn expect(holds: bool, expected: impl Into<String>, got: impl fmt::Di
     } else {
         Err(Problem::new(expected, got))
     }
+}
+
+/// Like [`expect`], for a recommendation. It ends the law, so it comes after the checks that every store must pass.
+pub(crate) fn recommend(holds: bool, expected: &str, got: impl fmt::Display) -> Check {
+    expect(holds, expected, got).map_err(|problem| Problem {
+        is_optional: true,
+        ..problem
+    })
 }
 
 /// What a law has done so far. The runner reports this if the law fails or hangs.
@@ -132,6 +145,16 @@ impl Context {
     /// miss a mistake, but it never fails for a correct store.
     pub(crate) fn head_start(&self) -> Duration {
         Duration::from_millis(if self.0.heavy { 200 } else { 40 })
+    }
+
+    /// Returns how long to wait for something that `law` recommends. If the fixture promises it, only the law's time limit
+    /// ends the wait, so that a slow machine fails no test.
+    pub(crate) fn patience(&self, law: Law) -> Duration {
+        if self.fixture().promises(law) {
+            LONG
+        } else {
+            50 * self.head_start()
+        }
     }
 
     /// Returns an id that no message had before. The ids are the same in every run.

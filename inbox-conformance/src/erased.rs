@@ -31,6 +31,7 @@ pub(crate) trait AnyFixture: Send + Sync {
     fn isolation_levels(&self) -> Vec<String>;
     fn reports_conflicts_as_deadlocks(&self) -> bool;
     fn cannot(&self, law: Law) -> Option<String>;
+    fn promises(&self, law: Law) -> bool;
 }
 
 pub(crate) type Store = Arc<dyn AnyStore>;
@@ -104,6 +105,10 @@ impl<F: Fixture> AnyFixture for ErasedFixture<F> {
 
     fn cannot(&self, law: Law) -> Option<String> {
         self.0.cannot(law)
+    }
+
+    fn promises(&self, law: Law) -> bool {
+        self.0.promises(law)
     }
 }
 

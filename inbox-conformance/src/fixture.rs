@@ -49,6 +49,15 @@ pub trait Fixture: Send + Sync + 'static {
         None
     }
 
+    /// Returns `true` if the store follows what `law` only recommends with the word *should*, or has its optional part.
+    /// The law then fails without that. By default, it is reported as not applying.
+    ///
+    /// This matters for [`Law::Blocking`] and the laws after it.
+    fn promises(&self, law: Law) -> bool {
+        let _ = law;
+        false
+    }
+
     /// Returns `true` if the database calls conflicts "deadlock" even if nobody has waited, as Galera does for conflicts
     /// between its nodes. By default, a deadlock between batches counts as a mistake of the store.
     fn reports_conflicts_as_deadlocks(&self) -> bool {

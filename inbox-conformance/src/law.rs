@@ -54,6 +54,21 @@ macro_rules! __each_law {
                                   must delete.";
             RecordAges record_ages "The ages of a group's oldest and newest record are right, by the store's clock.";
             Checkpoints checkpoints "A row of checkpoints changes only if it is as expected, and nothing else deletes it.";
+            RandomTakes random_takes "In any sequence of calls, a key has one holder, nothing overtakes, and every \
+                                      due message is returned.";
+            EnqueueBatch enqueue_batch "Enqueuing a batch does the same as one call per message. Large and \
+                                        overlapping batches work.";
+            Blocking blocking "A dead letter that blocks its key holds later messages back until it is retried or \
+                               discarded.";
+            Postpone postpone "A postponed message waits, and holds its key. Its attempt should not count.";
+            TakeBytes take_bytes "A take should end when its payloads have enough bytes, and leases only what it \
+                                  returns.";
+            TakeTogether take_together "Interrupted messages should be returned together if the caller needs no \
+                                        isolation.";
+            EnqueueRunning enqueue_running "The id of a running message is not enqueued again. The answer should not \
+                                            wait for its handler.";
+            EnqueueLocks enqueue_locks "Batches that enqueue the same ids in different orders should not deadlock.";
+            Listen listen "A listener should be woken when another process has enqueued a message.";
         }
     };
 }

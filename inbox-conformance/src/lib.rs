@@ -51,7 +51,8 @@
 //!
 //! The laws accept different designs. For example, a store may let a claim wait for another transaction or return
 //! `InFlight`, allow only one writer, or reject one of two conflicting commits. If a law does not apply to your store,
-//! return the reason from [`Fixture::cannot`], and the report shows it.
+//! return the reason from [`Fixture::cannot`], and the report shows it. Some laws only recommend something. They do not
+//! apply to a store that lacks it, unless [`Fixture::promises`] says so.
 //!
 //! To run many more consumers and rounds, set the environment variable `INBOX_CONFORMANCE_HEAVY=1`.
 //!

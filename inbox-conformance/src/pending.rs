@@ -17,12 +17,16 @@ pub(crate) const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 /// A lease that ends immediately.
 pub(crate) const ENDED: Duration = Duration::ZERO;
 
+/// The reason for which the laws postpone messages.
+pub(crate) const POSTPONED: &str = "the 'destination' is full";
+
 /// A call that returns whether it changed a message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change {
     Renew(Lease),
     Fail(Lease, Option<Duration>),
     Release(Lease),
+    Block(Lease),
     Retry(MessageId),
     Discard(MessageId),
 }
@@ -38,6 +42,7 @@ impl fmt::Display for Change {
                 )
             }
             Self::Release(Lease { id, token, .. }) => write!(f, "released lease {token} of message {id}"),
+            Self::Block(Lease { id, token, .. }) => write!(f, "let message {id} block its key under lease {token}"),
             Self::Retry(id) => write!(f, "retried message {id}"),
             Self::Discard(id) => write!(f, "discarded message {id}"),
         }
@@ -54,6 +59,16 @@ impl Consumer {
     /// Creates a message to park. Its payload is its id.
     pub(crate) fn message(&self, id: MessageId, state: PendingState) -> PendingMessage {
         PendingMessage::new(self.group.clone(), Message::new(id, id.to_string()), state)
+    }
+
+    /// Creates waiting messages with new ids, one for each of these ordering keys.
+    pub(crate) fn messages(&self, keys: &[Option<&str>]) -> Vec<PendingMessage> {
+        let message = |key: Option<&str>| {
+            let mut message = self.message(self.cx.new_id(), PendingState::Waiting);
+            message.ordering_key = key.map(String::from);
+            message
+        };
+        keys.iter().copied().map(message).collect()
     }
 
     /// Claims messages and parks them, in one transaction.
@@ -125,6 +140,23 @@ impl Consumer {
         )
     }
 
+    /// Postpones messages with one call, and checks the answers.
+    pub(crate) async fn postpone_batch(&self, leases: &[Lease], delay: Duration, answers: &[bool]) -> Check {
+        let store = self.pending()?;
+        let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
+        self.cx.step(format!("postponed {} by {delay:?}", list(&ids)));
+        let call = || store.postpone_batch(&self.group, leases, POSTPONED, delay);
+        expect_same(&self.cx.retry(call).await?, answers)
+    }
+
+    /// Settles running messages in a transaction of their own.
+    pub(crate) async fn settle_all(&self, leases: &[Lease]) -> Check {
+        let mut tx = self.begin().await?;
+        self.settle_batch(&mut tx, leases, &vec![Some(PendingState::Running); leases.len()])
+            .await?;
+        self.commit(tx).await
+    }
+
     /// Takes up to 10 messages, and checks that they are those in `ids`, in any order. Returns their leases in the
     /// order of `ids`.
     pub(crate) async fn take_these(&self, ids: &[MessageId], lease: Duration) -> Check<Vec<Lease>> {
@@ -174,6 +206,7 @@ impl Consumer {
                 Change::Renew(lease) => store.renew(&key(lease.id), lease.token, LONG).await,
                 Change::Fail(lease, retry) => store.fail(&key(lease.id), lease.token, "it failed", retry).await,
                 Change::Release(lease) => store.release(&key(lease.id), lease.token).await,
+                Change::Block(lease) => store.block(&key(lease.id), lease.token, "it failed").await,
                 Change::Retry(id) => store.retry(&key(id)).await,
                 Change::Discard(id) => store.discard(&key(id)).await,
             }
@@ -220,6 +253,14 @@ impl Consumer {
         let found = self.find_pending(id).await?;
         expect(found.is_none(), "no pending message", format!("{found:?}"))
     }
+}
+
+pub(crate) fn ids_of(messages: &[PendingMessage]) -> Vec<MessageId> {
+    messages.iter().map(|pending| pending.message.id).collect()
+}
+
+pub(crate) fn leases_of(messages: &[PendingMessage]) -> Vec<Lease> {
+    messages.iter().map(|pending| pending.message.lease()).collect()
 }
 
 pub(crate) fn list(ids: &[MessageId]) -> String {

@@ -1,6 +1,7 @@
 //! Runs laws.
 
 use std::future::Future;
+use std::io::Write;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -61,6 +62,12 @@ async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Ou
     };
     let problem = match tokio::time::timeout(options.time_limit, &mut task).await {
         Ok(Ok(Ok(outcome))) => return outcome,
+        Ok(Ok(Err(problem))) if problem.is_optional && !cx.fixture().promises(law) => {
+            return Outcome::DoesNotApply(format!(
+                "the suite recommends {}, but got {}",
+                problem.expected, problem.got
+            ));
+        }
         Ok(Ok(Err(problem))) => problem,
         Ok(Err(error)) => {
             Problem::new("no panic", error).because("the store or the fixture panicked; the panic message says why")
@@ -114,7 +121,15 @@ fn test(law: Law, fixture: Pin<Box<dyn Future<Output = Box<dyn AnyFixture>> + '_
     let outcome = block_on(async { run_on(law, &Options::from_environment(), fixture.await).await });
     match outcome {
         Outcome::Passed => {}
-        Outcome::DoesNotApply(reason) => println!("law `{law}` does not apply: {reason}"),
+        Outcome::DoesNotApply(reason) => {
+            let thread = std::thread::current();
+            let line = format!(
+                "{}: law `{law}` does not apply: {reason}\n",
+                thread.name().unwrap_or("test")
+            );
+            // The test runner would hide what `eprintln!` prints, because the test passes.
+            let _ = std::io::stderr().write_all(line.as_bytes());
+        }
         Outcome::Failed(failure) => panic!("{failure}"),
     }
 }

@@ -111,7 +111,7 @@ async fn process_batch(consumer: Consumer, mut ids: Vec<MessageId>) -> Check<usi
     Ok(committed)
 }
 
-fn is_deadlock(cx: &Context, error: &Error) -> bool {
+pub(super) fn is_deadlock(cx: &Context, error: &Error) -> bool {
     !cx.fixture().reports_conflicts_as_deadlocks() && format!("{error:#}").to_lowercase().contains("deadlock")
 }
 

@@ -6,6 +6,7 @@ use crate::context::{Check, Context};
 mod answers;
 mod bad_input;
 mod batches;
+mod blocking;
 mod busy_keys;
 mod changes;
 mod checkpoints;
@@ -13,18 +14,24 @@ mod clock;
 mod dead_letters;
 mod early_end;
 mod enqueue;
+mod enqueue_batch;
+mod enqueue_locks;
+mod enqueue_running;
 mod fingerprint;
 mod first;
 mod groups;
 mod handover;
 mod isolation;
 mod leases;
+mod listen;
 mod long_purge;
 mod once;
 mod ordering_keys;
 mod park;
 mod pending_batches;
+mod postpone;
 mod purge;
+mod random_takes;
 mod record_ages;
 mod repair;
 mod retention;
@@ -36,6 +43,8 @@ mod setup;
 mod statistics;
 mod take;
 mod take_batch;
+mod take_bytes;
+mod take_together;
 mod together;
 mod upgrade;
 mod usable;
@@ -78,6 +87,15 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::LongPurge => long_purge::law(cx).await,
         Law::RecordAges => record_ages::law(cx).await,
         Law::Checkpoints => checkpoints::law(cx).await,
+        Law::RandomTakes => random_takes::law(cx).await,
+        Law::EnqueueBatch => enqueue_batch::law(cx).await,
+        Law::Blocking => blocking::law(cx).await,
+        Law::Postpone => postpone::law(cx).await,
+        Law::TakeBytes => take_bytes::law(cx).await,
+        Law::TakeTogether => take_together::law(cx).await,
+        Law::EnqueueRunning => enqueue_running::law(cx).await,
+        Law::EnqueueLocks => enqueue_locks::law(cx).await,
+        Law::Listen => listen::law(cx).await,
     }
 }
 
@@ -106,17 +124,36 @@ pub(crate) async fn not_applicable(law: Law, cx: &Context) -> Option<String> {
             return Some(reason);
         }
     }
-    let builds_on_others = matches!(
+    let builds_on_all = matches!(
         law,
-        Law::LongPurge
-            | Law::TakeBatch
-            | Law::PendingBatches
-            | Law::Scan
-            | Law::Changes
-            | Law::Repair
-            | Law::Enqueue
-            | Law::BusyKeys
+        Law::RandomTakes
+            | Law::EnqueueBatch
+            | Law::Blocking
+            | Law::Postpone
+            | Law::TakeBytes
+            | Law::TakeTogether
+            | Law::EnqueueRunning
+            | Law::EnqueueLocks
+            | Law::Listen
     );
+    if builds_on_all {
+        let basics = [Law::TakeBatch, Law::Enqueue, Law::BusyKeys];
+        if let Some(reason) = basics.into_iter().find_map(|basic| cx.fixture().cannot(basic)) {
+            return Some(reason);
+        }
+    }
+    let builds_on_others = builds_on_all
+        || matches!(
+            law,
+            Law::LongPurge
+                | Law::TakeBatch
+                | Law::PendingBatches
+                | Law::Scan
+                | Law::Changes
+                | Law::Repair
+                | Law::Enqueue
+                | Law::BusyKeys
+        );
     if builds_on_others {
         let basics = [
             Law::Park,

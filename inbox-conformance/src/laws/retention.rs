@@ -96,7 +96,7 @@ async fn discarded_later(cx: &Context, consumer: &Consumer) -> Check {
     consumer.expect_new(id).await
 }
 
-async fn purge(consumer: &Consumer, purge: Purge) -> Check {
+pub(super) async fn purge(consumer: &Consumer, purge: Purge) -> Check {
     let cx = &consumer.cx;
     cx.step(format!("purged records older than {:?}", purge.older_than));
     let mut purge = purge.of_group(consumer.group.clone());

@@ -38,7 +38,7 @@ async fn in_order(cx: &Context, consumer: &Consumer) -> Check {
         take_start_of(consumer, &[], all(LONG))
             .await
             .because("running messages do not block later ones")?;
-        settle(consumer, &leases).await?;
+        consumer.settle_all(&leases).await?;
         rest = &rest[leases.len()..];
     }
     drain(consumer, rest).await
@@ -91,7 +91,7 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
     for lost in &expired {
         let leases = take_start_of(consumer, &[lost.id], all(LONG)).await?;
         take_start_of(consumer, &[], all(LONG)).await?;
-        settle(consumer, &leases).await?;
+        consumer.settle_all(&leases).await?;
     }
     drain(consumer, &ids[expired.len()..]).await
 }
@@ -166,22 +166,14 @@ async fn take_start_of(consumer: &Consumer, ids: &[MessageId], take: Take) -> Ch
     Ok(taken.iter().map(|taken| taken.message.lease()).collect())
 }
 
-async fn settle(consumer: &Consumer, leases: &[Lease]) -> Check {
-    let mut tx = consumer.begin().await?;
-    consumer
-        .settle_batch(&mut tx, leases, &vec![Some(PendingState::Running); leases.len()])
-        .await?;
-    consumer.commit(tx).await
-}
-
 /// Takes and settles messages until none is due, and checks that they are `ids`.
-async fn drain(consumer: &Consumer, mut ids: &[MessageId]) -> Check {
+pub(super) async fn drain(consumer: &Consumer, mut ids: &[MessageId]) -> Check {
     loop {
         let leases = take_start_of(consumer, ids, all(LONG)).await?;
         if leases.is_empty() {
             return Ok(());
         }
-        settle(consumer, &leases).await?;
+        consumer.settle_all(&leases).await?;
         ids = &ids[leases.len()..];
     }
 }

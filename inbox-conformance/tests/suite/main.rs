@@ -100,6 +100,25 @@ broken_stores! {
     truncated_text: TextIsTruncated breaks Checkpoints, "the column is too small";
     purged_checkpoints: PurgeDeletesCheckpoints breaks Checkpoints, "must outlive the records";
     checkpoints_by_the_consumers_clock: RowsHaveConsumersTime breaks Checkpoints, "another clock";
+    key_that_is_not_handed_over: ReleaseStallsKey breaks RandomTakes, "not handed over";
+    key_with_two_holders: OrderIsIgnored breaks RandomTakes, "two holders";
+    random_message_that_overtakes: TakesBackwards breaks RandomTakes, "overtakes an earlier one";
+    random_stale_token: TokensAreNotCompared breaks RandomTakes, "valid for too long";
+    enqueued_batch_that_commits_alone: ParkCommitsAlone breaks EnqueueBatch, "outside the transaction";
+    batch_enqueued_by_id: EnqueuesInOrderOfIds breaks EnqueueBatch, "in the order of the ids";
+    mismatch_that_ends_the_batch: MismatchEndsBatch breaks EnqueueBatch, "a mismatch ends the batch";
+    batch_enqueued_over_a_lease: ParkIgnoresLeases breaks EnqueueBatch, "a lease that lasts is ignored";
+    enqueued_batch_with_a_limit: BatchIsLimited breaks EnqueueBatch, "the statement has a limit";
+    block_that_only_fails: BlockOnlyFails breaks Blocking, "does not hold its key";
+    blocking_counted_as_waiting: BlockingCountsAsWaiting breaks Blocking, "does not treat it as a dead letter";
+    postponed_without_delay: PostponeIgnoresDelay breaks Postpone, "the delay";
+    postponed_attempt_that_counts: BreaksPromises breaks Postpone, "counts the attempt";
+    take_that_drops_leases: DropsWhatDoesNotFit breaks TakeBytes, "after the messages are leased";
+    take_of_any_size: BreaksPromises breaks TakeBytes, "the limit is ignored";
+    interrupted_always_alone: BreaksPromises breaks TakeTogether, "is ignored";
+    running_message_enqueued_again: EnqueuesRunningAgain breaks EnqueueRunning, "overlooks the record";
+    batch_that_deadlocks: LocksInOrderOfBatch breaks EnqueueLocks, "in the order of the batch";
+    listener_that_returns: BreaksPromises breaks Listen, "not implemented";
 }
 
 #[test]
@@ -124,6 +143,12 @@ async fn laws_of_unsupported_parts_are_skipped() {
         (Law::LongPurge, Mistake::KeepsNoPending, "pending"),
         (Law::RecordAges, Mistake::HasNoAges, "ages"),
         (Law::Checkpoints, Mistake::KeepsNoCheckpoints, "checkpoints"),
+        (Law::RandomTakes, Mistake::KeepsNoPending, "pending"),
+        (Law::Blocking, Mistake::None, "can_block_keys"),
+        (Law::Postpone, Mistake::None, "attempt"),
+        (Law::TakeBytes, Mistake::None, "bytes"),
+        (Law::TakeTogether, Mistake::None, "interrupted"),
+        (Law::Listen, Mistake::None, "cannot listen"),
     ] {
         let outcome = run_law(law, &Options::new(), async || Store::new(mistake)).await;
         assert!(matches!(outcome, Outcome::DoesNotApply(reason) if reason.contains(missing)));

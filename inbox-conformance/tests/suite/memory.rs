@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_conformance::{Fixture, async_trait};
+use inbox_conformance::{Fixture, Law, async_trait};
 use inbox_core::{InboxStore, MemoryInbox, Result, WaitPolicy};
 
 struct MemoryFixture(MemoryInbox<Vec<String>>);
@@ -35,6 +35,10 @@ impl Fixture for MemoryFixture {
     async fn count_effects(&self, name: &str) -> Result<u64> {
         let count = |effects: &Vec<String>| effects.iter().filter(|effect| *effect == name).count();
         Ok(self.0.state(count) as u64)
+    }
+
+    fn promises(&self, law: Law) -> bool {
+        !matches!(law, Law::EnqueueLocks | Law::Listen)
     }
 
     async fn advance_clock(&self, store: &Self::Store, by: Duration) -> Result<()> {

@@ -90,16 +90,33 @@ impl Pending for Store {
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        // The default `postpone_batch` calls this method.
+        let retry_after = match self.mistake {
+            Mistake::PostponeIgnoresDelay => Some(Duration::ZERO),
+            _ => retry_after,
+        };
         self.memory
             .fail(key, self.token(key, token).await?, error, retry_after)
             .await
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        if self.mistake == Mistake::ReleaseCountsAttempt {
-            return self.memory.fail(key, token, "", Some(Duration::ZERO)).await;
+        match self.mistake {
+            Mistake::ReleaseCountsAttempt => self.memory.fail(key, token, "", Some(Duration::ZERO)).await,
+            Mistake::ReleaseStallsKey => self.memory.fail(key, token, "", Some(Duration::MAX)).await,
+            _ => self.memory.release(key, self.token(key, token).await?).await,
         }
-        self.memory.release(key, self.token(key, token).await?).await
+    }
+
+    fn can_block_keys(&self) -> bool {
+        matches!(self.mistake, Mistake::BlockOnlyFails | Mistake::BlockingCountsAsWaiting)
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        match self.mistake {
+            Mistake::BlockOnlyFails => self.memory.fail(key, token, error, None).await,
+            _ => self.memory.block(key, token, error).await,
+        }
     }
 
     async fn blocked_keys(&self, tx: &mut Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
@@ -157,6 +174,9 @@ impl Pending for Store {
                 .list_pending(group, Some(PendingState::Waiting), None, u32::MAX);
             counts.oldest_waiting = waiting.await?.last().map(|newest| newest.created_at);
         }
+        if self.mistake == Mistake::BlockingCountsAsWaiting {
+            counts.waiting += std::mem::take(&mut counts.dead);
+        }
         Ok(counts)
     }
 
@@ -180,6 +200,12 @@ impl Pending for Store {
         match self.mistake {
             Mistake::TakesBackwards => Ok(self.memory.take_batch(group, take).await?.into_iter().rev().collect()),
             Mistake::IgnoresLimitPerKey => self.memory.take_batch(group, take.per_key(take.limit)).await,
+            Mistake::TokensAreNotCompared => self.memory.take_batch(group, take).await,
+            Mistake::DropsWhatDoesNotFit => {
+                let mut taken = self.memory.take_batch(group, take.bytes(usize::MAX)).await?;
+                taken.truncate(1);
+                Ok(taken)
+            }
             // Like the default implementation, which the laws must accept.
             _ => self.take(group, take.limit, take.lease).await,
         }

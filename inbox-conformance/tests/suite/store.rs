@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use inbox_conformance::{Fixture, async_trait};
+use inbox_conformance::{Fixture, Law, async_trait};
 use inbox_core::{
-    Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, Health, Inbox, InboxStore, Key,
-    MemoryInbox, MemoryTx, MessageId, Pending, Processed, Purge, PurgeCursor, Purged, Record, RecordAges, RecordCounts,
-    Result, Transactions, Upkeep, WaitPolicy,
+    Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Enqueued, Error, ErrorKind, Health, Inbox, InboxStore, Key,
+    MemoryInbox, MemoryTx, MessageId, Pending, PendingMessage, PendingState, Processed, Purge, PurgeCursor, Purged,
+    Record, RecordAges, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
 };
 
 /// What is wrong with the store.
@@ -73,6 +73,17 @@ pub(crate) enum Mistake {
     TextIsTruncated,
     PurgeDeletesCheckpoints,
     RowsHaveConsumersTime,
+    ReleaseStallsKey,
+    EnqueuesInOrderOfIds,
+    MismatchEndsBatch,
+    EnqueuesRunningAgain,
+    LocksInOrderOfBatch,
+    BlockOnlyFails,
+    BlockingCountsAsWaiting,
+    PostponeIgnoresDelay,
+    DropsWhatDoesNotFit,
+    /// Promises what the laws recommend, but has only the default methods.
+    BreaksPromises,
     KeepsNoPending,
     KeepsNoCheckpoints,
     HasNoAges,
@@ -155,6 +166,10 @@ impl Fixture for Store {
     async fn count_effects(&self, name: &str) -> Result<u64> {
         let count = |effects: &Vec<String>| effects.iter().filter(|effect| *effect == name).count();
         Ok(self.memory.state(count) as u64)
+    }
+
+    fn promises(&self, _: Law) -> bool {
+        matches!(self.mistake, Mistake::BreaksPromises | Mistake::LocksInOrderOfBatch)
     }
 
     async fn advance_clock(&self, _store: &Self, by: Duration) -> Result<()> {
@@ -310,6 +325,39 @@ impl Transactions for Store {
 
     fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {
         (self.mistake != Mistake::KeepsNoPending).then_some(self)
+    }
+
+    async fn enqueue_batch(
+        &self,
+        tx: &mut Tx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        if self.mistake == Mistake::BatchIsLimited && messages.len() > 999 {
+            return Err(Error::new(ErrorKind::Store, "too many parameters"));
+        }
+        let mut places: Vec<usize> = (0..messages.len()).collect();
+        if self.mistake == Mistake::EnqueuesInOrderOfIds {
+            places.sort_by_key(|&place| messages[place].0.message.id);
+        }
+        let mut answers = vec![Ok(Enqueued::New); messages.len()];
+        for place in places {
+            let (message, delay) = messages[place];
+            let found = self.memory.find_pending(&message.key()).await?;
+            if self.mistake == Mistake::EnqueuesRunningAgain
+                && found.is_some_and(|row| row.state == PendingState::Running)
+            {
+                continue;
+            }
+            answers[place] = match self.enqueue(tx, message, delay).await {
+                Err(error)
+                    if error.kind() != ErrorKind::PayloadMismatch || self.mistake == Mistake::MismatchEndsBatch =>
+                {
+                    return Err(error);
+                }
+                answer => answer,
+            };
+        }
+        Ok(answers)
     }
 }
 

@@ -1,0 +1,141 @@
+//! What a store must contain after the steps so far, and which answers of a take that allows.
+
+use std::fmt;
+
+use inbox_core::{Lease, MessageId, PendingMessage, Take};
+
+use crate::context::{Because, Check, expect};
+use crate::pending::{ids_of, list};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Due,
+    Delayed,
+    /// Its lease lasts.
+    Held,
+    /// Its lease has expired, but is valid.
+    Expired,
+    /// Its lease is invalid, because another message of its key was taken. A store may call it waiting or running.
+    Revoked,
+    Dead,
+    Blocking,
+    Discarded,
+}
+
+impl State {
+    pub(super) const fn has_valid_lease(self) -> bool {
+        matches!(self, Self::Held | Self::Expired)
+    }
+
+    pub(super) const fn is_due(self) -> bool {
+        matches!(self, Self::Due | Self::Expired | Self::Revoked)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Row {
+    pub(super) id: MessageId,
+    pub(super) key: Option<&'static str>,
+    pub(super) state: State,
+    /// The last lease, which may be invalid.
+    pub(super) lease: Option<Lease>,
+}
+
+impl Row {
+    fn shares_key_with(&self, other: &Self) -> bool {
+        self.id == other.id || (self.key.is_some() && self.key == other.key)
+    }
+}
+
+/// The pending messages, in the order in which they were parked.
+#[derive(Debug, Default)]
+pub(super) struct Model {
+    pub(super) rows: Vec<Row>,
+}
+
+impl Model {
+    /// Returns the messages that wait for each other, of which `row` is one.
+    fn queue(&self, row: &Row) -> Vec<Row> {
+        let is_queued = |other: &Row| !matches!(other.state, State::Dead | State::Discarded);
+        let rows = self.rows.iter().copied();
+        rows.filter(|other| is_queued(other) && other.shares_key_with(row))
+            .collect()
+    }
+
+    /// Returns what a take may return the start of: the due messages at the front of the queue, if that is free.
+    fn available(&self, row: &Row) -> Vec<MessageId> {
+        let queue = self.queue(row);
+        let is_free = queue.iter().all(|row| row.state != State::Held);
+        let due = queue.iter().take_while(|row| is_free && row.state.is_due());
+        due.map(|row| row.id).collect()
+    }
+
+    /// Checks the answer of a take. It may choose among the keys, and return fewer messages than it could.
+    pub(super) fn check(&self, take: Take, taken: &[PendingMessage]) -> Check {
+        let ids = ids_of(taken);
+        let require = |holds: bool, rule: &str, cause: &str| {
+            expect(holds, format!("{rule}; the store has {self}"), list(&ids)).because(cause)
+        };
+        let rows: Vec<&Row> = ids
+            .iter()
+            .filter_map(|id| self.rows.iter().find(|row| row.id == *id))
+            .collect();
+        require(
+            rows.len() == ids.len() && ids.len() <= take.limit as usize,
+            "only pending messages, within the limit",
+            "a settled message returns, or the group or the limit is ignored",
+        )?;
+        for row in &rows {
+            require(
+                self.queue(row).iter().all(|row| row.state != State::Held),
+                "no message of a key that has a holder",
+                "a key gets two holders, because take does not look at all of its leases",
+            )?;
+            let of_key = rows.iter().filter(|other| other.shares_key_with(row));
+            let of_key: Vec<MessageId> = of_key.map(|row| row.id).collect();
+            require(
+                self.available(row).starts_with(&of_key) && of_key.len() <= take.per_key as usize,
+                "of each key, its first due messages in order, within the limit",
+                "a message overtakes an earlier one with its key, or is not due",
+            )?;
+            require(
+                !take.isolates_interrupted || row.state != State::Expired || ids.len() == 1,
+                "an interrupted message alone",
+                "a message whose lease has expired is returned with others",
+            )?;
+        }
+        require(
+            !ids.is_empty() || self.rows.iter().all(|row| self.available(row).is_empty()),
+            "the first message of a free key",
+            "a key is not handed over to its next message after one of the last steps",
+        )
+    }
+
+    /// Notes new leases. Returns the expired ones of their keys, which are now invalid.
+    pub(super) fn lease(&mut self, taken: &[PendingMessage], state: State) -> Vec<Lease> {
+        let mut revoked = Vec::new();
+        let lease_of = |row: &Row| Some(taken.iter().find(|taken| taken.message.id == row.id)?.message.lease());
+        let leased: Vec<Row> = self
+            .rows
+            .iter()
+            .copied()
+            .filter(|row| lease_of(row).is_some())
+            .collect();
+        for row in &mut self.rows {
+            if let Some(lease) = lease_of(row) {
+                (row.state, row.lease) = (state, Some(lease));
+            } else if row.state == State::Expired && leased.iter().any(|other| other.shares_key_with(row)) {
+                row.state = State::Revoked;
+                revoked.extend(row.lease);
+            }
+        }
+        revoked
+    }
+}
+
+impl fmt::Display for Model {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let row = |row: &Row| format!("{} ({}, {:?})", row.id, row.key.unwrap_or("no key"), row.state);
+        write!(f, "[{}]", self.rows.iter().map(row).collect::<Vec<_>>().join(", "))
+    }
+}
