@@ -13,7 +13,7 @@ use crate::commit::Commit;
 use crate::message::check_topic;
 use crate::partition::{Delivery, Partition, Position, Progress};
 
-/// How much memory the messages may use that wait for a fetch.
+/// How much memory the messages may use that wait for a fetch. Beyond that, a partition only gets its share of this.
 const BUFFER_BYTES: usize = 8 << 20;
 
 /// Identifies a delivery from Kafka. It expires when its partition is revoked, even if the partition comes back.
@@ -131,7 +131,11 @@ impl Assignment {
     }
 
     pub(crate) fn named(&mut self, topic: &str, number: i32) -> Option<&mut Partition> {
-        self.during(*self.tenures.get(topic)?.get(&number)?)
+        self.during(self.tenure(topic, number)?)
+    }
+
+    pub(crate) fn tenure(&self, topic: &str, number: i32) -> Option<Tenure> {
+        self.tenures.get(topic)?.get(&number).copied()
     }
 
     /// Returns the partition of a tenure, unless that has ended.
@@ -160,36 +164,62 @@ impl Assignment {
         BUFFER_BYTES.saturating_sub(self.partitions().map(Partition::buffered_bytes).sum())
     }
 
-    /// Returns whether it is worth resuming paused partitions.
-    pub(crate) fn is_running_low(&self) -> bool {
-        let room = self.room();
-        room > BUFFER_BYTES / 2 || (room > 0 && !self.partitions().any(Partition::has_fresh))
+    /// Returns how many bytes each partition may buffer, whatever the others have.
+    pub(crate) fn share(&self) -> usize {
+        BUFFER_BYTES / self.partitions.len().max(1)
     }
 
+    /// Returns whether it is worth reading more.
+    pub(crate) fn is_running_low(&self) -> bool {
+        self.room() > BUFFER_BYTES / 2 || self.has_run_out()
+    }
+
+    /// Returns whether the consumer has got all new messages, and there is room for more.
+    pub(crate) fn has_run_out(&self) -> bool {
+        self.room() > 0 && !self.partitions().any(Partition::has_fresh)
+    }
+
+    /// Takes equally many messages from each partition, as far as it has them.
     pub(crate) fn deliver(
         &mut self,
         now: Instant,
         mut limit: FetchLimit,
     ) -> Vec<(Tenure, Option<LogPosition>, Delivery)> {
-        let mut deliveries = Vec::new();
-        for range in [self.turn..Tenure(u64::MAX), Tenure(0)..self.turn] {
-            for (&tenure, (name, partition)) in self.partitions.range_mut(range) {
-                while deliveries.len() < limit.messages {
-                    let max_size = if deliveries.is_empty() { usize::MAX } else { limit.bytes };
-                    let Some(delivery) = partition.deliver(now, max_size) else {
-                        break;
-                    };
-                    limit.bytes = limit.bytes.saturating_sub(delivery.received.size());
-                    let in_log = delivery.offset.map(|position| LogPosition {
-                        partition: Arc::clone(&name.text),
-                        position,
-                    });
-                    deliveries.push((tenure, in_log, delivery));
+        let mut deliveries = Vec::with_capacity(limit.messages.min(self.partitions().map(Partition::buffered).sum()));
+        // The first partition whose message did not fit. It must begin the next fetch, or it might never fit.
+        let mut left_out = None;
+        while deliveries.len() < limit.messages {
+            let before = deliveries.len();
+            let ready = self
+                .partitions()
+                .filter(|partition| partition.next(now).is_some())
+                .count();
+            let each = (limit.messages - before).div_ceil(ready.max(1));
+            for range in [self.turn..Tenure(u64::MAX), Tenure(0)..self.turn] {
+                for (&tenure, (name, partition)) in self.partitions.range_mut(range) {
+                    for taken in 0..each.min(limit.messages - deliveries.len()) {
+                        let max_size = if deliveries.is_empty() { usize::MAX } else { limit.bytes };
+                        let Some(delivery) = partition.deliver(now, max_size) else {
+                            if before + taken == 0 && partition.next(now).is_some() {
+                                left_out.get_or_insert(tenure);
+                            }
+                            break;
+                        };
+                        limit.bytes = limit.bytes.saturating_sub(delivery.received.size());
+                        let in_log = delivery.offset.map(|position| LogPosition {
+                            partition: Arc::clone(&name.text),
+                            position,
+                        });
+                        deliveries.push((tenure, in_log, delivery));
+                    }
                 }
             }
+            if deliveries.len() == before {
+                break;
+            }
         }
-        if let Some((Tenure(first), ..)) = deliveries.first() {
-            self.turn = Tenure(first + 1);
+        if let Some((Tenure(last), ..)) = deliveries.last() {
+            self.turn = left_out.unwrap_or(Tenure(last + 1));
         }
         deliveries
     }

@@ -37,7 +37,7 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 ///
 /// It commits each partition up to its first unacknowledged message: every `auto.commit.interval.ms` (500 by default),
 /// before a rebalance, and when it is closed. A thread of its own keeps it in the group, however long a handler or an
-/// outage of the store takes.
+/// outage of the store takes. Its partitions take turns, so the lag of one does not hold up the others.
 ///
 /// After an error, each fetch without messages fails until Kafka has accepted a commit again, and all topics and
 /// partitions can be reached. A client with a fatal error is replaced. The broker itself stops only if another process
@@ -131,7 +131,12 @@ impl Kafka {
     }
 
     fn take_buffered(&self, limit: FetchLimit) -> Vec<Fetched<Receipt>> {
-        let deliveries = self.shared.assignment.lock().deliver(Instant::now(), limit);
+        let mut assignment = self.shared.assignment.lock();
+        let deliveries = assignment.deliver(Instant::now(), limit);
+        if assignment.is_running_low() {
+            self.shared.is_running_low.notify_one();
+        }
+        drop(assignment);
         let fetched = deliveries.into_iter().map(|(tenure, in_log, delivery)| {
             let position = delivery.position;
             let mut fetched = delivery.received.identify(&self.ids, Receipt { tenure, position });

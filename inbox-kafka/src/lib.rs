@@ -28,9 +28,9 @@
 //! The settings are those of librdkafka. TLS, SCRAM and OAuth need the feature `tls`. The Kafka user needs the
 //! permission `Read` on the topics and the group, and `Write` on the topics to which it publishes.
 
-// `Kafka` (broker.rs), a thread that owns the client (clients.rs, poller.rs) and one that looks for silent faults
-// (inspector.rs) share the assigned partitions. The bookkeeping (assignment.rs, partition/, crashes.rs, health.rs) does
-// no I/O. For checkpoints (log.rs), a third thread reads messages again (reader.rs).
+// `Kafka` (broker.rs), a thread that owns the client (clients.rs, poller.rs, intake.rs) and one that looks for silent
+// faults (inspector.rs) share the assigned partitions. The bookkeeping (assignment.rs, partition/, crashes.rs, health.rs)
+// does no I/O. For checkpoints (log.rs), a third thread reads messages again (reader.rs).
 mod assignment;
 mod broker;
 mod clients;
@@ -40,6 +40,7 @@ mod crashes;
 mod error;
 mod health;
 mod inspector;
+mod intake;
 mod log;
 mod message;
 mod oauth;

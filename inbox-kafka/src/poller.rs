@@ -1,33 +1,21 @@
 //! [`Poller`]: the thread that owns the client. It reads ahead, commits, and stays in the group while nobody fetches.
 
-use std::mem;
 use std::sync::{Arc, Weak};
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use inbox_core::{Error, ErrorKind, Result};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult};
-use rdkafka::{Message as _, TopicPartitionList};
 
 use crate::assignment::PartitionName;
 use crate::commit::Commit;
 use crate::context::Member;
 use crate::error::Failure;
 use crate::inspector::{Inspector, Owned};
+use crate::intake::{BUSY_WAIT, Intake};
 use crate::partition::Partition;
-use crate::received::Received;
 use crate::shared::{Phase, Shared};
 use crate::{error, offsets};
-
-/// How long the thread waits for Kafka before it looks for other work.
-const IDLE_WAIT: Duration = Duration::from_millis(50);
-
-/// The same while messages are buffered, because a fetch can make room or call for a commit at any time.
-const BUSY_WAIT: Duration = Duration::from_millis(10);
-
-/// How long the buffer may be full before partitions are paused. A pause discards what the client has prefetched.
-const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The time between a failed commit and the next one.
 const COMMIT_BACKOFF: Duration = Duration::from_millis(250);
@@ -38,17 +26,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the consumer may work on the messages before an unreadable one.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many messages are read before a waiting fetch is woken.
-const CHUNK: usize = 500;
-
 pub(crate) struct Poller {
     client: BaseConsumer<Member>,
     shared: Arc<Shared>,
     commit_interval: Duration,
     next_commit: NextCommit,
-    had_room_at: Instant,
-    /// Includes revoked partitions, because the client keeps them paused when they come back.
-    paused: TopicPartitionList,
+    intake: Intake,
     inspector: Weak<Inspector>,
     /// The gaps at the previous commit.
     known_gaps: Owned,
@@ -76,8 +59,7 @@ impl Poller {
             client,
             commit_interval,
             next_commit: NextCommit::By(Instant::now()),
-            had_room_at: Instant::now(),
-            paused: TopicPartitionList::new(),
+            intake: Intake::new(),
             inspector,
             known_gaps: Owned::new(),
         }
@@ -110,7 +92,7 @@ impl Poller {
             self.shared.health.lock().doubt(Instant::now());
         }
         while self.shared.phase() == Phase::Running {
-            self.read().or_else(|error| self.report(&error))?;
+            self.intake.read(&self.client).or_else(|error| self.report(&error))?;
             self.serve();
         }
         offsets::skip_markers(&self.client, &self.shared.assignment);
@@ -126,51 +108,6 @@ impl Poller {
         if let Some(error) = warning {
             tracing::warn!("{error}");
         }
-    }
-
-    /// Moves messages from the client to their partitions, and runs the client's callbacks.
-    fn read(&mut self) -> KafkaResult<()> {
-        if self.paused.count() > 0 && self.shared.assignment.lock().is_running_low() {
-            self.client.resume(&self.paused)?;
-            self.paused = TopicPartitionList::new();
-        }
-        let mut room = self.shared.assignment.lock().room();
-        let is_full = room == 0;
-        if !is_full {
-            self.had_room_at = Instant::now();
-        } else if self.had_room_at.elapsed() < PATIENCE {
-            sleep(BUSY_WAIT);
-            return Ok(());
-        }
-
-        let mut wait = if self.any_partition(Partition::has_fresh) {
-            BUSY_WAIT
-        } else {
-            IDLE_WAIT
-        };
-        for _ in 0..CHUNK {
-            let Some(message) = self.client.poll(mem::take(&mut wait)).transpose()? else {
-                break;
-            };
-            let (topic, number) = (message.topic(), message.partition());
-            let received = Received::new(&message);
-            room = room.saturating_sub(received.memory());
-            if let Some(partition) = self.shared.assignment.lock().named(topic, number) {
-                partition.receive(message.offset(), received);
-            }
-            // Only a member that polls stays in the group. So take one more message of each partition, and pause it.
-            // The others follow a paused one, or they would keep the buffer so full that it never resumes.
-            if is_full || self.paused.count() > 0 {
-                let mut partition = TopicPartitionList::new();
-                partition.add_partition(topic, number);
-                self.client.pause(&partition)?;
-                self.paused.add_partition(topic, number);
-            }
-            if room == 0 {
-                break;
-            }
-        }
-        Ok(())
     }
 
     fn commit_if_due(&mut self) {

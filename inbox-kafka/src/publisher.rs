@@ -1,5 +1,7 @@
 //! [`KafkaPublisher`], the [`Publisher`] for Kafka.
 
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, mem};
 
@@ -10,7 +12,7 @@ use parking_lot::Mutex;
 use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{DeliveryFuture, FutureProducer, Producer as _};
-use tokio::task::spawn_blocking;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::Sender;
@@ -35,6 +37,28 @@ pub struct KafkaPublisher {
     config: ClientConfig,
     context: Sender,
     producer: Mutex<Producer>,
+    /// The latest examiner, while a call uses it, and the topics that it has seen.
+    examiner: Mutex<(Weak<Examiner>, HashSet<String>)>,
+}
+
+/// A client that finds out which rejected messages are to blame.
+///
+/// Kafka rejects a whole batch because of one message, and a client remembers that a topic was missing. So this one
+/// forms no batches, and gets each topic only once.
+struct Examiner(Option<Producer>);
+
+impl Examiner {
+    fn producer(&self) -> &Producer {
+        self.0
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("only the drop takes it"))
+    }
+}
+
+impl Drop for Examiner {
+    fn drop(&mut self) {
+        discard(self.0.take());
+    }
 }
 
 impl KafkaPublisher {
@@ -73,6 +97,7 @@ impl KafkaPublisher {
             config,
             context,
             producer: Mutex::new(producer),
+            examiner: Mutex::default(),
         })
     }
 
@@ -85,22 +110,24 @@ impl KafkaPublisher {
         Ok(producer.clone())
     }
 
-    /// Sends rejected messages again, to find out which of them are to blame.
-    ///
-    /// Kafka rejects a whole batch because of one message, and a client remembers that a topic was missing. So this
-    /// takes a new client that forms no batches.
-    async fn send_singly(&self, messages: &[&Message], deadline: Instant) -> Vec<Result<()>> {
-        let mut config = self.config.clone();
-        // An idempotent producer would start over after each rejection.
-        config.set("batch.num.messages", "1").set("enable.idempotence", "false");
-        config.remove("enable.gapless.guarantee");
-        let producer = match self.another_producer(&config) {
-            Ok(producer) => producer,
-            Err(error) => return vec![Err(error); messages.len()],
+    /// Calls for different topics share an examiner, because each has its own threads and connections.
+    fn examiner(&self, messages: &[&Message]) -> Result<Arc<Examiner>> {
+        let (latest, seen) = &mut *self.examiner.lock();
+        let topics = messages.iter().map(|message| &message.subject);
+        let examiner = match latest.upgrade() {
+            Some(examiner) if !topics.clone().any(|topic| seen.contains(topic)) => examiner,
+            _ => {
+                let mut config = self.config.clone();
+                // An idempotent producer would start over after each rejection.
+                config.set("batch.num.messages", "1").set("enable.idempotence", "false");
+                config.remove("enable.gapless.guarantee");
+                let examiner = Arc::new(Examiner(Some(self.another_producer(&config)?)));
+                (*latest, *seen) = (Arc::downgrade(&examiner), HashSet::new());
+                examiner
+            }
         };
-        let results = self.send(&producer, messages, deadline).await;
-        discard(producer);
-        results
+        seen.extend(topics.cloned());
+        Ok(examiner)
     }
 
     async fn send(&self, producer: &Producer, messages: &[&Message], deadline: Instant) -> Vec<Result<()>> {
@@ -155,7 +182,10 @@ impl Publisher for KafkaPublisher {
             .filter(|(result, _)| matches!(result, Err(error) if error.kind() == ErrorKind::InvalidInput))
             .unzip();
         if !rejected.is_empty() {
-            let verdicts = self.send_singly(&rejected, deadline).await;
+            let verdicts = match self.examiner(&rejected) {
+                Ok(examiner) => self.send(examiner.producer(), &rejected, deadline).await,
+                Err(error) => vec![Err(error); rejected.len()],
+            };
             for (result, verdict) in rejections.into_iter().zip(verdicts) {
                 *result = verdict;
             }
@@ -172,6 +202,8 @@ impl fmt::Debug for KafkaPublisher {
 }
 
 /// Dropping a producer waits for its threads.
-fn discard(producer: Producer) {
-    spawn_blocking(|| drop(producer));
+fn discard(producer: impl Send + 'static) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn_blocking(|| drop(producer));
+    }
 }

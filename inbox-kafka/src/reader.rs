@@ -187,7 +187,7 @@ impl Client {
 
     /// Takes messages below `end`, and returns the offset up to which it has all.
     fn collect(&self, end: u64, limit: FetchLimit, messages: &mut Vec<(u64, Received)>) -> KafkaResult<u64> {
-        let (mut bytes, mut deadline) = (0, Instant::now() + TIMEOUT);
+        let (mut bytes, mut deadline, mut scratch) = (0, Instant::now() + TIMEOUT, Vec::new());
         while let Some(wait) = deadline.checked_duration_since(Instant::now()) {
             let message = match self.client.poll(wait) {
                 Some(Ok(message)) => message,
@@ -196,7 +196,7 @@ impl Client {
                 Some(Err(error)) if !error::is_routine(&error) => return Err(error),
                 Some(Err(_)) | None => continue,
             };
-            let (offset, received) = (message.offset().unsigned_abs(), Received::new(&message));
+            let (offset, received) = (message.offset().unsigned_abs(), Received::new(&message, &mut scratch));
             bytes += received.size();
             if offset >= end || (bytes > limit.bytes && !messages.is_empty()) {
                 return Ok(offset.min(end));

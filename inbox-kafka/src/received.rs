@@ -1,6 +1,5 @@
 //! [`Received`]: a message from Kafka, as it is kept until its ack.
 
-use std::fmt::Write;
 use std::iter;
 use std::panic::catch_unwind;
 use std::sync::Arc;
@@ -21,32 +20,27 @@ const OVERHEAD_BYTES: usize = 1024;
 /// reads them, and a third frees them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Received {
-    /// The origin, the payload, and then the name and value of each header. Each field begins with its length.
+    /// The topic, the payload, and then the name and value of each header. Each field begins with its length.
     fields: Arc<[u8]>,
+    partition: u32,
+    offset: u64,
     size: usize,
     published_at: Option<SystemTime>,
     has_unreadable_header: bool,
 }
 
 impl Received {
-    pub(crate) fn new(original: &BorrowedMessage<'_>) -> Self {
-        let mut origin = String::with_capacity(128);
-        let _ = write!(
-            origin,
-            "{}/{}/{}",
-            original.topic(),
-            original.partition(),
-            original.offset()
-        );
+    /// `fields` is only a buffer, which can be used again.
+    pub(crate) fn new(original: &BorrowedMessage<'_>, fields: &mut Vec<u8>) -> Self {
         let mut size = original.payload_len();
-        let mut fields = Vec::with_capacity(size + 512);
-        pack(&mut fields, origin.as_bytes());
-        pack(&mut fields, original.payload().unwrap_or_default());
+        fields.clear();
+        pack(fields, original.topic().as_bytes());
+        pack(fields, original.payload().unwrap_or_default());
 
         let mut add_header = |name: &str, value: &[u8]| {
             size += name.len() + value.len();
-            pack(&mut fields, name.as_bytes());
-            pack(&mut fields, value);
+            pack(fields, name.as_bytes());
+            pack(fields, value);
         };
         let mut has_unreadable_header = false;
         if let Some(headers) = original.headers() {
@@ -66,7 +60,9 @@ impl Received {
             add_header(Message::TOMBSTONE_HEADER, b"true");
         }
         Self {
-            fields: fields.into(),
+            fields: fields.as_slice().into(),
+            partition: original.partition().unsigned_abs(),
+            offset: original.offset().unsigned_abs(),
             size,
             published_at: published_at(original),
             has_unreadable_header,
@@ -97,16 +93,27 @@ impl Received {
     fn to_message(&self) -> Message {
         let text = |field| std::str::from_utf8(field).unwrap_or_else(|_| unreachable!("it was packed from text"));
         let mut fields = unpack(&self.fields);
-        let origin = text(fields.next().unwrap_or_default());
+        let topic = text(fields.next().unwrap_or_default());
         let mut message = IdSource::unidentified(fields.next().unwrap_or_default());
-        message.subject = origin.split('/').next().unwrap_or_default().into();
-        message.origin = origin.into();
+        message.subject = topic.into();
+        message.origin = origin(topic, [self.partition.into(), self.offset]);
         message.published_at = self.published_at;
         while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
             message.headers.push(text(name), value);
         }
         message
     }
+}
+
+/// Joins the parts with slashes, in a fraction of the time that `format!` takes.
+fn origin(topic: &str, numbers: [u64; 2]) -> String {
+    let (mut origin, mut digits) = (String::with_capacity(topic.len() + 24), itoa::Buffer::new());
+    origin.push_str(topic);
+    for number in numbers {
+        origin.push('/');
+        origin.push_str(digits.format(number));
+    }
+    origin
 }
 
 fn pack(fields: &mut Vec<u8>, field: &[u8]) {

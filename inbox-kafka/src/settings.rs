@@ -65,6 +65,8 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
     // By default, the client prefetches 100,000 messages, and then rests for a second even if they are used up.
     settings.suggest("queued.min.messages", "10000");
     settings.suggest("fetch.queue.backoff.ms", "10");
+    // A node answers one fetch at a time. By default, one for quiet partitions keeps the others waiting for 500 ms.
+    settings.suggest("fetch.wait.max.ms", "100");
 
     let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
     let interval = interval.map_err(|_| invalid("set `auto.commit.interval.ms` to a number of milliseconds".into()))?;

@@ -20,6 +20,8 @@ pub(crate) struct Shared {
     pub(crate) health: Mutex<Health>,
     /// Wakes a waiting fetch.
     pub(crate) has_messages: Notify,
+    /// Wakes the thread that waits for room in the buffer of `assignment`.
+    pub(crate) is_running_low: Condvar,
 }
 
 /// What the broker wants from the threads.

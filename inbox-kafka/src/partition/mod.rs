@@ -159,12 +159,17 @@ impl Partition {
         self.read_up_to.max(self.log_start)
     }
 
+    /// Returns the position of the next message that may be delivered.
+    pub(crate) fn next(&self, now: Instant) -> Option<Position> {
+        match self.returned.first() {
+            Some(&(due, position)) if due <= now => Some(position),
+            _ => self.fresh.front().copied().filter(|next| self.may_deliver(next)),
+        }
+    }
+
     /// Returns the next message, unless it is larger than `max_size`.
     pub(crate) fn deliver(&mut self, now: Instant, max_size: usize) -> Option<Delivery> {
-        let position = match self.returned.first() {
-            Some(&(due, position)) if due <= now => position,
-            _ => *self.fresh.front().filter(|next| self.may_deliver(next))?,
-        };
+        let position = self.next(now)?;
         let message = self.unfinished.get_mut(&position)?;
         if message.received.size() > max_size {
             return None;
@@ -211,6 +216,10 @@ impl Partition {
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.returned.first().map(|(due, _)| *due)
+    }
+
+    pub(crate) fn buffered(&self) -> usize {
+        self.fresh.len() + self.returned.len()
     }
 
     pub(crate) const fn buffered_bytes(&self) -> usize {

@@ -4,12 +4,13 @@ use std::time::{Duration, Instant};
 
 use inbox_consumer::{Broker, FetchLimit};
 use inbox_core::Error;
+use inbox_kafka::Kafka;
 use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use tokio::time::timeout;
 
 use crate::mock;
-use crate::support::{Topic, ack, eventually, failure, numbers, progress, receive};
+use crate::support::{Topic, ack, eventually, failure, fetch, numbers, progress, receive};
 
 #[tokio::test]
 async fn new_group_starts_at_the_beginning_and_commits_up_to_the_first_unfinished_message() {
@@ -98,6 +99,42 @@ async fn fetches_limit_their_bytes_and_take_turns_among_partitions() {
     assert_eq!((one.len(), two.len(), one[0].deliveries), (1, 2, 2));
     let [first, second] = [&one, &two].map(|fetched| fetched[0].message.origin.split('/').nth(1));
     assert_ne!(first, second);
+    let both = broker.fetch(2).await.unwrap();
+    let [first, second] = [0, 1].map(|index| both[index].message.origin.split('/').nth(1));
+    assert_ne!(first, second);
+}
+
+#[tokio::test]
+async fn quiet_topic_does_not_wait_behind_the_lag_of_another() {
+    // Much more than the buffer holds, so most of it is in the client's queue.
+    const LAG: usize = 20_000;
+    let (cluster, busy) = mock(2);
+    let quiet = Topic::at(&cluster.bootstrap_servers());
+    cluster.create_topic(&quiet.name, 1, 1).unwrap();
+    busy.fill(0..LAG, 1).await;
+    let broker = Kafka::new(&busy.config, &[&busy.name, &quiet.name]).unwrap();
+    let mut received = numbers(&receive(&broker, 1).await);
+
+    // The second time, the busy partitions are paused already.
+    for number in [LAG, LAG + 1] {
+        quiet.fill(number..=number, 1).await;
+        // Each turn takes 10 ms, so there is not enough patience for the whole lag.
+        eventually("the quiet topic's message", async || {
+            received.extend(numbers(&fetch(&broker, 1).await));
+            received.last() == Some(&number)
+        })
+        .await;
+    }
+
+    // The pauses have lost, repeated and reordered nothing.
+    received.extend(numbers(&receive(&broker, LAG + 2 - received.len()).await));
+    for key in 0..10 {
+        let of_key = received
+            .iter()
+            .copied()
+            .filter(|number| *number < LAG && number % 10 == key);
+        assert!(of_key.eq((key..LAG).step_by(10)), "key {key}");
+    }
 }
 
 #[tokio::test]
