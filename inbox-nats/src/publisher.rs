@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::error::Error as _;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -57,8 +58,8 @@ const REJECTIONS: [ErrorCode; 10] = [
 /// own copies, the publisher repeats the subject in the header `Inbox-Subject`.
 ///
 /// The NATS user needs permission to publish to the subjects, `$JS.API.STREAM.NAMES` and `$JS.API.STREAM.MSG.GET.*`,
-/// and to subscribe to `_INBOX.>`. The warnings need `$JS.API.STREAM.INFO.*`. If JetStream does not answer, the
-/// publisher makes the client reconnect.
+/// and to subscribe to `_INBOX.>`. The warnings need `$JS.API.STREAM.INFO.*`. If JetStream does not answer and
+/// confirms no other message, the publisher makes the client reconnect.
 #[derive(Debug, Clone)]
 pub struct JetStreamPublisher {
     context: Context,
@@ -70,6 +71,7 @@ pub struct JetStreamPublisher {
 struct Memory {
     /// Those that have confirmed a message.
     streams: Streams,
+    confirmations: AtomicU64,
     reconnector: Reconnector,
 }
 
@@ -108,6 +110,7 @@ impl JetStreamPublisher {
             .context
             .publish_with_headers(message.subject.clone(), headers, message.payload.clone().into());
         let ack = sent.await?.await?;
+        self.memory().confirmations.fetch_add(1, Ordering::Relaxed);
         if let Some(look) = self.memory().streams.note(&self.context, &ack.stream, &ack.domain) {
             let _ = Box::pin(timeout(FIRST_LOOK, look)).await;
         }
@@ -145,6 +148,8 @@ impl JetStreamPublisher {
 
     /// Returns whether the JetStream of the context answers that it has no stream for the subject.
     async fn lacks_stream(&self, subject: &str) -> bool {
+        let confirmations = || self.memory().confirmations.load(Ordering::Relaxed);
+        let before = confirmations();
         let found = timeout(API_TIMEOUT, self.context.stream_by_subject(subject)).await;
         let is_silent = |error: &GetStreamByNameError| {
             let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
@@ -153,6 +158,8 @@ impl JetStreamPublisher {
         match found {
             Ok(Ok(_name)) => false,
             Ok(Err(error)) if !is_silent(&error) => error.kind() == GetStreamByNameErrorKind::NotFound,
+            // The connection works, and a new one would lose the confirmations that other subjects wait for.
+            _ if confirmations() != before => false,
             Ok(Err(_)) | Err(_) => {
                 self.memory().reconnector.after_silence(&self.context.client()).await;
                 false

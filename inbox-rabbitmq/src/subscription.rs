@@ -29,6 +29,9 @@ const WAIT: Duration = Duration::from_millis(100);
 const PAUSES: usize = 5;
 const PAUSE: Duration = Duration::from_millis(1);
 
+/// So many messages at once mean a backlog. A pause without messages then only means that the server is busy.
+const BURST: usize = 32;
+
 /// How often to look whether the server has ended the subscription.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
@@ -139,7 +142,7 @@ impl Subscription {
         let mut before = 0;
         self.receive_arrived(limit.messages, ids)?;
         for _ in 0..PAUSES {
-            if self.ready.len() == before || self.ready.len() >= limit.messages {
+            if (self.ready.len() == before && before < BURST) || self.ready.len() >= limit.messages {
                 break;
             }
             before = self.ready.len();

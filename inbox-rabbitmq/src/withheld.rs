@@ -95,8 +95,45 @@ impl Unreadable {
     }
 }
 
+/// Returns whether the client would decode the properties.
+pub(crate) fn is_readable(bytes: &[u8]) -> bool {
+    after_plain(bytes).is_some_and(<[u8]>::is_empty) || decode(bytes).is_some()
+}
+
+/// Skips the most common forms of readable properties, which is much cheaper than decoding them.
+fn after_plain(bytes: &[u8]) -> Option<&[u8]> {
+    let (flags, mut rest) = bytes.split_first_chunk()?;
+    // The two lowest bits belong to no property.
+    let flags = Some(u16::from_be_bytes(*flags)).filter(|flags| flags.trailing_zeros() >= 2)?;
+    for (field, _) in present(flags) {
+        match field {
+            Field::Number(size) => rest = rest.get(*size..)?,
+            Field::Text(_) => _ = str::from_utf8(take_short(&mut rest)?).ok()?,
+            Field::Table => {
+                let mut table = take_long(&mut rest)?;
+                while !table.is_empty() {
+                    str::from_utf8(take_short(&mut table)?).ok()?;
+                    match table.split_off_first()? {
+                        b'S' | b'x' => take_long(&mut table)?,
+                        b'I' => table.split_off(..4)?,
+                        b'l' => table.split_off(..8)?,
+                        _ => return None,
+                    };
+                }
+            }
+        }
+    }
+    Some(rest)
+}
+
+/// Returns the fields that `flags` announce, each with its flag.
+fn present(flags: u16) -> impl Iterator<Item = (&'static Field, u16)> {
+    let fields = FIELDS.iter().zip((0..16).rev().map(|bit| 1_u16 << bit));
+    fields.filter(move |(_, flag)| flags & flag != 0)
+}
+
 /// Decodes properties exactly if the client would.
-pub(crate) fn decode(bytes: &[u8]) -> Option<BasicProperties> {
+fn decode(bytes: &[u8]) -> Option<BasicProperties> {
     let (rest, properties) = parse_properties(bytes).ok()?;
     rest.is_empty().then_some(properties)
 }
@@ -106,8 +143,7 @@ fn salvage(bytes: &[u8]) -> Option<(BasicProperties, Headers)> {
     let (&flags, mut rest) = bytes.split_first_chunk()?;
     let (flags, mut others) = (u16::from_be_bytes(flags), Headers::default());
     let (mut readable_flags, mut readable, mut table) = (0_u16, Vec::new(), FieldTable::default());
-    let fields = FIELDS.iter().zip((0..16).rev().map(|bit| 1_u16 << bit));
-    for (field, flag) in fields.filter(|(_, flag)| flags & flag != 0) {
+    for (field, flag) in present(flags) {
         let before = rest;
         match field {
             Field::Number(size) => rest = rest.get(*size..)?,
@@ -170,4 +206,23 @@ fn escaped(bytes: &[u8]) -> String {
         let _ = write!(text, "{}{}", chunk.valid(), chunk.invalid().escape_ascii());
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortcut_accepts_nothing_that_the_client_refuses() {
+        let table = b"\x01aS\0\0\0\x01v\x01bx\0\0\0\x01v\x01cI1234\x01dl12345678";
+        let plain = [&b"\xb0\xc0\x01t\0\0\0\x22"[..], table, b"\x02\x02id12345678"].concat();
+        assert_eq!(after_plain(&plain), Some(&[][..]));
+        for (at, byte) in (0..plain.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+            let mut changed = plain.clone();
+            changed[at] = byte;
+            for bytes in [&changed[..], &changed[..=at]] {
+                assert_eq!(is_readable(bytes), decode(bytes).is_some(), "{bytes:?}");
+            }
+        }
+    }
 }

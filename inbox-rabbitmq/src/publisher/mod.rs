@@ -1,22 +1,27 @@
 //! [`RabbitMqPublisher`], the [`Publisher`] for an exchange.
 
+mod line;
 mod sender;
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_consumer::Publisher;
 use inbox_core::{ErrorKind, Message, Result};
-use tokio::sync::Mutex;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use self::line::Line;
 use self::sender::Sender;
 use crate::endpoint::Endpoint;
-use crate::error::{silent, unavailable};
+use crate::error::silent;
 
 /// The time limit for one call of `publish`.
 const TIME_LIMIT: Duration = Duration::from_secs(14);
+
+/// How long a subject stays on the second connection after it has got no answer.
+const SUSPICION: Duration = Duration::from_mins(10);
 
 /// Publishes the messages of an outbox to RabbitMQ, and reconnects when necessary.
 ///
@@ -27,6 +32,9 @@ const TIME_LIMIT: Duration = Duration::from_secs(14);
 /// A message that no queue is bound for, or that is too large, becomes a dead letter. If the exchange or a permission is
 /// missing, or a queue is full and rejects messages, they wait in the outbox.
 ///
+/// A queue that does not answer delays only its own subjects. Each call has a channel to itself, and a subject that has
+/// got no answer for 14 seconds uses a second connection for the next ten minutes.
+///
 /// **A cluster of RabbitMQ 3.10 or earlier skips a classic queue whose node is down.** It confirms a message that has
 /// reached another queue, and otherwise says that no queue is bound. So with these versions, the publisher logs a warning,
 /// and a message without a queue waits in the outbox, unless you call [`single_node`](Self::single_node).
@@ -35,7 +43,11 @@ pub struct RabbitMqPublisher {
     endpoint: Endpoint,
     exchange: String,
     is_single_node: bool,
-    sender: Mutex<Option<Arc<Sender>>>,
+    main: Line,
+    /// For the `suspects`. It tries one node after the other, while the main line continues to work.
+    side: Line,
+    /// The subjects that have got no answer, with the last time of that.
+    suspects: Mutex<HashMap<String, Instant>>,
 }
 
 impl RabbitMqPublisher {
@@ -46,7 +58,9 @@ impl RabbitMqPublisher {
             endpoint,
             exchange: String::new(),
             is_single_node: false,
-            sender: Mutex::default(),
+            main: Line::default(),
+            side: Line::default(),
+            suspects: Mutex::default(),
         }
     }
 
@@ -65,28 +79,41 @@ impl RabbitMqPublisher {
         self
     }
 
-    async fn sender(&self) -> Result<Arc<Sender>> {
-        let mut current = self.sender.lock().await;
-        if let Some(sender) = current.as_ref().filter(|sender| sender.is_usable()) {
-            return Ok(Arc::clone(sender));
-        }
-        let connected = Sender::connect(&self.endpoint, &self.exchange, self.is_single_node).await;
-        let sender = connected.map_err(|error| match error.kind() {
-            // A wrong setting must not turn messages into dead letters.
-            ErrorKind::InvalidInput => unavailable("the publisher's settings are invalid").with_source(error),
-            _ => error,
-        })?;
-        Ok(Arc::clone(current.insert(Arc::new(sender))))
+    fn has_suspect(&self, messages: &[&Message]) -> bool {
+        let suspects = self.suspects.lock();
+        let mut times = messages.iter().filter_map(|message| suspects.get(&message.subject));
+        times.any(|time| time.elapsed() < SUSPICION)
+    }
+
+    fn suspect(&self, messages: &[&Message]) {
+        let (mut suspects, now) = (self.suspects.lock(), Instant::now());
+        suspects.retain(|_, time| now.duration_since(*time) < SUSPICION);
+        suspects.extend(messages.iter().map(|message| (message.subject.clone(), now)));
     }
 
     /// Appends results in the order of the messages. An error applies to all messages that have no result yet.
     async fn publish_into(&self, results: &mut Vec<Result<()>>, messages: &[&Message]) -> Result<()> {
         let deadline = Instant::now() + TIME_LIMIT;
         let mut size = messages.len();
+        let is_suspect = self.has_suspect(messages);
+        let line = if is_suspect { &self.side } else { &self.main };
         while let rest @ [_, ..] = &messages[results.len()..] {
-            let sender = timeout_at(deadline, self.sender()).await.map_err(|_| silent())??;
+            // Boxed at its first poll, because it is large and rarely needed.
+            let connect =
+                async { Box::pin(Sender::connect(&self.endpoint, &self.exchange, self.is_single_node)).await };
+            let sender = timeout_at(deadline, line.sender(connect))
+                .await
+                .map_err(|_| silent())??;
+            let answers = sender.answers();
             let Ok(sent) = timeout_at(deadline, sender.send(&rest[..size])).await else {
-                sender.timed_out(&self.endpoint);
+                // An alarm blocks the whole cluster.
+                if !sender.is_blocked() {
+                    self.suspect(&rest[..size]);
+                    self.endpoint.pass_over(sender.node());
+                    if is_suspect || sender.answers() == answers {
+                        sender.abandon();
+                    }
+                }
                 return Err(silent());
             };
             match sent {

@@ -1,14 +1,15 @@
 //! [`Sender`]: publishes batches on one connection, and reads the confirmations.
 
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use inbox_core::{Error, ErrorKind, Message, Result};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel, Confirmation};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::endpoint::{Endpoint, Link};
 use crate::error::{cannot, reply_code, short, unavailable};
@@ -21,6 +22,10 @@ const HEADER_OVERHEAD: usize = 11;
 /// The bytes of a frame that are left for the id, and for headers that the server adds.
 const FRAME_RESERVE: usize = 1_024;
 
+/// The most unconfirmed messages of a channel. If a queue does not answer, its channel stops reading, and with more than
+/// this waiting for it, the server may stop reading the whole connection.
+const WINDOW: usize = 200;
+
 #[derive(Debug)]
 pub(super) struct Sender {
     link: Link,
@@ -28,6 +33,10 @@ pub(super) struct Sender {
     routes: Routes,
     /// Channels without unconfirmed messages. Each batch has one to itself, so it sees only its own returns and errors.
     idle: Mutex<Vec<Channel>>,
+    /// One for each channel in use. They are half of the connection's limit, because dropped channels take time to close.
+    permits: Semaphore,
+    /// How many batches the server has answered.
+    answers: AtomicU64,
     is_abandoned: AtomicBool,
 }
 
@@ -85,11 +94,14 @@ impl Sender {
             }
             _ => Routes::Kept,
         };
+        let channels = usize::from(link.connection().configuration().channel_max()).div_ceil(2);
         Ok(Self {
             link,
             exchange,
             routes,
             idle: Mutex::default(),
+            permits: Semaphore::new(channels),
+            answers: AtomicU64::new(0),
             is_abandoned: AtomicBool::new(false),
         })
     }
@@ -98,24 +110,39 @@ impl Sender {
         self.link.connection().status().connected() && !self.is_abandoned.load(Ordering::Relaxed)
     }
 
-    /// Makes the next batch connect to the next node, unless there is an alarm, which blocks the whole cluster.
-    pub(super) fn timed_out(&self, endpoint: &Endpoint) {
-        if !self.link.connection().status().blocked() {
-            endpoint.pass_over(self.link.node);
-            self.is_abandoned.store(true, Ordering::Relaxed);
-        }
+    pub(super) fn is_blocked(&self) -> bool {
+        self.link.connection().status().blocked()
+    }
+
+    pub(super) const fn node(&self) -> usize {
+        self.link.node
+    }
+
+    pub(super) fn answers(&self) -> u64 {
+        self.answers.load(Ordering::Relaxed)
+    }
+
+    /// Makes later batches use a new connection. Those that have begun continue on this one.
+    pub(super) fn abandon(&self) {
+        self.is_abandoned.store(true, Ordering::Relaxed);
     }
 
     /// Returns one result per message. Fails as a whole if a confirmation is missing, because that one might have
     /// carried the return of another message.
     pub(super) async fn send(&self, messages: &[&Message]) -> Result<Vec<Result<()>>> {
-        if self.link.connection().status().blocked() {
+        if self.is_blocked() {
             return Err(unavailable(
                 "RabbitMQ blocks publishers; check its memory and disk alarms",
             ));
         }
+        let _permit = self.permits.acquire().await;
         let channel = self.channel().await?;
-        let answers = join_all(messages.iter().map(|message| self.send_one(&channel, message))).await;
+        let sends: Vec<_> = messages
+            .iter()
+            .map(|message| self.send_one(&channel, message))
+            .collect();
+        let answers: Vec<_> = stream::iter(sends).buffered(WINDOW).collect().await;
+        self.answers.fetch_add(1, Ordering::Relaxed);
         // Prefer the server's reason to the errors that follow from it.
         let errors = answers.iter().filter_map(|answer| answer.as_ref().err());
         if let Some(error) = errors.max_by_key(|error| (error.is_amqp_soft_error(), reply_code(error))) {

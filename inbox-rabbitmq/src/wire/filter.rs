@@ -1,6 +1,6 @@
 //! [`Filter`]: withholds the parts of deliveries that would end the client's connection.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -11,7 +11,7 @@ use lapin::types::parsing::parse_field_table;
 use parking_lot::Mutex;
 
 use crate::version::Version;
-use crate::withheld::{Withheld, decode, take_short};
+use crate::withheld::{Withheld, is_readable, take_short};
 
 /// The bytes before the payload of a frame: its type, channel and size.
 const FRAME_START: usize = 7;
@@ -29,7 +29,7 @@ const BEFORE_PROPERTIES: usize = 12;
 pub(crate) struct Observed {
     version: OnceLock<Version>,
     is_cancelled: AtomicBool,
-    withheld: Mutex<HashMap<DeliveryTag, Withheld>>,
+    withheld: Mutex<BTreeMap<DeliveryTag, Withheld>>,
 }
 
 impl Observed {
@@ -134,7 +134,7 @@ impl Filter {
         let tag = self.delivery.take()?;
         let (before, properties) = payload.split_at_checked(BEFORE_PROPERTIES)?;
         // The server sends headers in one frame, even if that exceeds the agreed size. Each agreement allows this one.
-        if frame_length <= FRAME_MIN_SIZE as usize && decode(properties).is_some() {
+        if frame_length <= FRAME_MIN_SIZE as usize && is_readable(properties) {
             return None;
         }
         self.observed.withheld.lock().entry(tag).or_default().properties = Some(properties.into());

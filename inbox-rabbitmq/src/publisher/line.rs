@@ -1,0 +1,44 @@
+//! [`Line`]: a connection of the publisher, which is replaced when necessary.
+
+use std::sync::Arc;
+
+use inbox_core::{Error, ErrorKind, Result};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::sender::Sender;
+use crate::error::unavailable;
+
+#[derive(Debug, Default)]
+pub(super) struct Line(Mutex<State>);
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Unused,
+    Connected(Arc<Sender>),
+    Failed(Error, Instant),
+}
+
+impl Line {
+    /// Connects if necessary. Calls that wait for the same attempt share its result.
+    pub(super) async fn sender(&self, connect: impl Future<Output = Result<Sender>>) -> Result<Arc<Sender>> {
+        let asked_at = Instant::now();
+        let mut state = self.0.lock().await;
+        match &*state {
+            State::Connected(sender) if sender.is_usable() => return Ok(Arc::clone(sender)),
+            State::Failed(error, at) if *at > asked_at => return Err(error.clone()),
+            _ => {}
+        }
+        let connected = connect.await.map(Arc::new).map_err(|error| match error.kind() {
+            // A wrong setting must not turn messages into dead letters.
+            ErrorKind::InvalidInput => unavailable("the publisher's settings are invalid").with_source(error),
+            _ => error,
+        });
+        *state = match &connected {
+            Ok(sender) => State::Connected(Arc::clone(sender)),
+            Err(error) => State::Failed(error.clone(), Instant::now()),
+        };
+        connected
+    }
+}
