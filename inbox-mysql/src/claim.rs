@@ -61,7 +61,7 @@ impl<'t> Target<'t> {
 }
 
 impl MySqlInbox {
-    pub(crate) async fn claim(&self, tx: Target<'_>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+    async fn claim(&self, tx: Target<'_>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         // Error 1062 says that there is a record. The server then keeps a shared lock on this record, so that nobody can
         // delete it before the claim has read it. The transaction stays usable. The alternatives are worse: INSERT IGNORE
         // hides other errors, and with ON DUPLICATE KEY UPDATE, the driver cannot distinguish a new record from an
@@ -91,7 +91,7 @@ impl MySqlInbox {
     }
 
     /// Returns the answer to a claim whose record the server has rejected.
-    async fn rejected(
+    pub(crate) async fn rejected(
         &self,
         tx: Target<'_>,
         group: &ConsumerGroup,
@@ -109,7 +109,12 @@ impl MySqlInbox {
         }
     }
 
-    async fn claim_batch(&self, tx: Target<'_>, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
+    pub(crate) async fn claim_batch(
+        &self,
+        tx: Target<'_>,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
         if deliveries.len() > MAX_BATCH {
             let message = format!("a batch has more than {MAX_BATCH} messages; claim them in smaller batches");
             return Err(Error::new(ErrorKind::InvalidInput, message));

@@ -1,8 +1,9 @@
 //! The application's pool, and spare connections for work that cannot wait for it.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sqlx::pool::PoolConnection;
 use sqlx::{MySql, MySqlPool};
 
@@ -14,17 +15,30 @@ const SPARE_IDLE_TIME: Duration = Duration::from_mins(1);
 /// How long urgent work waits for a pool that seems to have room.
 const HEAD_START: Duration = Duration::from_millis(100);
 
+/// The pools that stores use.
+static IN_USE: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
+
 pub(crate) struct Connections {
     pool: MySqlPool,
     spares: OnceLock<MySqlPool>,
 }
 
 impl Connections {
-    pub(crate) const fn new(pool: MySqlPool) -> Self {
-        Self {
-            pool,
-            spares: OnceLock::new(),
+    /// All stores on one pool share its spare connections.
+    pub(crate) fn of(pool: &MySqlPool) -> Arc<Self> {
+        let mut in_use = IN_USE.lock();
+        in_use.retain(|known| known.strong_count() > 0);
+        // The clones of a pool share their options.
+        let is_same = |known: &Arc<Self>| std::ptr::eq(known.pool.options(), pool.options());
+        if let Some(known) = in_use.iter().filter_map(Weak::upgrade).find(is_same) {
+            return known;
         }
+        let new = Arc::new(Self {
+            pool: pool.clone(),
+            spares: OnceLock::new(),
+        });
+        in_use.push(Arc::downgrade(&new));
+        new
     }
 
     /// Returns a connection, even if handlers occupy the whole pool.

@@ -15,9 +15,11 @@ use crate::tx::MySqlTx;
 pub(crate) const MICROSECOND: Duration = Duration::from_micros(1);
 
 /// What decides when it is a pending message's turn.
+#[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) id: Uuid,
     pub(crate) ordering_key: Option<Vec<u8>>,
+    /// As it is stored: a dead letter that blocks its key is waiting, and never due.
     pub(crate) state: PendingState,
     pub(crate) is_behind: bool,
     pub(crate) cursor: Cursor,
@@ -48,9 +50,21 @@ impl Entry {
         })
     }
 
+    pub(crate) fn key(&self) -> Option<&[u8]> {
+        self.ordering_key.as_deref()
+    }
+
+    pub(crate) const fn is_due(&self) -> bool {
+        self.due_in.is_zero()
+    }
+
     pub(crate) fn is_waiting(&self) -> bool {
         self.state == PendingState::Waiting
     }
+}
+
+pub(crate) fn ids<'e>(entries: impl IntoIterator<Item = &'e Entry>) -> Vec<Uuid> {
+    entries.into_iter().map(|entry| entry.id).collect()
 }
 
 /// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which the server can represent.
@@ -83,5 +97,8 @@ pub(crate) fn message(row: &MySqlRow, group: &ConsumerGroup) -> Result<PendingMe
     pending.ordering_key = ordering_key.map(|key| String::from_utf8_lossy(&key).into_owned());
     pending.created_at = time(10)?.unwrap_or(SystemTime::UNIX_EPOCH);
     pending.available_at = time(11)?;
+    if pending.state == PendingState::Waiting && pending.available_at.is_none() {
+        (pending.state, pending.blocks_key) = (PendingState::Dead, true);
+    }
     Ok(pending)
 }

@@ -11,7 +11,7 @@ use crate::sql::MySqlQuery;
 
 /// The size in bytes after which further statements take another round trip. It is far below the default
 /// `max_allowed_packet`.
-const REQUEST_SIZE: usize = 256 * 1024;
+pub(crate) const REQUEST_SIZE: usize = 256 * 1024;
 
 /// What the server has replied to some statements.
 #[derive(Default)]

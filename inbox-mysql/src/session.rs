@@ -17,7 +17,7 @@ const FEATURES_LIFETIME: Duration = Duration::from_secs(10);
 
 /// What all transactions of a store share.
 pub(crate) struct Sessions {
-    pub(crate) connections: Connections,
+    pub(crate) connections: Arc<Connections>,
     /// How long a statement waits for a lock, in seconds.
     pub(crate) longest_wait: u64,
     features: Mutex<Option<(Features, Instant)>>,
@@ -26,9 +26,9 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    pub(crate) const fn new(pool: MySqlPool, sql: Arc<Statements>, longest_wait: u64) -> Self {
+    pub(crate) fn new(pool: &MySqlPool, sql: Arc<Statements>, longest_wait: u64) -> Self {
         Self {
-            connections: Connections::new(pool),
+            connections: Connections::of(pool),
             longest_wait,
             features: Mutex::new(None),
             sql,
@@ -44,12 +44,14 @@ impl Sessions {
             .ok_or_else(|| Error::new(ErrorKind::Schema, message))
     }
 
-    /// Asks a connection from the pool for its database, unless that is known.
-    pub(crate) async fn find_database(&self, conn: &mut MySqlConnection) -> sqlx::Result<()> {
+    /// Asks a connection from the pool for its database, unless that is known. Ignores any but the `expected` one.
+    pub(crate) async fn find_database(&self, conn: &mut MySqlConnection, expected: Option<&str>) -> sqlx::Result<()> {
         if self.qualified.get().is_none() {
             let schema = &self.sql.schema;
             for row in raw_sql(AssertSqlSafe(schema.database())).fetch_all(conn).await? {
-                if let Some(database) = row.try_get_unchecked(0)? {
+                if let Some(database) = row.try_get_unchecked::<Option<&str>, _>(0)?
+                    && expected.is_none_or(|expected| expected == database)
+                {
                     let has_answers = row.try_get_unchecked(1)?;
                     self.qualified
                         .get_or_init(|| Qualified::new(database, schema, has_answers));

@@ -178,8 +178,17 @@ impl Transactions for MySqlInbox {
 
     /// Takes two round trips.
     async fn enqueue(&self, tx: &mut MySqlTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        self.enqueue_batch(tx, &[(message, delay)]).await?.remove(0)
+    }
+
+    /// Takes about ten round trips for 1,000 new messages.
+    async fn enqueue_batch(
+        &self,
+        tx: &mut MySqlTx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
         tx.session.restores_database = true;
-        let enqueued = self.enqueue_on(&mut tx.conn, message, delay).await;
+        let enqueued = self.enqueue_on(&mut tx.conn, messages).await;
         tx.close_if_broken(enqueued)
     }
 }
@@ -238,7 +247,7 @@ impl Builder {
         let sql = Arc::new(Statements::new(&self.table));
         // The maximum is a year.
         let sessions = Arc::new(Sessions::new(
-            self.pool.clone(),
+            &self.pool,
             Arc::clone(&sql),
             seconds.clamp(1, 31_536_000),
         ));

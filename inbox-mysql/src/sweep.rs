@@ -1,8 +1,7 @@
 //! Finds messages that are marked as behind another one, although they are the first of their ordering key.
 //!
-//! Programs for schema version 2 leave such marks, because they do not know them. So does a transaction that marks a
-//! message while another one removes the message before it. Each sweep reads a limited number of rows, and continues
-//! where the last one ended.
+//! Only older programs leave such marks: those for schema version 2 do not know them, and later ones set them without
+//! locking a guard. Each sweep reads a limited number of rows, and continues where the last one ended.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,13 +10,13 @@ use inbox_core::{ConsumerGroup, Result};
 use parking_lot::Mutex;
 
 use crate::row::Entry;
-use crate::sql::Statements;
+use crate::sql::{Statements, for_ids};
 use crate::tx::MySqlTx;
 
 const ROWS_PER_STEP: usize = 50;
 const STEPS: usize = 10;
 
-/// The time between two sweeps while there are other messages to take.
+/// The time between two sweeps after the last key, and while there are other messages to take.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 struct LastSweep {
@@ -30,11 +29,9 @@ struct LastSweep {
 pub(crate) struct Sweeps(Mutex<HashMap<ConsumerGroup, LastSweep>>);
 
 impl Sweeps {
-    pub(crate) fn is_due(&self, group: &ConsumerGroup) -> bool {
-        self.0
-            .lock()
-            .get(group)
-            .is_none_or(|last| last.ended_at.elapsed() >= INTERVAL)
+    pub(crate) fn is_due(&self, group: &ConsumerGroup, is_idle: bool) -> bool {
+        let is_due = |last: &LastSweep| (is_idle && last.key.is_some()) || last.ended_at.elapsed() >= INTERVAL;
+        self.0.lock().get(group).is_none_or(is_due)
     }
 
     /// Removes wrong marks from due messages. Returns whether there were any.
@@ -58,8 +55,8 @@ impl Sweeps {
             }
         }
         let wrong: Vec<_> = tx.script(locks).await?.ids()?;
-        let unmark = wrong.iter().map(|id| sql.queue.set_behind(group, *id, false)).collect();
-        tx.script(unmark).await?;
+        tx.script(for_ids(&wrong, |ids| sql.queue.set_behind(group, ids, false)))
+            .await?;
         let ended_at = Instant::now();
         self.0.lock().insert(group.clone(), LastSweep { ended_at, key });
         Ok(!wrong.is_empty())

@@ -97,7 +97,10 @@ impl MySqlTx {
         };
         // Only now, so that the connection is closed if this is cancelled.
         tx.session.features = sessions.features(&mut tx.conn).await.map_err(error::of_begin)?;
-        sessions.find_database(&mut tx.conn).await.map_err(error::of_begin)?;
+        sessions
+            .find_database(&mut tx.conn, None)
+            .await
+            .map_err(error::of_begin)?;
         tx.traces = (!tx.session.features.uses_xa).then(|| Traces::new(tx.session.lock));
         let first = claim.map(|(sql, group, delivery)| tx.claim_script(sql, group, delivery));
         let begin = tx.session.begin(first.transpose()?.as_deref());

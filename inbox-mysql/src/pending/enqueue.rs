@@ -1,19 +1,37 @@
 //! Enqueues messages. This happens between the application's statements, so it cannot rely on the current database.
+//!
+//! A handler's transaction locks the record of the message that it has settled, and a claim would wait for that. So
+//! running messages are found by a read without a lock, and are not claimed. Only committed messages are taken, so this is
+//! right even in a transaction that reads uncommitted rows.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
-use inbox_core::{Claim, EnqueueIn, Enqueued, Error, PendingMessage, Result, Transactions, async_trait};
-use sqlx::{AssertSqlSafe, MySql, MySqlConnection, Transaction};
+use inbox_core::uuid::Uuid;
+use inbox_core::{
+    Claim, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, Transactions,
+    async_trait,
+};
+use sqlx::{MySql, MySqlConnection, Transaction};
 
-use super::park::NewRow;
-use crate::claim::Target;
-use crate::sql::Qualified;
+use super::park::{self, NewRow};
+use crate::claim::{Target, find_records};
+use crate::error;
+use crate::script::{self, REQUEST_SIZE, Replies};
+use crate::sql::{LIST_SIZE, Qualified, ReadLock};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
-use crate::{error, script};
+
+/// The number of messages that one statement claims.
+const CLAIMS: usize = 1_000;
+
+/// The records that were there before, by message id.
+type Duplicates = HashMap<Uuid, Processed>;
 
 /// Enqueues messages in a transaction that you began with sqlx. They go to the database that the store's pool uses,
 /// even after a `USE`.
+///
+/// Enqueuing reads a table. At REPEATABLE READ, the first read of a transaction fixes its snapshot.
 #[async_trait]
 impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
     async fn enqueue_in(
@@ -22,7 +40,15 @@ impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
         message: &PendingMessage,
         delay: Duration,
     ) -> Result<Enqueued> {
-        self.enqueue_on(tx, message, delay).await
+        self.enqueue_on(tx, &[(message, delay)]).await?.remove(0)
+    }
+
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut Transaction<'c, MySql>,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        self.enqueue_on(tx, messages).await
     }
 }
 
@@ -30,36 +56,123 @@ impl MySqlInbox {
     pub(crate) async fn enqueue_on(
         &self,
         conn: &mut MySqlConnection,
-        pending: &PendingMessage,
-        delay: Duration,
-    ) -> Result<Enqueued> {
-        let (group, id) = (&pending.group, pending.message.id);
-        let row = NewRow::new(pending, delay);
-        script::check_size(conn, "the message", row.size()).await?;
-        let sql = self.qualified_statements().await?;
-        let claim = self.claim(Target::of_caller(conn, &sql.records), group, pending.delivery());
-        if let Claim::Duplicate(record) = claim.await? {
-            return Enqueued::duplicate_of(pending, record);
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let mut rows: Vec<NewRow> = messages
+            .iter()
+            .map(|&(pending, delay)| NewRow::new(pending, delay))
+            .collect();
+        let Some(largest) = rows.iter().map(NewRow::size).max() else {
+            return Ok(Vec::new());
+        };
+        let limit = if largest.saturating_mul(rows.len()) > REQUEST_SIZE {
+            script::max_allowed_packet(conn).await?
+        } else {
+            REQUEST_SIZE
+        };
+        if largest > limit {
+            return Err(error::too_large("the message", largest, limit));
         }
-        let insert = || row.bind(sqlx::query(AssertSqlSafe(sql.pending.park(1))));
-        if script::insert(conn, insert()).await? {
-            return Ok(Enqueued::New);
+        let (sql, group) = (self.qualified_statements(conn).await?, &messages[0].0.group);
+
+        let mut deliveries: Vec<Delivery> = rows.iter().map(|row| row.pending.delivery()).collect();
+        deliveries.sort_unstable_by_key(|delivery| delivery.id().as_uuid());
+        let mut duplicates = Duplicates::new();
+        for deliveries in deliveries.chunks(CLAIMS) {
+            duplicates.extend(match deliveries {
+                [delivery] => self.claim_one(conn, sql, group, *delivery).await?,
+                _ => self.claim_many(conn, sql, group, deliveries).await?,
+            });
         }
-        // A row without a record is a lease, which may have expired.
-        let make_room = sql.pending.make_room(group, id.as_uuid(), pending.message.token);
-        script::run(conn, vec![make_room]).await.map_err(error::of_statement)?;
-        if script::insert(conn, insert()).await? {
-            return Ok(Enqueued::New);
+        let record_of = |pending: &PendingMessage| duplicates.get(&pending.message.id.as_uuid()).copied();
+
+        rows.retain(|row| record_of(row.pending).is_none());
+        let inserted = park::insert_new(conn, &sql.pending, &mut rows, limit).await?;
+        for row in &rows[inserted..] {
+            // A row without a record is a lease, which may have expired. It is in no queue.
+            if !park::replace(conn, &sql.pending, row).await? {
+                return Err(Error::not_enqueued(&row.pending.key()));
+            }
         }
-        Err(Error::not_enqueued(&pending.key()))
+        let answer = |&(pending, _): &(&PendingMessage, Duration)| {
+            record_of(pending).map_or(Ok(Enqueued::New), |record| Enqueued::duplicate_of(pending, record))
+        };
+        Ok(messages.iter().map(answer).collect())
     }
 
-    async fn qualified_statements(&self) -> Result<&Qualified> {
+    /// Like [`claim_many`](Self::claim_many), but in one round trip if the message is new.
+    async fn claim_one(
+        &self,
+        conn: &mut MySqlConnection,
+        sql: &Qualified,
+        group: &ConsumerGroup,
+        delivery: Delivery,
+    ) -> Result<Duplicates> {
+        let (id, mut replies) = (delivery.id().as_uuid(), Replies::default());
+        let claim = sql
+            .records
+            .claim_unless(&sql.pending.find_running(group, &[id]), group, delivery);
+        match replies.collect(conn, claim).await {
+            Ok(()) if replies.changed.last() == Some(&1) => Ok(Duplicates::new()),
+            Ok(()) => self.claim_many(conn, sql, group, &[delivery]).await,
+            Err(error) => {
+                let claim = self.rejected(Target::of_caller(conn, &sql.records), group, delivery, error);
+                Ok(duplicate(delivery, &claim.await?).into_iter().collect())
+            }
+        }
+    }
+
+    /// Claims the messages that are not running.
+    async fn claim_many(
+        &self,
+        conn: &mut MySqlConnection,
+        sql: &Qualified,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Duplicates> {
+        let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
+        let find = ids
+            .chunks(LIST_SIZE)
+            .map(|ids| sql.pending.find_running(group, ids))
+            .collect();
+        let running: Vec<Uuid> = script::run(conn, find).await.map_err(error::of_statement)?.ids()?;
+        let mut found = find_records(conn, &sql.records, group, &running, ReadLock::None).await?;
+        self.replicas.confirm(conn, found.primary).await?;
+
+        let mut others = deliveries.to_vec();
+        others.retain(|delivery| !found.records.contains_key(&delivery.id().as_uuid()));
+        let claims = self
+            .claim_batch(Target::of_caller(conn, &sql.records), group, &others)
+            .await?;
+        let duplicates = others
+            .into_iter()
+            .zip(claims)
+            .filter_map(|(delivery, claim)| duplicate(delivery, &claim));
+        found.records.extend(duplicates);
+        Ok(found.records)
+    }
+
+    /// Needs another connection only if the store has had no transaction yet, and `conn` is not in the URL's database. The
+    /// `USE` may then be the application's, or that of a hook of the pool.
+    async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&Qualified> {
+        if self.sessions.qualified().is_err()
+            && let Some(expected) = self.pool.connect_options().get_database()
+        {
+            let found = self.sessions.find_database(conn, Some(expected)).await;
+            found.map_err(error::of_statement)?;
+        }
         if self.sessions.qualified().is_err() {
-            // The store learns its database in its first transaction.
             self.rollback(Box::pin(MySqlTx::open_urgently(&self.sessions)).await?)
                 .await?;
         }
         self.sessions.qualified()
+    }
+}
+
+const fn duplicate(delivery: Delivery, claim: &Claim) -> Option<(Uuid, Processed)> {
+    match *claim {
+        Claim::Duplicate(record) => Some((delivery.id().as_uuid(), record)),
+        // A claim waits for other transactions, so nothing is in flight.
+        Claim::New | Claim::InFlight(_) => None,
     }
 }

@@ -8,7 +8,7 @@ use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, PendingMessage, 
 
 use crate::claim::find_records;
 use crate::script::get;
-use crate::sql::{LIST_SIZE, ReadLock, Statements, keyed};
+use crate::sql::{LIST_SIZE, ReadLock, Statements, for_ids, keyed};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
 use crate::{error, row};
@@ -21,7 +21,7 @@ pub(super) async fn grant(
     ids: &[Uuid],
     duration: Duration,
 ) -> Result<Vec<PendingMessage>> {
-    let mut statements: Vec<String> = ids.iter().map(|id| sql.pending.lease(group, *id, duration)).collect();
+    let mut statements = for_ids(ids, |ids| sql.pending.lease(group, ids, duration));
     statements.extend(ids.chunks(LIST_SIZE).map(|ids| sql.pending.find_all(group, ids)));
     let mut leased = HashMap::new();
     for row in tx.script(statements).await?.rows {
@@ -128,9 +128,16 @@ pub(super) async fn renew(
     Ok(leases.iter().map(|lease| valid.contains(&lease.id.as_uuid())).collect())
 }
 
-pub(super) async fn release(store: &MySqlInbox, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+/// Ends leases without counting their attempts. A `reason` becomes the error of their messages.
+pub(super) async fn release(
+    store: &MySqlInbox,
+    group: &ConsumerGroup,
+    leases: &[Lease],
+    reason: Option<&str>,
+    delay: Duration,
+) -> Result<Vec<bool>> {
     let mut tx = store.begin().await?;
-    let release = |lease| store.sql.pending.release(group, lease);
+    let release = |lease| store.sql.pending.release(group, lease, reason, delay);
     let changed = tx.script(leases.iter().map(release).collect()).await?.changed;
     store.commit(tx).await?;
     Ok(changed.into_iter().map(|rows| rows > 0).collect())

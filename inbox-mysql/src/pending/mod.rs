@@ -6,6 +6,7 @@ mod operators;
 mod ordering;
 mod park;
 mod rivals;
+mod search;
 mod take;
 
 use std::borrow::Cow;
@@ -14,10 +15,10 @@ use std::time::Duration;
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Acquired, ConsumerGroup, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
-    Result, Revision, ScanPage, Scanned, Take, Transactions, async_trait, duration_to_micros, from_ticks,
-    stored_ordering_key,
+    Result, Revision, ScanPage, Scanned, Take, async_trait, duration_to_micros, from_ticks, stored_ordering_key,
 };
 
+use self::ordering::Queues;
 use crate::row::{self, MICROSECOND, ticks};
 use crate::script::get;
 use crate::sql::{bind_key, grouped, keyed, query};
@@ -86,17 +87,36 @@ impl Pending for MySqlInbox {
     }
 
     async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        repeat_after_conflict(|| lease::release(self, group, leases)).await
+        repeat_after_conflict(|| lease::release(self, group, leases, None, Duration::ZERO)).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        repeat_after_conflict(|| lease::release(self, group, leases, Some(reason), delay)).await
+    }
+
+    fn can_block_keys(&self) -> bool {
+        true
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        let block = || bind_key(query(&self.sql.pending.block).bind(error.as_bytes()), key).bind(token);
+        self.change(block).await
     }
 
     async fn blocked_keys(&self, tx: &mut MySqlTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
         let stored: Vec<Cow<str>> = keys.iter().map(|key| stored_ordering_key(key)).collect();
         let stored: Vec<&[u8]> = stored.iter().map(|key| key.as_bytes()).collect();
-        let queues = ordering::first_messages(tx, &self.sql, group, &stored).await?;
+        let heads = Queues::new(tx, &self.sql, group).rare_heads(&stored).await?;
         let blocked = keys
             .iter()
             .zip(stored)
-            .filter(|(_, stored)| queues.contains_key(*stored));
+            .filter(|(_, stored)| heads.contains_key(*stored));
         Ok(blocked.map(|(key, _)| key.clone()).collect())
     }
 
@@ -105,16 +125,7 @@ impl Pending for MySqlInbox {
     }
 
     async fn discard(&self, key: &Key) -> Result<bool> {
-        let discard = || async {
-            let mut tx = self.begin().await?;
-            let is_discarded = tx.change(keyed(&self.sql.pending.discard, key)).await?;
-            if is_discarded {
-                ordering::unmark_next(&mut tx, &self.sql, key).await?;
-            }
-            self.commit(tx).await?;
-            Ok(is_discarded)
-        };
-        Ok(!self.is_leased(key).await? && repeat_after_conflict(discard).await?)
+        Ok(!self.is_leased(key).await? && repeat_after_conflict(|| operators::discard(self, key)).await?)
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {

@@ -1,16 +1,17 @@
 //! Reads and changes many pending messages, for operators.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    ConsumerGroup, KeyQueue, MessageId, PendingChange, PendingMessage, PendingState, Result, Revision, ScanPage,
-    Scanned, Transactions, stored_ordering_key,
+    ConsumerGroup, Key, KeyQueue, MessageId, PendingChange, PendingMessage, Result, Revision, ScanPage, Scanned,
+    Transactions, stored_ordering_key,
 };
 
-use super::ordering;
+use super::ordering::Queues;
+use crate::row::Entry;
 use crate::script::{get, parse};
-use crate::sql::{LIST_SIZE, Statements, bind_key, query};
+use crate::sql::{Statements, bind_key, for_ids, keyed, query};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
 use crate::{error, row};
@@ -47,6 +48,18 @@ pub(super) async fn change_batch(
     let changed = change_in(&mut tx, &store.sql, group, change, messages).await?;
     store.commit(tx).await?;
     Ok(changed)
+}
+
+pub(super) async fn discard(store: &MySqlInbox, key: &Key) -> Result<bool> {
+    let (sql, mut tx) = (&store.sql, store.begin().await?);
+    let is_discarded = tx.change(keyed(&sql.pending.discard, key)).await?;
+    if is_discarded {
+        let found = Entry::select(&mut tx, vec![sql.queue.find(key.group(), key.id().as_uuid())]).await?;
+        let keys = found.into_iter().filter_map(|entry| entry.ordering_key).collect();
+        Queues::new(&mut tx, sql, key.group()).hand_over(keys).await?;
+    }
+    store.commit(tx).await?;
+    Ok(is_discarded)
 }
 
 pub(super) async fn repair(store: &MySqlInbox, repaired: &PendingMessage) -> Result<bool> {
@@ -104,41 +117,20 @@ async fn change_in(
 ) -> Result<Vec<bool>> {
     let ids: Vec<Uuid> = messages.iter().map(|seen| seen.id.as_uuid()).collect();
     let index_of: HashMap<Uuid, usize> = ids.iter().copied().zip(0..).collect();
-    let locked = tx
-        .script(statements(&ids, |ids| sql.operators.lock(group, ids)))
-        .await?;
-    let (mut answers, mut matching, mut freed_keys) = (vec![false; ids.len()], Vec::new(), Vec::new());
+    let locked = tx.script(for_ids(&ids, |ids| sql.operators.lock(group, ids))).await?;
+    let (mut answers, mut matching, mut freed_keys) = (vec![false; ids.len()], Vec::new(), HashSet::new());
     for row in &locked.rows {
         let (id, state): (Uuid, _) = (get(row, 0)?, row::state(row, 1)?);
         if messages[index_of[&id]].matches(state, get(row, 2)?) {
             answers[index_of[&id]] = true;
             matching.push(id);
-            if (change, state) == (PendingChange::Discard, PendingState::Waiting) {
-                freed_keys.extend(get::<Option<&[u8]>>(row, 3)?);
+            if change == PendingChange::Discard {
+                freed_keys.extend(get::<Option<Vec<u8>>>(row, 3)?);
             }
         }
     }
-    tx.script(statements(&matching, |ids| sql.operators.change(group, change, ids)))
+    tx.script(for_ids(&matching, |ids| sql.operators.change(group, change, ids)))
         .await?;
-    unmark_first_waiting(tx, sql, group, &freed_keys).await?;
+    Queues::new(tx, sql, group).hand_over(freed_keys).await?;
     Ok(answers)
-}
-
-/// Builds statements for all ids. Lists are much faster, but in a small table the server may read all rows for them, and
-/// wait for a handler. So a few ids get a statement each.
-fn statements(ids: &[Uuid], build: impl Fn(&[Uuid]) -> String) -> Vec<String> {
-    let size = if ids.len() < LIST_SIZE { 1 } else { LIST_SIZE };
-    ids.chunks(size).map(build).collect()
-}
-
-/// Unmarks the message that is next in each queue. Behind several running messages, that is left to the sweep.
-async fn unmark_first_waiting(tx: &mut MySqlTx, sql: &Statements, group: &ConsumerGroup, keys: &[&[u8]]) -> Result<()> {
-    let unmark = ordering::queues(tx, sql, group, keys, 2)
-        .await?
-        .values()
-        .filter_map(|queue| queue.iter().find(|entry| entry.is_waiting()))
-        .filter(|next| next.is_behind)
-        .map(|next| sql.queue.set_behind(group, next.id, false))
-        .collect();
-    tx.script(unmark).await.map(drop)
 }

@@ -1,74 +1,150 @@
 //! The *queue* of an ordering key: its waiting and running messages, in the order in which they were parked.
 //!
-//! A message may be *marked* with `is_behind` while an earlier message of its queue is **waiting**. The search for due
-//! messages then does not read it. Whoever ends that wait, by taking or discarding a message, unmarks the next one. So a
-//! handler's transaction never has to lock other messages than its own.
+//! A message may be *marked* with `is_behind`, so that the search for due messages does not read it. The order does not
+//! depend on the marks, because each message is compared with its queue before it is taken. A missing mark is set then.
+//! But a mark on the first message would stop its key. So each marked message has a *guard*: an earlier message of its
+//! queue that is **waiting**.
 //!
-//! The order does not depend on the marks, because each message is compared with its queue before it is taken. A missing
-//! mark is set then, and a wrong one is removed by a [sweep](crate::sweep).
+//! # Why no mark is left without a guard
+//!
+//! 1. A transaction marks a message only while it has locked a guard for it, or has inserted one in the same call.
+//! 2. A transaction that ends a wait, by taking, discarding or replacing a message, first locks that message. **Then** it
+//!    reads the first waiting message that remains, locks it, and unmarks it.
+//! 3. A message that starts to wait again is unmarked.
+//!
+//! By 1, nobody can end a guard's wait before the marks behind it are committed. By 2, whoever ends it reads afterwards,
+//! so it sees these messages. The one that it locks is either the marked message, or its new guard, for which the same
+//! holds. Each step is part of one transaction, so a crash undoes all or nothing.
+//!
+//! Step 2 needs a fresh read, and runs only in the store's transactions, at READ COMMITTED. A caller's transaction only
+//! inserts, and marks nothing behind a message of others. So neither its snapshot at REPEATABLE READ nor the time of its
+//! commit matters, and it holds no lock that a take needs. A handler's transaction deletes a running message, which is no
+//! guard, so it locks no other one.
+//!
+//! The nodes of Galera do not see each other's locks, but only one of two transactions that write a row commits. So there,
+//! a locked guard is also written. Older programs do not keep these rules; a [sweep](crate::sweep) cleans up after them.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use inbox_core::{ConsumerGroup, Key, Result};
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Result};
 
-use crate::row::Entry;
-use crate::sql::{LIST_SIZE, Statements};
+use crate::row::{Entry, ids};
+use crate::server::Replication;
+use crate::sql::{IfLocked, LIST_SIZE, Statements, for_ids};
 use crate::tx::MySqlTx;
 
-/// The first messages of some queues, by ordering key. None of them is empty.
-pub(super) type Queues = HashMap<Vec<u8>, Vec<Entry>>;
+/// One message for each of some ordering keys.
+pub(super) type ByKey = HashMap<Vec<u8>, Entry>;
 
-/// Reads at most `length` messages of each key's queue.
-pub(super) async fn queues(
-    tx: &mut MySqlTx,
-    sql: &Statements,
-    group: &ConsumerGroup,
-    keys: &[&[u8]],
-    length: usize,
-) -> Result<Queues> {
-    let keys: HashSet<&[u8]> = keys.iter().copied().collect();
-    let queries = keys.iter().map(|key| sql.queue.of_key(group, key, 0, length)).collect();
-    let mut queues = Queues::new();
-    for entry in Entry::select(tx, queries).await? {
-        let key = entry.ordering_key.clone().unwrap_or_default();
-        queues.entry(key).or_default().push(entry);
-    }
-    Ok(queues)
+/// The queues of a group, as one transaction of the store sees them.
+pub(super) struct Queues<'t> {
+    pub(super) tx: &'t mut MySqlTx,
+    pub(super) sql: &'t Statements,
+    pub(super) group: &'t ConsumerGroup,
 }
 
-/// Reads the first message of each key's queue. This is faster than [`queues`] if all of them are empty.
-pub(super) async fn first_messages(
-    tx: &mut MySqlTx,
-    sql: &Statements,
-    group: &ConsumerGroup,
-    keys: &[&[u8]],
-) -> Result<Queues> {
-    let any = keys
-        .chunks(LIST_SIZE)
-        .map(|keys| sql.queue.of_any_key(group, keys))
-        .collect();
-    if tx.script(any).await?.rows.is_empty() {
-        return Ok(Queues::new());
-    }
-    queues(tx, sql, group, keys, 1).await
+/// The first waiting messages of some keys. A key without a waiting message is in neither field.
+pub(super) struct Guards {
+    /// Those that this transaction has locked.
+    locked: ByKey,
+    /// The keys of those that another transaction has locked or changed.
+    pub(super) missed: HashSet<Vec<u8>>,
 }
 
-/// Unmarks the message after one that has left its queue.
-pub(super) async fn unmark_next(tx: &mut MySqlTx, sql: &Statements, key: &Key) -> Result<()> {
-    let group = key.group();
-    let find = sql.queue.find(group, key.id().as_uuid());
-    let Some(Entry {
-        ordering_key: Some(ordering_key),
-        cursor,
-        ..
-    }) = Entry::select(tx, vec![find]).await?.pop()
-    else {
-        return Ok(());
-    };
-    let find_next = sql.queue.of_key(group, &ordering_key, cursor.position, 1);
-    let next = Entry::select(tx, vec![find_next]).await?.pop();
-    if let Some(next) = next.filter(|next| next.is_behind && next.is_waiting()) {
-        tx.script(vec![sql.queue.set_behind(group, next.id, false)]).await?;
+impl<'t> Queues<'t> {
+    pub(super) const fn new(tx: &'t mut MySqlTx, sql: &'t Statements, group: &'t ConsumerGroup) -> Self {
+        Self { tx, sql, group }
     }
-    Ok(())
+
+    /// Reads the first message of each key's queue.
+    pub(super) async fn heads(&mut self, keys: &[&[u8]]) -> Result<ByKey> {
+        let keys: HashSet<&[u8]> = keys.iter().copied().collect();
+        let queries = keys.iter().map(|key| self.sql.queue.of_key(self.group, key, 0, 1));
+        Ok(by_key(Entry::select(self.tx, queries.collect()).await?))
+    }
+
+    /// Like [`heads`](Self::heads), but faster if all queues are empty.
+    pub(super) async fn rare_heads(&mut self, keys: &[&[u8]]) -> Result<ByKey> {
+        let any = keys
+            .chunks(LIST_SIZE)
+            .map(|keys| self.sql.queue.of_any_key(self.group, keys));
+        if self.tx.script(any.collect()).await?.rows.is_empty() {
+            return Ok(ByKey::new());
+        }
+        self.heads(keys).await
+    }
+
+    /// Locks those messages that have no holder, and still have the state and the position with which they were read.
+    /// Returns them as they are now, in the same order.
+    pub(super) async fn lock(&mut self, entries: &[&Entry], if_locked: IfLocked) -> Result<Vec<Entry>> {
+        let ids = ids(entries.iter().copied());
+        let lock = |ids: &[Uuid]| self.sql.queue.lock(self.group, ids, if_locked);
+        let locks = match if_locked {
+            IfLocked::Skip => for_ids(&ids, lock),
+            IfLocked::Wait => ids.chunks(1).map(lock).collect(),
+        };
+        let locked = Entry::select(self.tx, locks).await?;
+        let mut locked: HashMap<Uuid, Entry> = locked.into_iter().map(|entry| (entry.id, entry)).collect();
+        let unchanged = entries.iter().filter_map(|read| {
+            let now = locked.remove(&read.id)?;
+            ((now.state, now.cursor.position) == (read.state, read.cursor.position)).then_some(now)
+        });
+        Ok(unchanged.collect())
+    }
+
+    /// Locks and unmarks the first waiting message of `keys`, and the one that remains after the `leaving` messages, which
+    /// the caller has locked. For a key that is [missed](Guards::missed), the caller must not end a wait.
+    pub(super) async fn guard(&mut self, keys: &[&[u8]], leaving: &[Entry], if_locked: IfLocked) -> Result<Guards> {
+        let mut lengths: BTreeMap<&[u8], usize> = keys.iter().map(|key| (*key, 1)).collect();
+        for key in leaving.iter().filter(|entry| entry.is_waiting()).filter_map(Entry::key) {
+            *lengths.entry(key).or_insert(1) += 1;
+        }
+        let read = |(key, length)| self.sql.queue.waiting_of_key(self.group, key, length);
+        let mut first = Entry::select(self.tx, lengths.into_iter().map(read).collect()).await?;
+        let leaving: HashSet<Uuid> = leaving.iter().map(|entry| entry.id).collect();
+        first.retain(|entry| !leaving.contains(&entry.id));
+        first.dedup_by(|next, one| next.ordering_key == one.ordering_key);
+
+        let locked = by_key(self.lock(&first.iter().collect::<Vec<_>>(), if_locked).await?);
+        let mut unmarked = ids(locked.values().filter(|guard| guard.is_behind));
+        if self.tx.session.features.replication == Replication::Galera {
+            unmarked = ids(locked.values());
+            self.set_behind(&unmarked, true).await?;
+        }
+        self.set_behind(&unmarked, false).await?;
+        let keys = first.into_iter().filter_map(|entry| entry.ordering_key);
+        let missed = keys.filter(|key| !locked.contains_key(key)).collect();
+        Ok(Guards { locked, missed })
+    }
+
+    /// Unmarks the first waiting message of keys from whose queues the transaction has removed a message.
+    pub(super) async fn hand_over(&mut self, mut keys: HashSet<Vec<u8>>) -> Result<()> {
+        while !keys.is_empty() {
+            let remaining: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+            keys = self.guard(&remaining, &[], IfLocked::Wait).await?.missed;
+        }
+        Ok(())
+    }
+
+    /// Marks those waiting messages that are behind a guard, unless another transaction has locked them.
+    pub(super) async fn mark(&mut self, followers: &[Entry], guards: &Guards) -> Result<()> {
+        let is_guarded = |entry: &&Entry| {
+            let guard = entry.key().and_then(|key| guards.locked.get(key));
+            guard.is_some_and(|guard| guard.cursor.position < entry.cursor.position)
+        };
+        let guarded: Vec<&Entry> = followers.iter().filter(is_guarded).collect();
+        let locked = self.lock(&guarded, IfLocked::Skip).await?;
+        self.set_behind(&ids(&locked), true).await
+    }
+
+    async fn set_behind(&mut self, ids: &[Uuid], is_behind: bool) -> Result<()> {
+        let updates = for_ids(ids, |ids| self.sql.queue.set_behind(self.group, ids, is_behind));
+        self.tx.script(updates).await.map(drop)
+    }
+}
+
+fn by_key(entries: Vec<Entry>) -> ByKey {
+    let keyed = |entry: Entry| Some((entry.ordering_key.clone()?, entry));
+    entries.into_iter().filter_map(keyed).collect()
 }

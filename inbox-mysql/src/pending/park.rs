@@ -4,23 +4,19 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result, duration_to_micros, stored_ordering_key};
-use sqlx::AssertSqlSafe;
+use inbox_core::{PendingMessage, PendingState, Result, duration_to_micros, stored_ordering_key};
+use sqlx::{AssertSqlSafe, MySqlConnection};
 
-use super::ordering;
-use crate::row::ticks;
-use crate::sql::{MySqlQuery, Statements, bind_key};
+use super::ordering::Queues;
+use crate::row::{Entry, ticks};
+use crate::sql::{MySqlQuery, Pending, Statements, bind_key};
 use crate::tx::MySqlTx;
-use crate::{error, unfinished};
+use crate::{error, script, unfinished};
 
 const ROWS_PER_INSERT: usize = 500;
 
 /// More than the bytes that a row needs for its id, group, numbers and lengths.
 const ROW_OVERHEAD: usize = 512;
-
-/// A message that is due sooner may be taken before this transaction commits. Whoever takes it would not see the messages
-/// behind it, and could not unmark them.
-const NOT_SOON: Duration = Duration::from_secs(30);
 
 pub(super) async fn park(
     tx: &mut MySqlTx,
@@ -39,61 +35,71 @@ pub(super) async fn park(
         return Err(error::too_large("the message", largest, limit));
     }
     let group = &messages[0].0.group;
-    mark_followers(tx, sql, group, &mut rows).await?;
-    let mut parked = Vec::with_capacity(rows.len());
-    for rows in rows.chunks_mut(ROWS_PER_INSERT.min(limit / largest)) {
-        if !parked.contains(&false) && tx.insert(insert(sql, rows)).await? {
-            parked.extend(vec![true; rows.len()]);
-            continue;
-        }
-        // Some message has a row already. It may not be parked, so the marks cannot be trusted from here on.
-        for row in rows {
-            row.is_behind = false;
-            let message = &row.pending.message;
-            let make_room = sql.pending.make_room(group, message.id.as_uuid(), message.token);
-            tx.script(vec![make_room]).await?;
-            if let Some(traces) = &mut tx.traces {
-                traces.keep(group, message.id.as_uuid());
-            }
-            // If the old row is still there, someone holds a lease on the message.
-            parked.push(tx.insert(insert(sql, std::slice::from_ref(row))).await?);
+    let inserted = insert_new(&mut tx.conn, &sql.pending, &mut rows, limit).await;
+    let mut parked = vec![true; tx.close_if_broken(inserted)?];
+
+    let rest = &rows[parked.len()..];
+    let find = |row: &NewRow| sql.queue.find(group, row.pending.message.id.as_uuid());
+    let old = Entry::select(tx, rest.iter().map(find).collect()).await?;
+    for row in rest {
+        let is_parked = replace(&mut tx.conn, &sql.pending, row).await;
+        parked.push(tx.close_if_broken(is_parked)?);
+        if let Some(traces) = &mut tx.traces {
+            traces.keep(group, row.pending.message.id.as_uuid());
         }
     }
+    let keys = old.into_iter().filter_map(|entry| entry.ordering_key).collect();
+    Queues::new(tx, sql, group).hand_over(keys).await?;
     let times = tx.unfinished.clone();
     unfinished::dismiss_at(tx, &sql.records, &times).await?;
     Ok(parked)
 }
 
-/// Marks the rows that will be behind a waiting message.
-async fn mark_followers(
-    tx: &mut MySqlTx,
-    sql: &Statements,
-    group: &ConsumerGroup,
+/// Inserts rows in requests of at most `limit` bytes, up to the first request in which a message has a row already. Returns
+/// how many it has inserted. Marks those that are behind a waiting one among them.
+pub(super) async fn insert_new(
+    conn: &mut MySqlConnection,
+    sql: &Pending,
     rows: &mut [NewRow<'_>],
-) -> Result<()> {
-    let keys: Vec<&[u8]> = rows.iter().filter_map(NewRow::ordering_key).collect();
-    let mut waiting: HashSet<Vec<u8>> = ordering::first_messages(tx, sql, group, &keys)
-        .await?
-        .into_iter()
-        .filter(|(_, queue)| queue[0].is_waiting() && queue[0].due_in >= NOT_SOON)
-        .map(|(key, _)| key)
-        .collect();
-    for row in rows {
-        if let (Some(key), PendingState::Waiting) = (row.ordering_key(), row.pending.state) {
-            row.is_behind = !waiting.insert(key.to_vec());
-        }
+    limit: usize,
+) -> Result<usize> {
+    let mut guarded = HashSet::new();
+    for row in rows.iter_mut().filter(|row| row.state == PendingState::Waiting) {
+        row.is_behind = row.ordering_key.clone().is_some_and(|key| !guarded.insert(key));
     }
-    Ok(())
+    let largest = rows.iter().map(NewRow::size).max().unwrap_or(1);
+    let mut inserted = 0;
+    for chunk in rows.chunks((limit / largest).clamp(1, ROWS_PER_INSERT)) {
+        if !script::insert(conn, insert(sql, chunk)).await? {
+            break;
+        }
+        inserted += chunk.len();
+    }
+    // The guards of the others may not be stored.
+    for row in &mut rows[inserted..] {
+        row.is_behind = false;
+    }
+    Ok(inserted)
 }
 
-fn insert(sql: &Statements, rows: &[NewRow]) -> MySqlQuery {
+/// Inserts a row in place of the message's old one, if there is any. Returns `false` if someone holds a lease on it.
+pub(super) async fn replace(conn: &mut MySqlConnection, sql: &Pending, row: &NewRow<'_>) -> Result<bool> {
+    let PendingMessage { group, message, .. } = row.pending;
+    let make_room = sql.make_room(group, message.id.as_uuid(), message.token);
+    script::run(conn, vec![make_room]).await.map_err(error::of_statement)?;
+    script::insert(conn, insert(sql, std::slice::from_ref(row))).await
+}
+
+fn insert(sql: &Pending, rows: &[NewRow]) -> MySqlQuery {
     // A server allows a limited number of prepared statements, so keep only the usual one.
-    let query = sqlx::query(AssertSqlSafe(sql.pending.park(rows.len()))).persistent(rows.len() == 1);
+    let query = sqlx::query(AssertSqlSafe(sql.park(rows.len()))).persistent(rows.len() == 1);
     rows.iter().fold(query, |query, row| row.bind(query))
 }
 
 pub(super) struct NewRow<'m> {
-    pending: &'m PendingMessage,
+    pub(super) pending: &'m PendingMessage,
+    /// As it is stored.
+    state: PendingState,
     /// `None` for a dead letter.
     delay: Option<Duration>,
     ordering_key: Option<Cow<'m, str>>,
@@ -103,8 +109,14 @@ pub(super) struct NewRow<'m> {
 
 impl<'m> NewRow<'m> {
     pub(super) fn new(pending: &'m PendingMessage, delay: Duration) -> Self {
+        let blocks_key = pending.state == PendingState::Dead && pending.blocks_key && pending.ordering_key.is_some();
         Self {
             pending,
+            state: if blocks_key {
+                PendingState::Waiting
+            } else {
+                pending.state
+            },
             delay: (pending.state != PendingState::Dead).then_some(delay),
             ordering_key: pending.ordering_key.as_deref().map(stored_ordering_key),
             headers: pending.message.headers.to_json(),
@@ -135,10 +147,10 @@ impl<'m> NewRow<'m> {
         ROW_OVERHEAD + values.map(<[u8]>::len).sum::<usize>()
     }
 
-    pub(super) fn bind(&self, query: MySqlQuery) -> MySqlQuery {
+    fn bind(&self, query: MySqlQuery) -> MySqlQuery {
         let message = &self.pending.message;
         let query = bind_key(query, &self.pending.key())
-            .bind(self.pending.state.as_str())
+            .bind(self.state.as_str())
             .bind(i64::from(message.attempt))
             .bind(self.delay.map(duration_to_micros))
             .bind(message.token)

@@ -30,7 +30,7 @@ pub(super) async fn give_way(store: &MySqlInbox, group: &ConsumerGroup, taken: &
         !own.contains(&entry.id) && entry.ordering_key.as_deref().is_some_and(|key| keys.contains(key))
     });
 
-    let expired = rivals.iter().filter(|rival| rival.due_in.is_zero());
+    let expired = rivals.iter().filter(|rival| rival.is_due());
     let locks = expired
         .map(|rival| sql.pending.lock_due(group, rival.id, PendingState::Running))
         .collect();

@@ -1,33 +1,30 @@
 //! Leases due messages, at a cost that does not depend on how many are pending.
 //!
-//! The search reads a page of *candidates*: messages that are due and not [marked](super::ordering). It compares them
-//! with the queues of their ordering keys. Then it locks and leases those whose turn it is, and marks the others.
+//! A take [finds](super::search) the first messages of as many keys as fit, and fills the rest with their followers. It
+//! [hands their keys over](super::ordering), leases them, and after its commit looks for [rivals].
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
+use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result, Take, Transactions};
+use inbox_core::{ConsumerGroup, PendingMessage, Result, Take, Transactions};
 
 use super::lease;
-use super::ordering::{self, Queues};
+use super::ordering::Queues;
 use super::rivals::{self, BusyKeys};
-use crate::row::Entry;
-use crate::sql::{Cursor, Statements};
+use super::search::{Found, Search};
+use crate::row::{Entry, ids};
+use crate::script::{get, parse};
+use crate::sql::{IfLocked, LIST_SIZE};
 use crate::store::{MySqlInbox, repeat_after_conflict};
-use crate::tx::MySqlTx;
 
-const MAX_PAGE: usize = 1_000;
-
-/// The factor by which each page is larger than the one before it.
-const GROWTH: usize = 10;
-
-/// The number of marks after which a transaction commits, so that its work is not lost if the caller stops waiting.
-const MAX_MARKS: usize = 1_000;
+/// The number of payloads that are measured before anything is known about their sizes.
+const SAMPLE: usize = 8;
 
 pub(super) async fn take(store: &MySqlInbox, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
     let mut busy = BusyKeys::new();
     loop {
-        let mut taken = commit_leases(store, group, take, &busy).await?;
+        let mut taken = commit_leases(store, group, take, &mut busy).await?;
         if taken.is_empty() {
             return Ok(taken);
         }
@@ -35,7 +32,7 @@ pub(super) async fn take(store: &MySqlInbox, group: &ConsumerGroup, take: Take) 
         if keys.is_err() {
             // The leases are committed. If they expired, each message would lose an attempt.
             let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
-            let _ = lease::release(store, group, &leases).await;
+            let _ = lease::release(store, group, &leases, None, Duration::ZERO).await;
         }
         busy.extend(keys?);
         taken.retain(|pending| !rivals::is_busy(&busy, pending));
@@ -45,176 +42,132 @@ pub(super) async fn take(store: &MySqlInbox, group: &ConsumerGroup, take: Take) 
     }
 }
 
+/// Takes one round trip between the beginning and the commit if nothing is due.
 async fn commit_leases(
     store: &MySqlInbox,
     group: &ConsumerGroup,
     take: Take,
-    busy: &BusyKeys,
+    busy: &mut BusyKeys,
 ) -> Result<Vec<PendingMessage>> {
-    let sql = &*store.sql;
+    let (sql, mut search) = (&*store.sql, Search::default());
     loop {
         let mut tx = store.begin().await?;
-        let sweeps_first = store.sweeps.is_due(group);
-        if sweeps_first {
-            store.sweeps.run(&mut tx, sql, group).await?;
-        }
-        // A message whose run was interrupted may have crashed its process, so it is returned alone.
-        let alone = Take::new(take.limit.min(1), take.lease);
-        let mut search = Search::run(&mut tx, sql, group, PendingState::Running, alone, busy).await?;
-        if search.taken.is_empty() {
-            search = Search::run(&mut tx, sql, group, PendingState::Waiting, take, busy).await?;
-        }
-        let mut may_find_more = search.marks >= MAX_MARKS;
-        if search.taken.is_empty() && !sweeps_first {
-            may_find_more |= store.sweeps.run(&mut tx, sql, group).await?;
-        }
+        let due = Entry::select(&mut tx, sql.queue.any_due(group)).await?;
+        let mut queues = Queues::new(&mut tx, sql, group);
+        let found = search.run(&mut queues, take, &due, busy).await?;
+        let taken = lease_found(&mut queues, take, &found, busy).await?;
+        let needs_sweep = due.iter().any(|entry| entry.is_behind) && store.sweeps.is_due(group, taken.is_empty());
+        let has_unmarked = needs_sweep && store.sweeps.run(&mut tx, sql, group).await?;
         store.commit(tx).await?;
-        if !search.taken.is_empty() || !may_find_more {
-            return Ok(search.taken);
+        if !taken.is_empty() {
+            return Ok(taken);
+        }
+        // If first messages were found, their keys have become busy.
+        if has_unmarked || !found.heads.is_empty() {
+            search = Search::default();
+        } else if !found.has_many_followers() {
+            return Ok(taken);
         }
     }
 }
 
-/// A search for due messages in one state.
-struct Search<'s> {
-    sql: &'s Statements,
-    group: &'s ConsumerGroup,
-    state: PendingState,
+/// Leases first messages with their followers, and marks other followers. Adds the keys that it cannot hand over to `busy`.
+async fn lease_found(
+    queues: &mut Queues<'_>,
     take: Take,
-    busy: &'s BusyKeys,
-    taken: Vec<PendingMessage>,
-    marks: usize,
+    found: &Found,
+    busy: &mut BusyKeys,
+) -> Result<Vec<PendingMessage>> {
+    let mut chosen = found.heads.clone();
+    if chosen.iter().all(|head| can_share(head, take)) {
+        add_followers(queues, take, &mut chosen).await?;
+    }
+    chosen.truncate(count_fitting(queues, &ids(&chosen), take.bytes.max(1)).await?);
+
+    let keys: Vec<&[u8]> = found.followers.iter().filter_map(Entry::key).collect();
+    let guards = queues.guard(&keys, &chosen, IfLocked::Skip).await?;
+    queues.mark(&found.followers, &guards).await?;
+    chosen.retain(|entry| entry.key().is_none_or(|key| !guards.missed.contains(key)));
+    busy.extend(guards.missed);
+
+    let mut leased = lease::grant(queues.tx, queues.sql, queues.group, &ids(&chosen), take.lease).await?;
+    let states: HashMap<Uuid, _> = chosen.iter().map(|entry| (entry.id, entry.state)).collect();
+    for pending in &mut leased {
+        pending.state = states[&pending.message.id.as_uuid()]; // the row has the new state
+    }
+    Ok(leased)
 }
 
-/// Messages that can be taken together, from the beginning of a queue.
-struct Turn<'q> {
-    queue: &'q [Entry],
-    length: usize,
+/// Returns whether a message may be taken together with others.
+fn can_share(entry: &Entry, take: Take) -> bool {
+    entry.is_due() && (entry.is_waiting() || !take.isolates_interrupted)
 }
 
-impl<'s> Search<'s> {
-    async fn run(
-        tx: &mut MySqlTx,
-        sql: &'s Statements,
-        group: &'s ConsumerGroup,
-        state: PendingState,
-        take: Take,
-        busy: &'s BusyKeys,
-    ) -> Result<Self> {
-        let mut search = Self {
-            sql,
-            group,
-            state,
-            take,
-            busy,
-            taken: Vec::new(),
-            marks: 0,
+/// Locks the messages that follow the `chosen` ones without a gap, and appends them. The keys share the room equally, and
+/// what one does not use goes to the others in the next round.
+async fn add_followers(queues: &mut Queues<'_>, take: Take, chosen: &mut Vec<Entry>) -> Result<()> {
+    let (limit, per_key) = (take.limit as usize, take.per_key as usize);
+    // The last message of each key that may have more. All these keys have `length` messages so far.
+    let mut ends: Vec<Entry> = chosen.iter().filter(|head| head.key().is_some()).cloned().collect();
+    let mut length = 1;
+    while !ends.is_empty() && length < per_key && chosen.len() < limit {
+        let room = limit - chosen.len();
+        let share = room.div_ceil(ends.len()).min(per_key - length);
+        let read = |end: &Entry| {
+            Some(
+                queues
+                    .sql
+                    .queue
+                    .of_key(queues.group, end.key()?, end.cursor.position, share),
+            )
         };
-        let mut after = Cursor::default();
-        // Begin with as few candidates as may be enough, because each can have a long queue.
-        let mut page = MAX_PAGE.min(search.room().div_ceil(search.per_key()));
-        while search.room() > 0 && search.marks < MAX_MARKS {
-            let candidates = Entry::select(tx, vec![sql.queue.due(group, state, after, page)]).await?;
-            let visited = search.visit(tx, &candidates).await?;
-            if visited == candidates.len() && visited < page {
-                break;
-            }
-            after = candidates[visited - 1].cursor;
-            page = MAX_PAGE.min(page * GROWTH);
+        let next = Entry::select(queues.tx, ends.iter().filter_map(read).collect()).await?;
+        let runs: Vec<&[Entry]> = next.chunk_by(|one, next| one.key() == next.key()).collect();
+        let mut wanted = Vec::new();
+        for run in &runs {
+            wanted.extend(run.iter().take_while(|entry| can_share(entry, take)));
         }
-        Ok(search)
-    }
-
-    const fn room(&self) -> usize {
-        self.take.limit as usize - self.taken.len()
-    }
-
-    fn per_key(&self) -> usize {
-        self.room().min(self.take.per_key as usize).max(1)
-    }
-
-    /// Takes or marks candidates, from the first on. Returns how many of them it has visited.
-    async fn visit(&mut self, tx: &mut MySqlTx, candidates: &[Entry]) -> Result<usize> {
-        let keys: Vec<&[u8]> = candidates
-            .iter()
-            .filter_map(|entry| entry.ordering_key.as_deref())
-            .collect();
-        let queues = ordering::queues(tx, self.sql, self.group, &keys, self.per_key() + 1).await?;
-        let (turns, visited) = self.turns(candidates, &queues);
-        let followers = followers(&candidates[..visited], &queues);
-
-        // Other transactions may have changed the messages since they were read, so the locks check them again.
-        let mut wanted: Vec<&Entry> = turns.iter().flat_map(|turn| &turn.queue[..turn.length]).collect();
-        wanted.extend(&followers);
-        let lock = |entry: &Entry| self.sql.pending.lock_due(self.group, entry.id, self.state);
-        let locks = wanted.into_iter().map(lock).collect();
-        let locked: HashSet<Uuid> = tx.script(locks).await?.ids()?;
-
-        let mut marked: HashSet<Uuid> = followers.iter().map(|entry| entry.id).collect();
-        marked.retain(|id| locked.contains(id));
-        let (mut ids, mut statements) = (Vec::new(), Vec::new());
-        for Turn { queue, length } in turns {
-            let length = queue[..length]
-                .iter()
-                .take_while(|entry| locked.contains(&entry.id))
-                .count();
-            ids.extend(queue[..length].iter().map(|entry| entry.id));
-            // Neither these messages nor the next one are behind a waiting message any more.
-            for entry in queue.iter().take(length + 1) {
-                marked.remove(&entry.id);
-                if entry.is_behind && entry.is_waiting() {
-                    statements.push(self.sql.queue.set_behind(self.group, entry.id, false));
-                }
-            }
+        wanted.truncate(room);
+        let locked = queues.lock(&wanted, IfLocked::Skip).await?;
+        let mut locked: HashMap<Uuid, Entry> = locked.into_iter().map(|entry| (entry.id, entry)).collect();
+        ends.clear();
+        for run in runs {
+            let before = chosen.len();
+            chosen.extend(
+                run.iter()
+                    .map_while(|entry| locked.remove(&entry.id).filter(Entry::is_due)),
+            );
+            ends.extend(chosen[before..].get(share - 1).cloned());
         }
-        self.marks += marked.len();
-        statements.extend(marked.iter().map(|id| self.sql.queue.set_behind(self.group, *id, true)));
-        tx.script(statements).await?;
-
-        for mut leased in lease::grant(tx, self.sql, self.group, &ids, self.take.lease).await? {
-            leased.state = self.state; // the row has the new state
-            self.taken.push(leased);
-        }
-        Ok(visited)
+        length += share;
     }
-
-    /// Chooses messages until there is no room. Also returns how many candidates that has needed.
-    fn turns<'q>(&self, candidates: &'q [Entry], queues: &'q Queues) -> (Vec<Turn<'q>>, usize) {
-        let mut turns = Vec::new();
-        let mut room = self.room();
-        for (position, candidate) in candidates.iter().enumerate() {
-            if room == 0 {
-                return (turns, position);
-            }
-            let queue = match &candidate.ordering_key {
-                Some(key) if self.busy.contains(key) => continue,
-                Some(key) => queues.get(key).map_or(&[][..], Vec::as_slice),
-                None => std::slice::from_ref(candidate),
-            };
-            if queue.first().is_some_and(|first| first.id == candidate.id) {
-                let due = queue
-                    .iter()
-                    .take_while(|entry| entry.state == self.state && entry.due_in.is_zero());
-                let length = due.count().min(self.per_key()).min(room);
-                room -= length;
-                turns.push(Turn { queue, length });
-            }
-        }
-        (turns, candidates.len())
-    }
+    Ok(())
 }
 
-/// Returns the waiting candidates that are behind another waiting message.
-fn followers<'c>(candidates: &'c [Entry], queues: &Queues) -> Vec<&'c Entry> {
-    let is_queued = |entry: &&Entry| entry.is_waiting() && entry.ordering_key.is_some();
-    let mut first_waiting = HashMap::new();
-    for entry in queues.values().flatten().chain(candidates).filter(is_queued) {
-        let first = first_waiting.entry(&entry.ordering_key).or_insert(i64::MAX);
-        *first = entry.cursor.position.min(*first);
+/// Returns how many of the messages begin before their payloads have reached `bytes`.
+///
+/// The server reads a payload to measure it, though it does not send it. So each step measures only as many as may fit.
+async fn count_fitting(queues: &mut Queues<'_>, ids: &[Uuid], bytes: usize) -> Result<usize> {
+    if bytes == usize::MAX || ids.len() < 2 {
+        return Ok(ids.len());
     }
-    candidates
-        .iter()
-        .filter(is_queued)
-        .filter(|entry| entry.cursor.position > first_waiting[&entry.ordering_key])
-        .collect()
+    let (mut count, mut sum, mut step) = (0, 0, SAMPLE);
+    while count < ids.len() && sum < bytes {
+        let next = &ids[count..][..step.min(ids.len() - count)];
+        let queries = next
+            .chunks(LIST_SIZE)
+            .map(|ids| queues.sql.pending.sizes(queues.group, ids));
+        let mut sizes: HashMap<Uuid, u32> = HashMap::new();
+        for row in &queues.tx.script(queries.collect()).await?.rows {
+            sizes.insert(get(row, 0)?, parse(row, 1)?);
+        }
+        for id in next {
+            if sum < bytes {
+                sum = sum.saturating_add(sizes.get(id).map_or(0, |size| *size as usize));
+                count += 1;
+            }
+        }
+        step = bytes.saturating_sub(sum).div_ceil((sum / count).max(1));
+    }
+    Ok(count)
 }

@@ -21,6 +21,9 @@ pub(super) const EPOCH: &str = "TIMESTAMP'1970-01-01 00:00:00'";
 /// A parameter for bytes that may be empty. In MariaDB's mode `EMPTY_STRING_IS_NULL`, these arrive as NULL.
 pub(super) const BYTES: &str = "COALESCE(?, x'')";
 
+/// The state that users see. A dead letter that blocks its key is stored as a waiting message that is never due.
+pub(super) const STATE: &str = "IF(state = 'waiting' AND available_at IS NULL, 'dead', state)";
+
 /// Selects the message that [`bind_key`] binds.
 pub(super) const IS_KEY: &str = "event_id = ? AND consumer_group = ?";
 
@@ -45,6 +48,10 @@ pub(super) fn is_group(group: &ConsumerGroup) -> String {
 
 pub(super) fn is_message(group: &ConsumerGroup, id: Uuid) -> String {
     format!("event_id = {} AND {}", literal(id), is_group(group))
+}
+
+pub(super) fn are_messages(group: &ConsumerGroup, ids: &[Uuid]) -> String {
+    format!("event_id IN ({}) AND {}", literals(ids), is_group(group))
 }
 
 /// Makes a statement cheap to clone.

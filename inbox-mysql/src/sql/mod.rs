@@ -3,8 +3,7 @@
 //! Prepared statements are fields, and are built once per store. Statements that share a round trip cannot be prepared,
 //! so methods build them with their values. These are numbers and hexadecimal literals, never users' text.
 //!
-//! A statement that locks rows selects one row by its primary key. For a list of ids, the server may read the whole
-//! table, and wait for rows that other transactions have locked.
+//! A statement that locks rows selects them by their primary key, see [`for_ids`].
 
 mod checkpoints;
 mod fragments;
@@ -17,9 +16,12 @@ mod records;
 mod schema;
 mod witnesses;
 
+use inbox_core::uuid::Uuid;
+
 pub(crate) use fragments::{MySqlQuery, bind_key, grouped, keyed, query};
+pub(crate) use pending::Pending;
 pub(crate) use qualified::Qualified;
-pub(crate) use queue::Cursor;
+pub(crate) use queue::{Cursor, IfLocked};
 pub(crate) use records::{Clock, ReadLock, Records};
 pub(crate) use schema::VERSION_COMMENT;
 pub(crate) use witnesses::{HAS_COMMITTED_NOTHING, List, witness_id, witness_variables};
@@ -27,11 +29,18 @@ pub(crate) use witnesses::{HAS_COMMITTED_NOTHING, List, witness_id, witness_vari
 /// The maximum number of values after `IN`. Servers stop using the index for very long lists.
 pub(crate) const LIST_SIZE: usize = 100;
 
+/// Builds statements that lock or change rows. Lists are much faster, but in a small table the server may read all rows
+/// for them, and wait for a handler. So a few ids get a statement each.
+pub(crate) fn for_ids(ids: &[Uuid], build: impl Fn(&[Uuid]) -> String) -> Vec<String> {
+    let size = if ids.len() < LIST_SIZE { 1 } else { LIST_SIZE };
+    ids.chunks(size).map(build).collect()
+}
+
 /// The statements of one store.
 pub(crate) struct Statements {
     pub(crate) schema: schema::Schema,
     pub(crate) records: records::Records,
-    pub(crate) pending: pending::Pending,
+    pub(crate) pending: Pending,
     pub(crate) operators: operators::Operators,
     pub(crate) queue: queue::Queue,
     pub(crate) old: old::Old,
@@ -44,7 +53,7 @@ impl Statements {
         let schema = schema::Schema::new(table);
         Self {
             records: records::Records::new(&schema.table, &schema.pending),
-            pending: pending::Pending::new(&schema.pending),
+            pending: Pending::new(&schema.pending),
             operators: operators::Operators::new(&schema.pending),
             queue: queue::Queue::new(&schema.pending),
             old: old::Old::new(&schema),

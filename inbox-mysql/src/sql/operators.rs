@@ -1,10 +1,10 @@
 //! The statements with which operators read and change many pending messages.
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, PendingChange, ScanPage};
+use inbox_core::{ConsumerGroup, PendingChange, PendingState, ScanPage};
 use sqlx::SqlStr;
 
-use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, is_group, literal, literals, shared};
+use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, STATE, is_group, literal, literals, shared};
 
 pub(crate) struct Operators {
     table: String,
@@ -51,11 +51,11 @@ impl Operators {
         )
     }
 
-    /// Locks the messages that no other transaction has locked. Selects their ids, states, tokens and ordering keys.
+    /// Locks the messages that no other transaction has locked. Selects their ids, states, tokens and the keys they block.
     pub(crate) fn lock(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         let (table, ids, is_group) = (&self.table, literals(ids), is_group(group));
         format!(
-            "SELECT event_id, state, token, ordering_key FROM {table} FORCE INDEX (PRIMARY) \
+            "SELECT event_id, {STATE}, token, blocked_key FROM {table} FORCE INDEX (PRIMARY) \
              WHERE event_id IN ({ids}) AND {is_group} FOR UPDATE SKIP LOCKED"
         )
     }
@@ -85,8 +85,13 @@ impl Operators {
 }
 
 fn is_asked(group: &ConsumerGroup, page: ScanPage<'_>) -> String {
+    let is_group = is_group(group);
     match page.state {
-        Some(state) => format!("{} AND state = '{}'", is_group(group), state.as_str()),
-        None => is_group(group),
+        Some(PendingState::Waiting) => format!("{is_group} AND state = 'waiting' AND available_at IS NOT NULL"),
+        Some(PendingState::Dead) => {
+            format!("{is_group} AND (state = 'dead' OR state = 'waiting' AND available_at IS NULL)")
+        }
+        Some(state) => format!("{is_group} AND state = '{}'", state.as_str()),
+        None => is_group,
     }
 }

@@ -6,7 +6,7 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Lease, PendingState, duration_to_micros};
 use sqlx::SqlStr;
 
-use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, is_group, is_message, literal, literals, shared};
+use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, STATE, are_messages, is_message, literal, shared};
 
 const IS_LEASED: &str = "state IN ('running', 'leased')";
 
@@ -23,6 +23,7 @@ pub(crate) struct Pending {
     pub(crate) create_lease: SqlStr,
     pub(crate) find_any_lease: SqlStr,
     pub(crate) fail: SqlStr,
+    pub(crate) block: SqlStr,
     pub(crate) retry: SqlStr,
     pub(crate) discard: SqlStr,
     pub(crate) forget_discarded: SqlStr,
@@ -55,6 +56,11 @@ impl Pending {
                      state = CASE WHEN ? THEN 'dead' WHEN state = 'running' THEN 'waiting' ELSE state END \
                  WHERE {IS_KEY} AND token = ? AND {IS_LEASED}"
             )),
+            block: shared(format!(
+                "UPDATE {row} SET error = {BYTES}, available_at = NULL, token = {next_token}, \
+                     state = IF(ordering_key IS NULL, 'dead', 'waiting') \
+                 WHERE {IS_KEY} AND token = ? AND {IS_LEASED}"
+            )),
             retry: shared(format!(
                 "UPDATE {row} SET state = 'waiting', attempts = 0, available_at = {NOW}, is_behind = FALSE \
                  WHERE {IS_KEY} AND state IN ('waiting', 'dead', 'discarded')"
@@ -66,13 +72,13 @@ impl Pending {
             forget_discarded: shared(format!("DELETE p FROM {row} WHERE {IS_KEY} AND state = 'discarded'")),
             find: shared(format!("SELECT {columns}, headers, payload FROM {row} WHERE {IS_KEY}")),
             list: shared(format!(
-                "SELECT {columns}, '[]', x'' FROM {table} WHERE consumer_group = ? AND state = COALESCE(?, state) \
+                "SELECT {columns}, '[]', x'' FROM {table} WHERE consumer_group = ? AND COALESCE({STATE} = ?, TRUE) \
                      AND (created_at, event_id) > ({EPOCH} + INTERVAL ? MICROSECOND, ?) \
                  ORDER BY created_at, event_id LIMIT ?"
             )),
             count: shared(format!(
-                "SELECT state, COUNT(*), TIMESTAMPDIFF(MICROSECOND, {EPOCH}, MIN(created_at)) \
-                 FROM {table} WHERE consumer_group = ? GROUP BY state"
+                "SELECT {STATE}, COUNT(*), TIMESTAMPDIFF(MICROSECOND, {EPOCH}, MIN(created_at)) \
+                 FROM {table} WHERE consumer_group = ? GROUP BY 1"
             )),
             table: table.to_owned(),
             row,
@@ -115,25 +121,36 @@ impl Pending {
         )
     }
 
-    pub(crate) fn lease(&self, group: &ConsumerGroup, id: Uuid, duration: Duration) -> String {
+    pub(crate) fn lease(&self, group: &ConsumerGroup, ids: &[Uuid], duration: Duration) -> String {
         format!(
             "UPDATE {} SET attempts = attempts + 1, token = {}, available_at = {NOW} + INTERVAL {} MICROSECOND, \
-                 state = IF(state = 'waiting', 'running', state) WHERE {}",
+                 state = IF(state = 'waiting', 'running', state), is_behind = FALSE WHERE {}",
             self.row,
             self.next_token,
             duration_to_micros(duration),
-            is_message(group, id)
+            are_messages(group, ids)
         )
     }
 
     /// Selects messages with their headers and payloads, in any order.
     pub(crate) fn find_all(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+        let (columns, row, are_messages) = (&self.columns, &self.row, are_messages(group, ids));
+        format!("SELECT {columns}, headers, payload FROM {row} WHERE {are_messages}")
+    }
+
+    /// Selects the ids of messages and the bytes of their payloads, in any order.
+    pub(crate) fn sizes(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+        let (row, are_messages) = (&self.row, are_messages(group, ids));
+        format!("SELECT event_id, OCTET_LENGTH(payload) FROM {row} WHERE {are_messages}")
+    }
+
+    /// Selects the ids of those messages that are running, without a lock. At SERIALIZABLE, every read would take one.
+    pub(crate) fn find_running(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         format!(
-            "SELECT {}, headers, payload FROM {} WHERE event_id IN ({}) AND {}",
-            self.columns,
+            "SELECT event_id FROM {} WHERE {} AND state = 'running' \
+                 AND /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ <> 'SERIALIZABLE'",
             self.row,
-            literals(ids),
-            is_group(group)
+            are_messages(group, ids)
         )
     }
 
@@ -187,12 +204,21 @@ impl Pending {
         format!("UPDATE {} SET token = 0 WHERE {}", self.row, is_message(group, id))
     }
 
-    pub(crate) fn release(&self, group: &ConsumerGroup, lease: &Lease) -> String {
+    /// Ends a lease without counting its attempt. Keeps the message's error unless there is a `reason`.
+    pub(crate) fn release(
+        &self,
+        group: &ConsumerGroup,
+        lease: &Lease,
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> String {
         format!(
-            "UPDATE {} SET attempts = attempts - 1, available_at = {NOW}, token = {}, \
-                 state = IF(state = 'running', 'waiting', state) WHERE {}",
+            "UPDATE {} SET attempts = attempts - 1, available_at = {NOW} + INTERVAL {} MICROSECOND, token = {}, \
+                 error = {}, state = IF(state = 'running', 'waiting', state) WHERE {}",
             self.row,
+            duration_to_micros(delay),
             self.next_token,
+            reason.map_or_else(|| "error".to_owned(), literal),
             is_valid(group, lease)
         )
     }

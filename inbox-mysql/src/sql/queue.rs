@@ -3,7 +3,7 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingState};
 
-use super::fragments::{EPOCH, NOW, is_group, is_message, literal, literals, time};
+use super::fragments::{EPOCH, NOW, are_messages, is_group, is_message, literal, literals, time};
 
 /// A position among the due messages.
 #[derive(Clone, Copy, Default)]
@@ -11,6 +11,13 @@ pub(crate) struct Cursor {
     /// In microseconds since 1970.
     pub(crate) available_at: i64,
     pub(crate) position: i64,
+}
+
+/// What a lock does about a row that another transaction has locked.
+#[derive(Clone, Copy)]
+pub(crate) enum IfLocked {
+    Skip,
+    Wait,
 }
 
 pub(crate) struct Queue {
@@ -32,6 +39,31 @@ impl Queue {
 
     pub(crate) fn find(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!("{} WHERE {}", self.select, is_message(group, id))
+    }
+
+    /// Selects one due message of each kind that exists: interrupted, waiting, and marked.
+    pub(crate) fn any_due(&self, group: &ConsumerGroup) -> Vec<String> {
+        let (select, is_group) = (&self.select, is_group(group));
+        let marked = format!(
+            "{select} FORCE INDEX (by_turn) WHERE {is_group} AND state IN ('waiting', 'running') AND is_behind = TRUE \
+                 AND available_at <= {NOW} LIMIT 1"
+        );
+        let unmarked = |state| self.due(group, state, Cursor::default(), 1);
+        vec![unmarked(PendingState::Running), unmarked(PendingState::Waiting), marked]
+    }
+
+    /// Locks and selects those of these messages that are waiting, or whose lease has expired.
+    pub(crate) fn lock(&self, group: &ConsumerGroup, ids: &[Uuid], if_locked: IfLocked) -> String {
+        let skip = match if_locked {
+            IfLocked::Skip => "SKIP LOCKED",
+            IfLocked::Wait => "",
+        };
+        format!(
+            "{} FORCE INDEX (PRIMARY) WHERE {} AND (state = 'waiting' OR state = 'running' AND available_at <= {NOW}) \
+             FOR UPDATE {skip}",
+            self.select,
+            are_messages(group, ids)
+        )
     }
 
     /// Selects due messages that are not known to be behind another one, the oldest first.
@@ -63,6 +95,12 @@ impl Queue {
         format!("{select} AND blocked_key = {key} AND position > {after} ORDER BY position LIMIT {limit}")
     }
 
+    /// Selects the first waiting messages of an ordering key.
+    pub(crate) fn waiting_of_key(&self, group: &ConsumerGroup, key: &[u8], limit: usize) -> String {
+        let (select, key) = (self.by_ordering_key(group), literal(key));
+        format!("{select} AND blocked_key = {key} AND state = 'waiting' ORDER BY position LIMIT {limit}")
+    }
+
     /// Selects one waiting or running message that has any of these ordering keys.
     pub(crate) fn of_any_key(&self, group: &ConsumerGroup, keys: &[&[u8]]) -> String {
         format!(
@@ -79,11 +117,11 @@ impl Queue {
         format!("{select} AND blocked_key {is_next} ORDER BY blocked_key, position LIMIT {limit}")
     }
 
-    pub(crate) fn set_behind(&self, group: &ConsumerGroup, id: Uuid, is_behind: bool) -> String {
+    pub(crate) fn set_behind(&self, group: &ConsumerGroup, ids: &[Uuid], is_behind: bool) -> String {
         format!(
             "UPDATE {} FORCE INDEX (PRIMARY) SET is_behind = {is_behind} WHERE {}",
             self.table,
-            is_message(group, id)
+            are_messages(group, ids)
         )
     }
 

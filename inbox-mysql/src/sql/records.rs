@@ -124,12 +124,26 @@ impl Records {
 
     /// A claim that can share its round trip with other statements.
     pub(crate) fn claim_in_script(&self, group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
-        format!("INSERT {} {}", self.into, values(group, delivery, clock))
+        format!("INSERT {} VALUES ({})", self.into, values(group, delivery, clock))
+    }
+
+    /// Two statements, of which the second claims the message unless the query `obstacle` finds a row. As a part of the
+    /// `INSERT`, that query would take locks.
+    pub(crate) fn claim_unless(&self, obstacle: &str, group: &ConsumerGroup, delivery: Delivery) -> String {
+        format!(
+            "SELECT EXISTS ({obstacle}) INTO @inbox_found; INSERT {} SELECT {} FROM DUAL WHERE @inbox_found = 0",
+            self.into,
+            values(group, delivery, Clock::Statement)
+        )
     }
 
     /// A claim after which the server continues with the next statement, even if the message is a duplicate.
     pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
-        format!("INSERT IGNORE {} {}", self.into, values(group, delivery, clock))
+        format!(
+            "INSERT IGNORE {} VALUES ({})",
+            self.into,
+            values(group, delivery, clock)
+        )
     }
 
     /// Selects a record, and whether a witness has its time. The lock is only for the record.
@@ -196,11 +210,7 @@ impl Records {
 fn values(group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
     let id = literal(delivery.id().as_uuid());
     let fingerprint = fingerprint(delivery).map_or("NULL".into(), literal);
-    format!(
-        "VALUES ({id}, {}, {fingerprint}, {})",
-        literal(group.as_str()),
-        clock.time()
-    )
+    format!("{id}, {}, {fingerprint}, {}", literal(group.as_str()), clock.time())
 }
 
 fn fingerprint(delivery: Delivery) -> Option<[u8; 16]> {

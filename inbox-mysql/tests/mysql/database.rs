@@ -79,6 +79,14 @@ impl Database {
         counters.iter().map(|row| row.get_unchecked::<u64, _>(1)).sum()
     }
 
+    /// Returns how many statements the pool's only connection has sent.
+    pub(crate) async fn statements(&self) -> u64 {
+        let counter = raw_sql("SHOW SESSION STATUS LIKE 'Questions'")
+            .fetch_one(&self.pool)
+            .await;
+        counter.unwrap().get_unchecked(1)
+    }
+
     /// Creates a user who may read and write these tables, and returns its name.
     pub(crate) async fn create_user(&self, tables: &[&str]) -> String {
         // MySQL allows 32 characters.

@@ -1,0 +1,127 @@
+//! Finds and locks the due messages that are the first of their queues.
+//!
+//! The search reads pages of *candidates*: messages that are due and not [marked](super::ordering). It compares them with
+//! the queues of their ordering keys, and collects those that should be marked. So a backlog is read only once.
+
+use std::collections::{HashMap, HashSet};
+
+use inbox_core::{PendingState, Result, Take};
+
+use super::ordering::{ByKey, Queues};
+use super::rivals::BusyKeys;
+use crate::row::Entry;
+use crate::sql::{Cursor, IfLocked};
+
+const MAX_PAGE: usize = 1_000;
+
+/// The factor by which each page is larger than the one before it.
+const GROWTH: usize = 10;
+
+/// The number of marks after which a transaction commits, so that its work is not lost if the caller stops waiting.
+const MAX_MARKS: usize = 1_000;
+
+/// How far a search has come among the interrupted and the waiting messages.
+#[derive(Default)]
+pub(super) struct Search {
+    after: [Cursor; 2],
+}
+
+/// What a search has found in one transaction.
+#[derive(Default)]
+pub(super) struct Found {
+    /// Locked messages whose turn it is, in the order in which they became due.
+    pub(super) heads: Vec<Entry>,
+    /// Waiting messages that are behind another waiting one, and have no mark.
+    pub(super) followers: Vec<Entry>,
+    /// The least position of a waiting message that was read, by ordering key.
+    first_waiting: HashMap<Vec<u8>, i64>,
+}
+
+impl Search {
+    /// Continues the search in the states of the `due` messages.
+    pub(super) async fn run(
+        &mut self,
+        queues: &mut Queues<'_>,
+        take: Take,
+        due: &[Entry],
+        busy: &BusyKeys,
+    ) -> Result<Found> {
+        let mut found = Found::default();
+        for (state, after) in [PendingState::Running, PendingState::Waiting]
+            .into_iter()
+            .zip(&mut self.after)
+        {
+            if !due.iter().any(|entry| entry.state == state && !entry.is_behind) {
+                continue;
+            }
+            let is_alone = state == PendingState::Running && take.isolates_interrupted;
+            let limit = if is_alone { take.limit.min(1) } else { take.limit } as usize;
+            let mut page = MAX_PAGE.min(limit);
+            while found.heads.len() < limit && !found.has_many_followers() {
+                let read = queues.sql.queue.due(queues.group, state, *after, page);
+                let candidates = Entry::select(queues.tx, vec![read]).await?;
+                let keys: Vec<&[u8]> = candidates.iter().filter_map(Entry::key).collect();
+                let heads = queues.heads(&keys).await?;
+                found.add_heads(queues, &candidates, &heads, busy, limit).await?;
+                found.add_followers(&candidates, &heads);
+                *after = candidates.last().map_or(*after, |last| last.cursor);
+                if candidates.len() < page {
+                    break;
+                }
+                page = MAX_PAGE.min(page * GROWTH);
+            }
+            if is_alone && !found.heads.is_empty() {
+                break;
+            }
+        }
+        Ok(found)
+    }
+}
+
+impl Found {
+    /// Returns whether the search has stopped early, so that they can be marked.
+    pub(super) const fn has_many_followers(&self) -> bool {
+        self.followers.len() >= MAX_MARKS
+    }
+
+    /// Locks candidates that are the first of their queues, until there are `limit`.
+    async fn add_heads(
+        &mut self,
+        queues: &mut Queues<'_>,
+        candidates: &[Entry],
+        heads: &ByKey,
+        busy: &BusyKeys,
+        limit: usize,
+    ) -> Result<()> {
+        // A late commit can give a key another first message between two pages.
+        let chosen: HashSet<&[u8]> = self.heads.iter().filter_map(Entry::key).collect();
+        let has_turn = |entry: &&Entry| {
+            entry.key().is_none_or(|key| {
+                heads.get(key).is_some_and(|head| head.id == entry.id) && !busy.contains(key) && !chosen.contains(key)
+            })
+        };
+        let wanted: Vec<&Entry> = candidates.iter().filter(has_turn).collect();
+        let mut remaining = wanted.as_slice();
+        while !remaining.is_empty() && self.heads.len() < limit {
+            let (next, rest) = remaining.split_at(remaining.len().min(limit - self.heads.len()));
+            let locked = queues.lock(next, IfLocked::Skip).await?;
+            self.heads.extend(locked.into_iter().filter(Entry::is_due));
+            remaining = rest;
+        }
+        Ok(())
+    }
+
+    fn add_followers(&mut self, candidates: &[Entry], heads: &ByKey) {
+        for entry in heads.values().chain(candidates).filter(|entry| entry.is_waiting()) {
+            if let Some(key) = entry.key() {
+                let first = self.first_waiting.entry(key.to_vec()).or_insert(i64::MAX);
+                *first = entry.cursor.position.min(*first);
+            }
+        }
+        let follows = |entry: &&Entry| {
+            let first = entry.key().and_then(|key| self.first_waiting.get(key));
+            entry.is_waiting() && first.is_some_and(|first| *first < entry.cursor.position)
+        };
+        self.followers.extend(candidates.iter().filter(follows).cloned());
+    }
+}
