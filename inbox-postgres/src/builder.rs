@@ -8,11 +8,10 @@ use inbox_core::{Error, ErrorKind, Result, WaitPolicy};
 use sqlx::PgPool;
 
 use crate::backlog::Backlog;
-use crate::connection::Spare;
 use crate::driver::Pool;
 use crate::guard::{self, Guard};
+use crate::spares::Spares;
 use crate::sql::{Names, PLAN_WITH_INDEXES, Statements};
-use crate::standby::Standbys;
 use crate::store::{PostgresInbox, Shared};
 
 impl<P: Pool> PostgresInbox<P> {
@@ -27,6 +26,7 @@ impl<P: Pool> PostgresInbox<P> {
     /// Returns a builder, with which you can set the schema, the table, and other options.
     pub fn builder(pool: P) -> Builder<P> {
         Builder {
+            spares: Spares::of(&pool),
             pool,
             schema: None,
             table: "inbox_events".into(),
@@ -35,6 +35,7 @@ impl<P: Pool> PostgresInbox<P> {
             prepared: true,
             strictness: Strictness::Off,
             partitions: 1,
+            has_wakeups: true,
         }
     }
 }
@@ -44,6 +45,7 @@ impl<P: Pool> PostgresInbox<P> {
 #[must_use]
 pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sqlx"))] P> {
     pool: P,
+    pub(crate) spares: Arc<Spares>,
     schema: Option<String>,
     table: String,
     wait: WaitPolicy,
@@ -51,6 +53,7 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     prepared: bool,
     strictness: Strictness,
     partitions: u16,
+    has_wakeups: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -137,6 +140,17 @@ impl<P> Builder<P> {
         self
     }
 
+    /// Sets whether enqueued messages wake the consumers of other processes, and whether this store's consumers listen for
+    /// that. The default is `true`. Consumers poll in any case, so a lost wake-up only delays a message.
+    ///
+    /// Sending and listening each take one connection outside the pool, which all stores on the pool share. The `NOTIFY`
+    /// is not part of your transaction. Listening does not work through a pooler in transaction mode. With
+    /// tokio-postgres, it needs the option `listen_with`.
+    pub const fn wakeups(mut self, has_wakeups: bool) -> Self {
+        self.has_wakeups = has_wakeups;
+        self
+    }
+
     /// Creates the store, without connecting to the database.
     ///
     /// # Errors
@@ -175,9 +189,8 @@ impl<P> Builder<P> {
                 setup,
                 session: OnceLock::new(),
                 qualified: OnceLock::new(),
-                renewals: Spare::default(),
-                interruptions: Spare::default(),
-                standbys: Standbys::new(),
+                spares: self.spares,
+                has_wakeups: self.has_wakeups,
                 backlog: Backlog::default(),
                 row_security_warning: Once::new(),
             }),

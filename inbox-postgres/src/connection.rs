@@ -1,6 +1,5 @@
 //! Connections from the pool, and spare ones for work that cannot wait for the pool.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,9 +76,9 @@ pub(crate) struct Errand<'a> {
     pub(crate) end: &'a str,
 }
 
-/// At most one connection outside the pool, which is opened on demand and closed soon after. Clones share it.
+/// At most one connection outside the pool, which is opened on demand and closed soon after.
 #[derive(Default)]
-pub(crate) struct Spare(AssertUnwindSafe<Arc<Mutex<Option<SpareConnection>>>>);
+pub(crate) struct Spare(Arc<Mutex<Option<SpareConnection>>>);
 
 impl Spare {
     /// Short, so that the connection neither goes stale nor outlives a closed pool for long.
@@ -104,13 +103,11 @@ impl Spare {
                     .map_err(error::of_begin::<P::Connection>)?;
                 return conn.run(errand).await;
             };
-            conn.begin(errand.setup)
-                .await
-                .map_err(error::of_begin::<P::Connection>)?;
-            let rows = conn
-                .finish(errand.query, errand.end)
-                .await
-                .map_err(error::of_statement::<P::Connection>)?;
+            let begun = conn.run(&format!("BEGIN; {}", errand.setup)).await;
+            begun.map_err(error::of_begin::<P::Connection>)?;
+            let of_statement = error::of_statement::<P::Connection>;
+            let rows = conn.query(errand.query).await.map_err(of_statement)?;
+            conn.run(errand.end).await.map_err(of_statement)?;
             *slot = Some(conn);
             Ok(rows)
         };
@@ -141,11 +138,5 @@ impl Spare {
             }
         });
         Some(conn)
-    }
-}
-
-impl Clone for Spare {
-    fn clone(&self) -> Self {
-        Self(AssertUnwindSafe(Arc::clone(&self.0)))
     }
 }

@@ -76,6 +76,20 @@ pub trait Pool: Clone + Send + Sync + 'static {
         None
     }
 
+    /// Returns the address of something that the clones of this pool share, and that lives as long as they do. Stores on
+    /// pools with the same address share their connections outside the pool.
+    ///
+    /// The default implementation returns `None`, and each store then opens its own.
+    fn shared_address(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns whether the application has closed the pool. The store then closes the connection on which it sends
+    /// wake-ups. The default implementation returns `false`.
+    fn has_closed(&self) -> bool {
+        false
+    }
+
     /// Begins a transaction, and runs the statements in `setup` inside it.
     ///
     /// Override this method if the driver must know about the transaction.
@@ -115,8 +129,16 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// renew leases and to cancel statements while handlers occupy the pool. [`Connection::cause`] of the pool's
     /// connections must understand its errors.
     ///
-    /// The default implementation returns `None`, and the store then waits for the pool.
+    /// The default implementation returns `None`. The store then waits for the pool, and has no
+    /// [wake-ups](crate::Builder::wakeups).
     fn open_spare(&self) -> impl Future<Output = Result<Option<SpareConnection>, BoxError>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Like [`open_spare`](Self::open_spare), but opens a connection that receives notifications.
+    ///
+    /// The default implementation returns `None`, and consumers then find new messages only by polling.
+    fn open_listener(&self) -> impl Future<Output = Result<Option<Box<dyn Listener>>, BoxError>> + Send {
         async { Ok(None) }
     }
 
@@ -163,7 +185,7 @@ pub trait Connection: Send {
 pub trait Transaction: Connection {}
 
 /// A connection outside the pool, as [`Pool::open_spare`] returns it.
-pub struct SpareConnection(Box<dyn Transact>);
+pub struct SpareConnection(Box<dyn AnyConnection>);
 
 impl SpareConnection {
     /// Wraps a connection that is in no transaction, and that closes when it is dropped.
@@ -171,13 +193,12 @@ impl SpareConnection {
         Self(Box::new(conn))
     }
 
-    pub(crate) async fn begin(&mut self, setup: &str) -> Result<(), BoxError> {
-        self.0.begin(setup).await
+    pub(crate) async fn run(&mut self, statements: &str) -> Result<(), BoxError> {
+        self.0.run_boxed(statements).await
     }
 
-    /// Runs `query`, and ends the transaction with `end`.
-    pub(crate) async fn finish(&mut self, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError> {
-        self.0.finish(query, end).await
+    pub(crate) async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
+        self.0.query_boxed(query).await
     }
 }
 
@@ -189,23 +210,47 @@ impl fmt::Debug for SpareConnection {
 
 /// Hides the type of a connection. [`Connection`] cannot be a trait object.
 #[async_trait]
-trait Transact: Send {
-    async fn begin(&mut self, setup: &str) -> Result<(), BoxError>;
+trait AnyConnection: Send {
+    async fn run_boxed(&mut self, statements: &str) -> Result<(), BoxError>;
 
-    async fn finish(&mut self, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError>;
+    async fn query_boxed(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError>;
 }
 
 #[async_trait]
-impl<C: Connection> Transact for C {
-    async fn begin(&mut self, setup: &str) -> Result<(), BoxError> {
-        self.run(&format!("BEGIN; {setup}")).await
+impl<C: Connection> AnyConnection for C {
+    async fn run_boxed(&mut self, statements: &str) -> Result<(), BoxError> {
+        self.run(statements).await
     }
 
-    async fn finish(&mut self, query: Query<'_>, end: &str) -> Result<Vec<Row>, BoxError> {
-        let rows = self.query(query).await?;
-        self.run(end).await?;
-        Ok(rows)
+    async fn query_boxed(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
+        self.query(query).await
     }
+}
+
+/// A connection outside the pool that receives notifications, as [`Pool::open_listener`] returns it. It must close when it
+/// is dropped, and must not reconnect by itself.
+#[async_trait]
+pub trait Listener: Send {
+    /// Runs a statement, such as `LISTEN`. Keeps the notifications that arrive meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the driver's errors.
+    async fn run(&mut self, statement: &str) -> Result<(), BoxError>;
+
+    /// Waits for the next notification, and returns its payload, or `None` if the connection is lost. Dropping the future
+    /// must not lose a notification.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the driver's errors.
+    async fn next_payload(&mut self) -> Result<Option<String>, BoxError>;
+}
+
+/// Opens a [`Listener`] for a pool that cannot.
+#[async_trait]
+pub(crate) trait OpenListener: Send + Sync {
+    async fn open(&self) -> Result<Box<dyn Listener>, BoxError>;
 }
 
 /// An SQL statement with its arguments.

@@ -2,13 +2,15 @@
 //! statement, so the transaction would keep its claims until the statement ends.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::connection::{Errand, Spare};
+use crate::connection::Errand;
 use crate::driver::{Pool, Query};
 use crate::identity::Identity;
+use crate::spares::Spares;
 
 /// How long a transaction gets to end by itself. Nearly all do, and a rollback then needs no second connection.
 const GRACE: Duration = Duration::from_millis(250);
@@ -20,7 +22,7 @@ const PROCESS: &str = "pg_stat_activity WHERE pid = $1 AND backend_xid::text = (
 #[derive(Clone)]
 pub(crate) struct Interrupter<P> {
     pub(crate) pool: P,
-    pub(crate) spare: Spare,
+    pub(crate) spares: Arc<Spares>,
 }
 
 impl<P: Pool> Interrupter<P> {
@@ -57,7 +59,7 @@ impl<P: Pool> Interrupter<P> {
             query: Query::unprepared(sql).bind(identity.process).bind(identity.transaction),
             end: "ROLLBACK",
         };
-        match self.spare.run(&self.pool, errand).await {
+        match self.spares.interruptions.run(&self.pool, errand).await {
             Ok(_) => {}
             Err(error) if error.is_retryable() => tracing::debug!(%error, "{PROBLEM}"),
             Err(error) => tracing::warn!(%error, "{PROBLEM}"),

@@ -113,6 +113,8 @@
 //! error is [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict). If you run the transaction again, it finds the
 //! record.
 //!
+//! Enqueued messages [wake](Builder::wakeups) the consumers of other processes.
+//!
 //! # Durability
 //!
 //! If PostgreSQL loses a commit, the effects of an acknowledged message are lost. This can happen with
@@ -143,16 +145,19 @@ mod error;
 mod guard;
 mod identity;
 mod interrupt;
+mod locate;
 mod pending;
 mod positions;
 mod purge;
 mod record;
 mod setup;
+mod spares;
 mod sql;
 mod standby;
 mod store;
 mod tx;
 mod upkeep;
+mod wakeup;
 
 pub use builder::Builder;
 

@@ -52,7 +52,7 @@ impl<P: Pool> PostgresInbox<P> {
     ) -> Result<Vec<Found>> {
         let records = self.find_records(conn, group, ids).await?;
         if records.iter().any(|record| record.has_standbys) {
-            self.shared.standbys.confirm(self.pool(), conn).await?;
+            self.shared.spares.standbys.confirm(self.pool(), conn).await?;
         }
         Ok(records)
     }
@@ -64,7 +64,7 @@ impl<P: Pool> PostgresInbox<P> {
         let Some(mut row) = rows.pop() else { return Ok(None) };
         let has_standbys = row.take::<i64>(1)? != 0;
         if has_standbys {
-            self.shared.standbys.confirm(self.pool(), conn).await?;
+            self.shared.spares.standbys.confirm(self.pool(), conn).await?;
         }
         row.take(0)
     }

@@ -68,7 +68,7 @@ pub(crate) fn confirmed(commit: &str) -> String {
 pub(crate) struct Standbys {
     spare: Spare,
     /// The key of an advisory lock. A waiting commit keeps its server process even if the client gives up, so each
-    /// store has only one at a time.
+    /// pool has only one at a time.
     lock: i64,
 }
 

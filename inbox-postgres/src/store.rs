@@ -13,14 +13,14 @@ use inbox_core::{
 use sqlx::PgPool;
 
 use crate::backlog::Backlog;
-use crate::connection::{Spare, one};
+use crate::connection::one;
 use crate::driver::{Cause, Connection, Pool, Query, Row};
 use crate::error;
 use crate::guard::Guard;
 use crate::identity::HAS_STANDBYS;
 use crate::interrupt::Interrupter;
+use crate::spares::Spares;
 use crate::sql::Statements;
-use crate::standby::Standbys;
 use crate::tx::PostgresTx;
 
 /// A store that keeps its records in a PostgreSQL table. Cheap to clone.
@@ -74,7 +74,7 @@ pub struct PostgresInbox<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature 
     pub(crate) guard: Guard,
 }
 
-/// What the clones of a store share. Each task has its own spare connection, so that none waits for another.
+/// What the clones of a store share.
 pub(crate) struct Shared {
     /// The statements at the beginning of a handler's transaction.
     pub(crate) setup: String,
@@ -86,9 +86,8 @@ pub(crate) struct Shared {
     pub(crate) session: OnceLock<String>,
     /// The statements with the schemas in which the pool's connections find the tables.
     pub(crate) qualified: OnceLock<Arc<Statements>>,
-    pub(crate) renewals: Spare,
-    pub(crate) interruptions: Spare,
-    pub(crate) standbys: Standbys,
+    pub(crate) spares: Arc<Spares>,
+    pub(crate) has_wakeups: bool,
     pub(crate) backlog: Backlog,
     pub(crate) row_security_warning: Once,
 }
@@ -142,7 +141,7 @@ impl<P: Pool> PostgresInbox<P> {
     fn interrupter(&self) -> Interrupter<P> {
         Interrupter {
             pool: self.pool.clone(),
-            spare: self.shared.interruptions.clone(),
+            spares: Arc::clone(&self.shared.spares),
         }
     }
 }
@@ -189,10 +188,11 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         self.require_current_version(&mut tx).await?;
+        self.remember_tables(&mut tx).await?;
         self.try_privileges(&mut tx).await?;
         self.warn_of_row_security(&mut tx).await?;
         if state.take::<i64>(1)? != 0 {
-            self.shared.standbys.confirm(&self.pool, tx.conn()).await?;
+            self.shared.spares.standbys.confirm(&self.pool, tx.conn()).await?;
         }
         tx.rollback().await
     }
@@ -227,6 +227,18 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     async fn enqueue(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         let (conn, identity) = tx.parts();
         let enqueued = self.enqueue_on(conn, identity, message, delay).await;
+        tx.close_if_broken(enqueued)
+    }
+
+    /// Takes two round trips, and one more if there are duplicates. A batch of more than 10,000 messages or 16 MB takes
+    /// more. Waits like [`enqueue`](Self::enqueue).
+    async fn enqueue_batch(
+        &self,
+        tx: &mut PostgresTx<P>,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let (conn, identity) = tx.parts();
+        let enqueued = self.enqueue_batch_on(conn, identity, messages).await;
         tx.close_if_broken(enqueued)
     }
 }

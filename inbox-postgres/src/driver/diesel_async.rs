@@ -1,6 +1,7 @@
 //! The asynchronous connections of the query builder Diesel, with the connection pool deadpool.
 
 use std::error::Error as StdError;
+use std::pin::pin;
 
 use deadpool::managed::Manager as _;
 use diesel::connection::TransactionManagerStatus;
@@ -14,9 +15,10 @@ use diesel::sql_types::{Array, BigInt, Binary, Nullable, Text, Untyped, Uuid};
 use diesel_async::pooled_connection::PoolError as ConnectError;
 use diesel_async::pooled_connection::deadpool::{Object, Pool as DieselPool, PoolError};
 use diesel_async::{AnsiTransactionManager, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection, TransactionManager};
-use inbox_core::{BoxError, Error, ErrorKind};
+use futures_util::TryStreamExt;
+use inbox_core::{BoxError, Error, ErrorKind, async_trait};
 
-use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
+use super::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Transaction, Value};
 
 impl Pool for DieselPool<AsyncPgConnection> {
     type Connection = Object<AsyncPgConnection>;
@@ -29,12 +31,27 @@ impl Pool for DieselPool<AsyncPgConnection> {
         Some(self.status().max_size)
     }
 
+    fn shared_address(&self) -> Option<usize> {
+        Some(std::ptr::from_ref(self.manager()).addr())
+    }
+
+    fn has_closed(&self) -> bool {
+        self.is_closed()
+    }
+
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
         if self.is_closed() {
             return Ok(None);
         }
         let conn = self.manager().create().await?;
         Ok(Some(SpareConnection::new(Unpooled(conn))))
+    }
+
+    async fn open_listener(&self) -> Result<Option<Box<dyn Listener>>, BoxError> {
+        if self.is_closed() {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(Unpooled(self.manager().create().await?))))
     }
 
     async fn begin(conn: &mut Self::Connection, setup: &str) -> Result<(), BoxError> {
@@ -104,6 +121,18 @@ impl Connection for Unpooled {
 
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         cause(error)
+    }
+}
+
+#[async_trait]
+impl Listener for Unpooled {
+    async fn run(&mut self, statement: &str) -> Result<(), BoxError> {
+        self.0.run(statement).await
+    }
+
+    async fn next_payload(&mut self) -> Result<Option<String>, BoxError> {
+        let notification = pin!(self.0.notifications_stream()).try_next().await?;
+        Ok(notification.map(|notification| notification.payload))
     }
 }
 

@@ -11,7 +11,7 @@ use sea_orm::{
     RuntimeErr, Statement, TransactionTrait,
 };
 
-use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
+use super::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Transaction, Value};
 
 /// A transaction of the store.
 #[derive(Debug)]
@@ -38,9 +38,24 @@ impl Pool for DatabaseConnection {
         sqlx_pool(self)?.connection_limit()
     }
 
+    fn shared_address(&self) -> Option<usize> {
+        sqlx_pool(self)?.shared_address()
+    }
+
+    fn has_closed(&self) -> bool {
+        sqlx_pool(self).is_none_or(Pool::has_closed)
+    }
+
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
         match sqlx_pool(self) {
             Some(pool) => pool.open_spare().await,
+            None => Ok(None),
+        }
+    }
+
+    async fn open_listener(&self) -> Result<Option<Box<dyn Listener>>, BoxError> {
+        match sqlx_pool(self) {
+            Some(pool) => pool.open_listener().await,
             None => Ok(None),
         }
     }

@@ -2,13 +2,13 @@
 
 use std::error::Error as StdError;
 
-use inbox_core::{BoxError, ErrorKind};
+use inbox_core::{BoxError, ErrorKind, async_trait};
 use sqlx::error::DatabaseError;
 use sqlx::pool::PoolConnection;
-use sqlx::postgres::{PgArguments, PgColumn, PgRow};
+use sqlx::postgres::{PgArguments, PgColumn, PgListener, PgRow};
 use sqlx::{AssertSqlSafe, Column, Connection as _, Error, PgConnection, PgPool, Postgres, Row as _, TypeInfo};
 
-use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
+use super::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Transaction, Value};
 
 impl Pool for PgPool {
     type Connection = PoolConnection<Postgres>;
@@ -21,14 +21,24 @@ impl Pool for PgPool {
         self.options().get_max_connections().try_into().ok()
     }
 
+    fn shared_address(&self) -> Option<usize> {
+        Some(std::ptr::from_ref(self.options()).addr())
+    }
+
+    fn has_closed(&self) -> bool {
+        self.is_closed()
+    }
+
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
-        if self.is_closed() {
-            return Ok(None);
-        }
-        // Only a pool runs the hook `after_connect`.
-        let options = self.options().clone().min_connections(0).max_connections(1);
-        let pool = options.connect_lazy_with((*self.connect_options()).clone());
+        let Some(pool) = pool_of_one(self) else { return Ok(None) };
         Ok(Some(SpareConnection::new(pool.acquire().await?.detach())))
+    }
+
+    async fn open_listener(&self) -> Result<Option<Box<dyn Listener>>, BoxError> {
+        let Some(pool) = pool_of_one(self) else { return Ok(None) };
+        let mut listener = PgListener::connect_with(&pool).await?;
+        listener.eager_reconnect(false);
+        Ok(Some(Box::new(Listening(listener))))
     }
 
     async fn begin(conn: &mut Self::Connection, setup: &str) -> Result<(), BoxError> {
@@ -52,6 +62,26 @@ impl Pool for PgPool {
 
     fn close(mut conn: Self::Connection) {
         conn.close_on_drop();
+    }
+}
+
+/// Returns a pool with the same options, unless `pool` is closed. Only a pool runs the hook `after_connect`.
+fn pool_of_one(pool: &PgPool) -> Option<PgPool> {
+    let options = pool.options().clone().min_connections(0).max_connections(1);
+    (!pool.is_closed()).then(|| options.connect_lazy_with((*pool.connect_options()).clone()))
+}
+
+struct Listening(PgListener);
+
+#[async_trait]
+impl Listener for Listening {
+    async fn run(&mut self, statement: &str) -> Result<(), BoxError> {
+        sqlx::Acquire::acquire(&mut self.0).await?.run(statement).await
+    }
+
+    async fn next_payload(&mut self) -> Result<Option<String>, BoxError> {
+        let notification = self.0.try_recv().await?;
+        Ok(notification.map(|notification| notification.payload().to_owned()))
     }
 }
 

@@ -1,5 +1,7 @@
 //! The driver tokio-postgres, with the connection pool deadpool-postgres.
 
+mod listener;
+
 use std::error::Error as StdError;
 use std::ops::Deref;
 
@@ -36,6 +38,14 @@ impl Pool for deadpool_postgres::Pool {
 
     fn connection_limit(&self) -> Option<usize> {
         Some(self.status().max_size)
+    }
+
+    fn shared_address(&self) -> Option<usize> {
+        Some(std::ptr::from_ref(self.manager()).addr())
+    }
+
+    fn has_closed(&self) -> bool {
+        self.is_closed()
     }
 
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {

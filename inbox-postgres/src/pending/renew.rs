@@ -29,7 +29,7 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     /// Like [`run`](Self::run), but does not wait for an exhausted pool.
-    pub(super) async fn run_urgently(&self, query: Query<'_>) -> Result<Vec<Row>> {
+    pub(crate) async fn run_urgently(&self, query: Query<'_>) -> Result<Vec<Row>> {
         let mut errand = Errand {
             setup: &self.shared.with_indexes,
             query,
@@ -41,6 +41,6 @@ impl<P: Pool> PostgresInbox<P> {
         let session = self.shared.session.get().map_or("", String::as_str);
         let setup = format!("{}; {session}", errand.setup);
         errand.setup = &setup;
-        self.shared.renewals.run(self.pool(), errand).await
+        self.shared.spares.renewals.run(self.pool(), errand).await
     }
 }

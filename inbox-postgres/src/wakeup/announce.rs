@@ -1,0 +1,218 @@
+//! Sends notifications for the transactions of this process that have enqueued messages.
+//!
+//! A task works in rounds, with a pause after each. For a single new transaction, it waits a moment on the server, so
+//! that the notification follows the commit at once. For all others, it looks which have ended.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt::Write;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CHANNEL, Topic, in_time, open_spare};
+use crate::connection::one;
+use crate::driver::{Pool, Query, SpareConnection};
+use crate::spares::Spares;
+
+/// A column that takes an advisory lock until the transaction ends. It never waits. The key is the transaction's number,
+/// mixed with [`LOCK_MASK`].
+pub(crate) const HOLD_LOCK: &str = "pg_try_advisory_xact_lock(txid_current_if_assigned() # 7597117852314763264)::text";
+
+/// The bytes of "inbox", which keep the keys away from those of the application.
+const LOCK_MASK: i64 = 7_597_117_852_314_763_264;
+
+/// A notification is not durable anyway.
+const BEGIN: &str = "BEGIN; SET LOCAL synchronous_commit = off";
+
+/// How long the task waits for one transaction, and so how long this can hold up the others.
+const WAIT: Duration = Duration::from_millis(20);
+
+/// The pause after a round. It doubles with each failure.
+const PAUSE: Duration = Duration::from_millis(40);
+
+/// The longest time between two looks at an open transaction, or at whether the task is still needed.
+const TICK: Duration = Duration::from_secs(1);
+
+/// How long the task watches a transaction, and keeps an unused connection.
+const LIFETIME: Duration = Duration::from_mins(2);
+
+/// How many enqueues can wait for the next round. Further ones are not announced.
+const CAPACITY: usize = 16_384;
+
+/// A transaction, and whom it wakes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Enqueuer {
+    transaction: i64,
+    topic: Topic,
+}
+
+/// Starts the task on demand, and passes transactions to it.
+#[derive(Default)]
+pub(crate) struct Announcer(Mutex<Option<Sender<Enqueuer>>>);
+
+impl Announcer {
+    pub(super) fn watch<P: Pool>(spares: &Arc<Spares>, pool: &P, transaction: i64, topic: Topic) {
+        let mut slot = spares.announcer.sender();
+        // The task may have ended with its runtime.
+        if slot.as_ref().is_none_or(Sender::is_closed) {
+            let Ok(runtime) = Handle::try_current() else { return };
+            let (sender, receiver) = mpsc::channel(CAPACITY);
+            let task = Task {
+                pool: pool.clone(),
+                receiver,
+                open: HashMap::new(),
+                conn: None,
+                can_wait: true,
+            };
+            runtime.spawn(task.run(Arc::clone(spares)));
+            *slot = Some(sender);
+        }
+        if let Some(sender) = &*slot {
+            let _ = sender.try_send(Enqueuer { transaction, topic });
+        }
+    }
+
+    fn sender(&self) -> MutexGuard<'_, Option<Sender<Enqueuer>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Task<P> {
+    pool: P,
+    receiver: Receiver<Enqueuer>,
+    /// The transactions that are not announced yet, and since when the task knows them.
+    open: HashMap<Enqueuer, Instant>,
+    conn: Option<SpareConnection>,
+    /// False if the role may not use `plpgsql`.
+    can_wait: bool,
+}
+
+impl<P: Pool> Task<P> {
+    /// Holds on to `spares`, so that stores that live for one request share the task and its connection.
+    async fn run(mut self, spares: Arc<Spares>) {
+        let (mut pause, mut last_round) = (PAUSE, Instant::now());
+        loop {
+            let newest = self.open.values().max();
+            let patience = newest.map_or(TICK, |since| TICK.min(since.elapsed() / 4));
+            let first = timeout(patience, self.receiver.recv()).await.ok().flatten();
+            self.open.retain(|_, since| since.elapsed() < LIFETIME);
+            let new = self.receive(first);
+            if !self.open.is_empty() {
+                pause = match self.round(&new).await {
+                    Ok(()) => PAUSE,
+                    Err(error) => {
+                        log(&error);
+                        (2 * pause).min(LIFETIME / 4)
+                    }
+                };
+                last_round = Instant::now();
+                sleep(pause).await;
+            } else if last_round.elapsed() > LIFETIME || Arc::strong_count(&spares) == 1 || self.pool.has_closed() {
+                // Nobody can send while this lock is held.
+                let mut sender = spares.announcer.sender();
+                if self.receiver.is_empty() {
+                    *sender = None;
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Adds what has arrived to the open transactions, and returns those that are new.
+    fn receive(&mut self, first: Option<Enqueuer>) -> Vec<Enqueuer> {
+        let now = Instant::now();
+        let others = std::iter::from_fn(|| self.receiver.try_recv().ok());
+        let arrived = first.into_iter().chain(others.take(CAPACITY));
+        arrived
+            .filter(|enqueuer| self.open.insert(*enqueuer, now).is_none())
+            .collect()
+    }
+
+    async fn round(&mut self, new: &[Enqueuer]) -> Result<()> {
+        // The connection is out of its slot meanwhile, so an error closes it.
+        let conn = match self.conn.take() {
+            None => open_spare(&self.pool).await?,
+            conn => conn,
+        };
+        let Some(mut conn) = conn else {
+            self.open.clear();
+            return Ok(());
+        };
+        if let Some(first) = new.first()
+            && self.can_wait
+            && new.iter().all(|other| other.transaction == first.transaction)
+        {
+            self.announce_at_end(&mut conn, first.transaction).await?;
+            self.receive(None);
+        }
+        if !self.open.is_empty() {
+            self.announce_ended(&mut conn).await?;
+        }
+        self.conn = Some(conn);
+        Ok(())
+    }
+
+    /// Waits for the lock of the transaction, and notifies in the same round trip.
+    async fn announce_at_end(&mut self, conn: &mut SpareConnection, transaction: i64) -> Result<()> {
+        let topics = self.open.keys().filter(|open| open.transaction == transaction);
+        // The block keeps the timeout out of the server's log.
+        let statements = format!(
+            "{BEGIN}; SET LOCAL lock_timeout = {wait}; \
+             DO $$ BEGIN PERFORM pg_advisory_xact_lock_shared({key}); {notify} \
+             EXCEPTION WHEN lock_not_available THEN END $$; COMMIT",
+            wait = WAIT.as_millis(),
+            key = transaction ^ LOCK_MASK,
+            notify = notify(topics.map(|open| open.topic)),
+        );
+        let start = std::time::Instant::now();
+        let waited = in_time::<P, _>(conn.run(&statements)).await;
+        self.can_wait = waited
+            .as_ref()
+            .err()
+            .is_none_or(|error| error.kind() != ErrorKind::Denied);
+        waited?;
+        // A block returns nothing. But if it has taken less time than the timeout, it has got the lock.
+        if start.elapsed() < WAIT {
+            self.open.retain(|open, _| open.transaction != transaction);
+        }
+        Ok(())
+    }
+
+    /// Sends one notification for each topic of the transactions that have ended, also if they have rolled back.
+    async fn announce_ended(&mut self, conn: &mut SpareConnection) -> Result<()> {
+        in_time::<P, _>(conn.run(BEGIN)).await?;
+        let snapshot = Query::unprepared("SELECT txid_current_snapshot()::text");
+        let snapshot: String = one(in_time::<P, _>(conn.query(snapshot)).await?)?.take(0)?;
+        // The oldest open transaction, the first that is too new to have ended, and the open ones before it.
+        let mut numbers = snapshot.split([':', ',']).filter_map(|number| number.parse().ok());
+        let (too_new, running): (i64, HashSet<i64>) = (numbers.nth(1).unwrap_or(0), numbers.collect());
+        let is_open = |open: &Enqueuer| open.transaction >= too_new || running.contains(&open.transaction);
+        let ended = self.open.keys().filter(|open| !is_open(open));
+        let statements = notify(ended.map(|ended| ended.topic)) + "COMMIT";
+        in_time::<P, _>(conn.run(&statements)).await?;
+        self.open.retain(|open, _| is_open(open));
+        Ok(())
+    }
+}
+
+/// Returns a statement with a semicolon for each distinct topic.
+fn notify(topics: impl Iterator<Item = Topic>) -> String {
+    let mut statements = String::new();
+    for topic in topics.collect::<HashSet<Topic>>() {
+        let _ = write!(statements, "NOTIFY {CHANNEL}, '{topic}'; ");
+    }
+    statements
+}
+
+fn log(error: &Error) {
+    const PROBLEM: &str = "cannot wake the consumers of other processes; they find new messages by polling";
+    if error.is_retryable() {
+        tracing::debug!(%error, "{PROBLEM}");
+    } else {
+        tracing::warn!(%error, "{PROBLEM}");
+    }
+}

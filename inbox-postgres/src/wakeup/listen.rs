@@ -1,0 +1,175 @@
+//! Receives notifications on one connection per pool, which is open while a consumer listens.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{Error, ErrorKind, Result};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::{CHANNEL, Topic, in_time, open_spare};
+use crate::driver::{Listener, OpenListener, Pool};
+use crate::error;
+
+/// After this long without a notification, the connection is tested. This also keeps firewalls from dropping it.
+const SILENCE: Duration = Duration::from_secs(10);
+
+/// All calls of `listen` on one pool.
+#[derive(Default)]
+pub(crate) struct Listeners {
+    session: Mutex<Weak<Session>>,
+    /// Opens the connection if the pool cannot.
+    pub(crate) opener: OnceLock<Arc<dyn OpenListener>>,
+}
+
+/// The time of one connection. Dropping it closes the connection.
+struct Session {
+    subscribers: Arc<Subscribers>,
+    state: watch::Receiver<State>,
+    _task: JoinSet<()>,
+}
+
+/// By the payload that wakes them.
+type Subscribers = Mutex<HashMap<String, watch::Sender<()>>>;
+
+#[derive(Clone)]
+enum State {
+    Opening,
+    Listening,
+    /// The driver or a pooler does not pass notifications on.
+    Impossible,
+    Failed(Arc<Error>),
+}
+
+impl Listeners {
+    pub(super) async fn listen<P: Pool>(&self, pool: &P, topic: Topic, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        const PROBLEM: &str = "cannot listen for new messages";
+        let session = self.join(pool);
+        let mut notified = session.subscribe(topic);
+        let mut states = session.state.clone();
+        loop {
+            let state = states.borrow_and_update().clone();
+            match state {
+                State::Opening => {}
+                State::Listening => wake(),
+                State::Impossible => return Ok(()),
+                State::Failed(error) => return Err(Error::new(error.kind(), PROBLEM).with_source(error)),
+            }
+            tokio::select! {
+                Ok(()) = notified.changed() => {}
+                changed = states.changed() => {
+                    changed.map_err(|stopped| Error::new(ErrorKind::Unavailable, PROBLEM).with_source(stopped))?;
+                }
+            }
+        }
+    }
+
+    /// Returns the running session, or starts one.
+    fn join<P: Pool>(&self, pool: &P) -> Arc<Session> {
+        let mut slot = lock(&self.session);
+        if let Some(session) = slot.upgrade().filter(|session| session.is_running()) {
+            return session;
+        }
+        let (states, state) = watch::channel(State::Opening);
+        let (pool, opener) = (pool.clone(), self.opener.get().cloned());
+        let (subscribers, mut task) = (Arc::<Subscribers>::default(), JoinSet::new());
+        let to_wake = Arc::clone(&subscribers);
+        task.spawn(async move {
+            states.send_replace(match open(&pool, opener).await {
+                Ok(Some(mut conn)) => {
+                    states.send_replace(State::Listening);
+                    State::Failed(Arc::new(receive::<P>(&mut *conn, &to_wake).await))
+                }
+                Ok(None) => State::Impossible,
+                Err(error) => State::Failed(Arc::new(error)),
+            });
+        });
+        let session = Arc::new(Session {
+            subscribers,
+            state,
+            _task: task,
+        });
+        *slot = Arc::downgrade(&session);
+        session
+    }
+}
+
+impl Session {
+    fn is_running(&self) -> bool {
+        self.state.has_changed().is_ok()
+    }
+
+    fn subscribe(&self, topic: Topic) -> watch::Receiver<()> {
+        let mut subscribers = lock(&self.subscribers);
+        subscribers.retain(|_, sender| !sender.is_closed());
+        let sender = subscribers.entry(topic.to_string());
+        sender.or_insert_with(|| watch::Sender::new(())).subscribe()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns a connection that listens, or `None` if there can be none.
+async fn open<P: Pool>(pool: &P, opener: Option<Arc<dyn OpenListener>>) -> Result<Option<Box<dyn Listener>>> {
+    let conn = match opener {
+        Some(opener) => Some(in_time::<P, _>(opener.open()).await?),
+        None => in_time::<P, _>(Box::pin(pool.open_listener())).await?,
+    };
+    let Some(mut conn) = conn else { return Ok(None) };
+    if !gets_notifications(pool, &mut *conn).await? {
+        tracing::info!("notifications do not arrive, as behind a pooler in transaction mode; consumers only poll");
+        return Ok(None);
+    }
+    in_time::<P, _>(conn.run(&format!("LISTEN {CHANNEL}"))).await?;
+    Ok(Some(conn))
+}
+
+/// Tries a channel that nobody else uses. A pooler in transaction mode gives the server's session to other clients, which
+/// would get all notifications of the real channel.
+async fn gets_notifications<P: Pool>(pool: &P, conn: &mut dyn Listener) -> Result<bool> {
+    let channel = format!("inbox_probe_{}", Uuid::new_v4().simple());
+    let Some(mut other) = open_spare(pool).await? else {
+        return Ok(false);
+    };
+    in_time::<P, _>(conn.run(&format!("LISTEN {channel}"))).await?;
+    in_time::<P, _>(other.run(&format!("NOTIFY {channel}"))).await?;
+    drop(other);
+    let has_arrived = next::<P>(conn, Duration::from_secs(2)).await?.is_some();
+    // On a real session, the notification arrives before this answer, however slow the server is.
+    in_time::<P, _>(conn.run(&format!("UNLISTEN {channel}"))).await?;
+    Ok(has_arrived || next::<P>(conn, Duration::from_millis(100)).await?.is_some())
+}
+
+/// Wakes subscribers until the connection fails.
+async fn receive<P: Pool>(conn: &mut dyn Listener, subscribers: &Subscribers) -> Error {
+    loop {
+        match next::<P>(conn, SILENCE).await {
+            Ok(Some(payload)) => {
+                if let Some(sender) = lock(subscribers).get(&payload) {
+                    sender.send_replace(());
+                }
+            }
+            Ok(None) => {
+                if let Err(error) = in_time::<P, _>(conn.run(&format!("LISTEN {CHANNEL}"))).await {
+                    return error;
+                }
+            }
+            Err(error) => return error,
+        }
+    }
+}
+
+/// Returns the payload of the next notification, if one arrives in time.
+async fn next<P: Pool>(conn: &mut dyn Listener, patience: Duration) -> Result<Option<String>> {
+    match timeout(patience, conn.next_payload()).await {
+        Ok(Ok(Some(payload))) => Ok(Some(payload)),
+        Ok(Ok(None)) => Err(Error::new(ErrorKind::Unavailable, "the connection is lost")),
+        Ok(Err(error)) => Err(error::of_statement::<P::Connection>(error)),
+        Err(_) => Ok(None),
+    }
+}

@@ -1,0 +1,79 @@
+//! Wakes the consumers of other processes when a message is committed. A wake-up is only a hint, because they also poll.
+//!
+//! `NOTIFY` takes a global lock at commit, so it stays out of the application's transaction. Instead, the [`Announcer`]
+//! waits for the end of that transaction on a spare connection, and notifies from there.
+
+mod announce;
+mod listen;
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::{BoxError, ConsumerGroup, Error, ErrorKind, Result};
+
+pub(crate) use self::announce::{Announcer, HOLD_LOCK};
+pub(crate) use self::listen::Listeners;
+use crate::driver::{Pool, SpareConnection};
+use crate::error;
+use crate::identity::Identity;
+use crate::sql::Names;
+use crate::store::PostgresInbox;
+
+/// The channel of all notifications. Their payload is a [`Topic`].
+const CHANNEL: &str = "inbox_wakeups";
+
+impl<P: Pool> PostgresInbox<P> {
+    /// Wakes the group's consumers when the transaction has ended. It must have evaluated [`HOLD_LOCK`], and the store's
+    /// statements must be the qualified ones.
+    pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
+        if let Some(identity) = identity.filter(|_| self.shared.has_wakeups) {
+            let topic = Topic::of(&self.sql.names, group);
+            Announcer::watch(&self.shared.spares, &self.pool, identity.transaction, topic);
+        }
+    }
+
+    pub(crate) async fn listen_for(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        if !self.shared.has_wakeups {
+            return Ok(());
+        }
+        let topic = Topic::of(&self.statements_of_pool().await?.names, group);
+        self.shared.spares.listeners.listen(&self.pool, topic, wake).await
+    }
+}
+
+/// A hash of a table and a group. Every role can listen, and must not learn the names. A collision only costs a poll.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Topic(u64);
+
+impl Topic {
+    /// FNV-1a, which is the same in every build. Skips quotes, because the server writes only those that are needed.
+    fn of(qualified: &Names, group: &ConsumerGroup) -> Self {
+        let table = qualified.pending.bytes().filter(|&byte| byte != b'"');
+        let bytes = table.chain([0]).chain(group.as_str().bytes());
+        Self(bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+        }))
+    }
+}
+
+impl fmt::Display for Topic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Gives a call to the driver a time limit, because a connection can be lost without a sign.
+async fn in_time<P: Pool, T>(call: impl Future<Output = Result<T, BoxError>>) -> Result<T> {
+    match tokio::time::timeout(Duration::from_secs(10), call).await {
+        Ok(answer) => answer.map_err(error::of_begin::<P::Connection>),
+        Err(_) => Err(Error::new(
+            ErrorKind::Unavailable,
+            "the database did not answer in time",
+        )),
+    }
+}
+
+/// Boxed, because the future that opens a connection is large.
+async fn open_spare<P: Pool>(pool: &P) -> Result<Option<SpareConnection>> {
+    in_time::<P, _>(Box::pin(pool.open_spare())).await
+}
