@@ -24,7 +24,7 @@ use inbox::Inbox;
 use serde_json::json;
 
 use crate::args::{Command, Options, TIMEOUT};
-use crate::commands::{checkpoints, pending, setup, show, stats, ui, upkeep};
+use crate::commands::{checkpoints, pause, pending, setup, show, stats, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print, print_json};
 use crate::store::{Location, Patience, TimeLimited, open_mysql, open_postgres, open_redis, open_sqlite};
@@ -135,6 +135,8 @@ async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> R
         Command::List(options) => pending::list(session, options).await,
         Command::Retry(options) => pending::retry(session, options).await,
         Command::Discard(options) => pending::discard(session, options).await,
+        Command::Pause => pause::pause(session).await,
+        Command::Resume => pause::resume(session).await,
         Command::Check => upkeep::check(session).await,
         Command::Checkpoints { command } => checkpoints::run(session, command.as_ref()).await,
         #[cfg(unix)]

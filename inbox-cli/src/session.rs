@@ -37,14 +37,16 @@ impl<S: Store> Session<S> {
         Ok(())
     }
 
-    /// Returns all groups with messages, and the chosen one if it has only checkpoints. No store can list such groups.
+    /// Returns all groups with messages, and the chosen one if it has only checkpoints or a pause. No store can list such
+    /// groups.
     pub(crate) async fn groups(&self) -> inbox::Result<Vec<ConsumerGroup>> {
         let mut groups = self.inbox.store().groups().await?;
-        if let Some(group) = self.group.as_ref().filter(|group| !groups.contains(group))
+        if let Some(group) = self.group.as_ref().filter(|group| !groups.contains(group)) {
+            let inbox = self.inbox.for_group(group.clone())?;
             // A standby lists the groups, but refuses to read checkpoints.
-            && matches!(has_checkpoints(&self.inbox.for_group(group.clone())?).await, Ok(true))
-        {
-            groups.push(group.clone());
+            if matches!(has_checkpoints(&inbox).await, Ok(true)) || matches!(inbox.paused_since().await, Ok(Some(_))) {
+                groups.push(group.clone());
+            }
         }
         Ok(groups)
     }

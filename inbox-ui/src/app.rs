@@ -1,7 +1,7 @@
 //! [`App`] reads from the store what the pages show.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{
     ConsumerGroup, ErrorGroups, GroupStats, Inbox, Pending, PendingFilter, PendingMessage, PendingState, Record,
@@ -41,6 +41,8 @@ struct Counted {
 pub(crate) struct Group {
     pub(crate) stats: GroupStats,
     pub(crate) errors: ErrorGroups,
+    /// Also `None` if the pause cannot be read, as on a standby.
+    pub(crate) paused_since: Option<SystemTime>,
 }
 
 impl Group {
@@ -50,7 +52,12 @@ impl Group {
             0 => ErrorGroups::default(),
             _ => errors(inbox, &dead_letters()).await?,
         };
-        Ok(Self { stats, errors })
+        let paused_since = inbox.paused_since().await.unwrap_or_default();
+        Ok(Self {
+            stats,
+            errors,
+            paused_since,
+        })
     }
 }
 
@@ -119,12 +126,13 @@ impl<S: Upkeep + Pending> App<S> {
         Ok(groups)
     }
 
-    /// Counts the pending messages of the inbox's group again, so that viewers see a change immediately.
+    /// Reads the pending messages and the pause of the inbox's group again, so that viewers see a change immediately.
     pub(crate) async fn recount(&self, inbox: &Inbox<S>) -> Result<()> {
         let mut counted = self.counted.lock().await;
         let groups = counted.as_mut().and_then(|counted| counted.groups.as_mut().ok());
         let group = groups.and_then(|groups| groups.iter_mut().find(|group| group.stats.group == *inbox.group()));
         if let Some(group) = group {
+            group.paused_since = self.in_time(inbox.paused_since()).await.unwrap_or_default();
             group.stats.pending = self.in_time(inbox.count_pending()).await?;
             group.errors = errors(inbox, &dead_letters()).await?;
         }

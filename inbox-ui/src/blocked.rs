@@ -12,13 +12,29 @@ use crate::patience::patiently;
 /// The number of keys to show.
 const KEYS: u16 = 10;
 
+/// Returns whether the message is a dead letter that holds back the later messages with its ordering key.
+pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
+    message.state == PendingState::Dead && message.blocks_key
+}
+
 /// Returns the message's ordering key, if the message blocks it or waits in it.
 pub(crate) async fn key_of<S: Pending>(inbox: &Inbox<S>, message: &PendingMessage) -> Result<Option<BlockedKey>> {
-    match (&message.ordering_key, message.state) {
-        (Some(key), PendingState::Waiting | PendingState::Running) => {
-            Ok(patiently(inbox.blocked(Some(key), 1)).await?.pop())
-        }
+    let is_queued = matches!(message.state, PendingState::Waiting | PendingState::Running) || blocks_key(message);
+    match &message.ordering_key {
+        Some(key) if is_queued => Ok(patiently(inbox.blocked(Some(key), 1)).await?.pop()),
         _ => Ok(None),
+    }
+}
+
+/// Marks a dead letter that blocks its key, and says what to do.
+pub(crate) fn mark(message: &PendingMessage) -> Markup {
+    html! {
+        @if let Some(key) = message.ordering_key.as_ref().filter(|_| blocks_key(message)) {
+            p {
+                b.bad { "Blocking dead letter:" } " the ordering key " (short(key))
+                " waits until you retry, correct or discard it."
+            }
+        }
     }
 }
 
@@ -28,6 +44,7 @@ pub(crate) fn summary(key: &BlockedKey) -> Markup {
             (link_to(&key.first)) " blocks " (count(key.behind, "later message"))
             " with the ordering key " b { (short(&key.ordering_key)) } "."
         }
+        (mark(&key.first))
     }
 }
 

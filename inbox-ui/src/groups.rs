@@ -17,6 +17,7 @@ pub(crate) async fn groups<S: Upkeep + Pending>(State(app): State<Arc<App<S>>>) 
     groups.sort_by_key(|group| group.stats.pending.dead == 0);
     let dead = groups.iter().map(|group| group.stats.pending.dead).sum();
     let waiting = groups.iter().map(|group| group.stats.pending.waiting).sum();
+    let paused = groups.iter().filter(|group| group.paused_since.is_some()).count() as u64;
     let title = match dead {
         0 => "No dead letters".into(),
         dead => count(dead, "dead letter"),
@@ -27,7 +28,8 @@ pub(crate) async fn groups<S: Upkeep + Pending>(State(app): State<Arc<App<S>>>) 
             p { "The store works, but no consumer has processed a message." }
         } @else {
             h1.bad[dead > 0].good[dead == 0] { (title) }
-            p { (summary(dead, waiting)) }
+            @if dead > 0 || paused == 0 { p { (summary(dead, waiting)) } }
+            @if paused > 0 { p.bad { "Messages wait in " (count(paused, "paused group")) ". To resume a group, select it." } }
             table.groups {
                 thead {
                     tr {
@@ -65,6 +67,7 @@ fn row(group: &Group) -> Markup {
         tr id={ "group-" (name) } {
             th scope="row" {
                 a href=(link("group", &[("name", name)])) { (name) }
+                @if let Some(since) = group.paused_since { p.bad { "Paused " (relative(since)) } }
                 @if let (Some(error), Some(oldest)) = (group.errors.groups.first(), pending.oldest_dead) {
                     p.error { (error.pattern) }
                     p.quiet {

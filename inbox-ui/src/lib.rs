@@ -1,5 +1,6 @@
 //! A web page for people who operate consumers that use the inbox pattern. They see what happens in each consumer
-//! group, find a message by its id or content, and retry, correct, export or discard messages that failed.
+//! group, find a message by its id or content, and retry, correct, export or discard messages that failed. They can also
+//! pause a group.
 //!
 //! The page shows payloads and headers, and can change messages. **[`router`] does not check who opens it**, so mount it
 //! behind your service's authentication:
@@ -43,6 +44,7 @@ mod message;
 mod names;
 mod options;
 mod patience;
+mod pause;
 mod payload;
 mod problem;
 mod recent;

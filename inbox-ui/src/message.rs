@@ -119,7 +119,7 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
     html! {
         div.state.bad[pending.state == PendingState::Dead] {
             (state(pending))
-            @if let Some(blocked) = blocked { (blocked::summary(blocked)) }
+            @if let Some(blocked) = blocked { (blocked::summary(blocked)) } @else { (blocked::mark(pending)) }
             @if mode == Mode::ReadWrite {
                 div.buttons {
                     (buttons_of(pending, here))
@@ -200,8 +200,8 @@ fn state(pending: &PendingMessage) -> Markup {
         PendingState::Waiting => html! {
             h2 { "Waiting for a consumer" }
             p {
-                "It was due " (relative(at)) ". If it stays here, no consumer of the group is running, or an earlier "
-                "message with the same ordering key must be processed first."
+                "It was due " (relative(at)) ". If it stays here, the group is paused, none of its consumers is running, or "
+                "an earlier message with the same ordering key must be processed first."
             }
         },
         PendingState::Running if at > now => html! {

@@ -54,8 +54,8 @@ impl<S: Upkeep + Pending> Ui<S> {
         Self { inbox, options }
     }
 
-    /// Leaves out the buttons that change messages, and refuses their requests with the status 403. Viewers still see
-    /// payloads and headers, and can export them.
+    /// Leaves out the buttons that change messages or pause a group, and refuses their requests with the status 403.
+    /// Viewers still see payloads and headers, and can export them.
     pub fn read_only(mut self) -> Self {
         self.options.mode = Mode::ReadOnly;
         self

@@ -41,6 +41,16 @@ impl Problem {
         }
     }
 
+    pub(crate) fn unknown_group(name: String) -> Self {
+        Self {
+            status: StatusCode::NOT_FOUND,
+            title: "Unknown group".into(),
+            details: name,
+            advice: "The store has no messages of this group. They may be purged, or the name may be different.",
+            live: true,
+        }
+    }
+
     /// Describes a request for a group that the page's options leave out.
     pub(crate) fn other_group(name: &str) -> Self {
         Self {

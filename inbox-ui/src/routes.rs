@@ -7,13 +7,13 @@ use axum::extract::{DefaultBodyLimit, OriginalUri, Request};
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{self, Next};
 use axum::response::Redirect;
-use axum::routing::get;
+use axum::routing::{get, post};
 use inbox_core::{Pending, Upkeep};
 
 use crate::app::App;
 use crate::options::Mode;
 use crate::problem::Problem;
-use crate::{change, download, group, groups, guard, message, problem, repair, search};
+use crate::{change, download, group, groups, guard, message, pause, problem, repair, search};
 
 pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
     let file = |format, text| get(async move || ([(CONTENT_TYPE, format)], text));
@@ -39,10 +39,13 @@ pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
         .layer(middleware::from_fn(guard::protect))
 }
 
-/// All that changes messages, and the forms that lead to it.
+/// All that changes messages or groups, and the forms that lead to it.
 fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
     let repair = get(repair::form).post(repair::repair);
-    let routes = change::routes().route("/repair", repair.layer(DefaultBodyLimit::max(repair::MAX_FORM)));
+    let routes = change::routes()
+        .route("/repair", repair.layer(DefaultBodyLimit::max(repair::MAX_FORM)))
+        .route("/pause", post(pause::pause))
+        .route("/resume", post(pause::resume));
     match mode {
         Mode::ReadWrite => routes,
         Mode::ReadOnly => routes.route_layer(middleware::from_fn(async |_: Request, _: Next| Problem::read_only())),

@@ -174,6 +174,23 @@ tests:
         exp_samples:
           - { labels: '{alertname="InboxBrokerUnavailable"}', value: 1 }
 
+  - name: a short pause, and later a long one with a restart
+    interval: 1m
+    input_series:
+      - series: inbox_paused{messaging_consumer_group_name="billing"}
+        values: 1+0x29 0+0x29 1+0x29 stale _ 0 1+0x36 0+0x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 65m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 125m
+        exp_samples:
+          - { labels: '{alertname="InboxPaused"}', value: 1 }
+      - expr: *firing
+        eval_time: 138m
+        exp_samples: []
+
   - name: nobody has started the relay, until minute 20
     interval: 1m
     input_series:

@@ -217,6 +217,10 @@ fn released_metrics_stay() {
         inbox_pending_age_seconds{GROUP,inbox_state="dead"}
         # TYPE inbox_dead_letters_total counter
         inbox_dead_letters_total{GROUP}
+        # TYPE inbox_paused gauge
+        inbox_paused{GROUP}
+        # TYPE inbox_postponed_total counter
+        inbox_postponed_total{GROUP}
         # TYPE inbox_lost_leases_total counter
         inbox_lost_leases_total{GROUP}
         # TYPE inbox_purged_records_total counter

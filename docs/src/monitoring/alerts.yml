@@ -120,8 +120,20 @@ groups:
             No messages arrive, or those of an outbox wait in the store. First, read the warnings "the broker is
             unavailable".
 
+      - alert: InboxPaused
+        # A pause outlasts restarts, so a restart must not start the hour again.
+        expr: max by (messaging_consumer_group_name) (max_over_time(inbox_paused[5m])) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: paused for an hour"
+          description: >-
+            Its messages wait, and the broker may delete old ones. First, ask who has paused it. If the reason is gone,
+            run: inbox resume --group '{{ $labels.messaging_consumer_group_name }}'.
+
       - alert: InboxNotPublished
-        # While a relay runs, old messages are delayed on purpose, or one of the two rules above fires.
+        # While a relay runs, old messages are delayed on purpose, or one of the three rules above fires.
         expr: >-
           max by (messaging_consumer_group_name) (
             inbox_pending_age_seconds{messaging_consumer_group_name=~".+-outbox", inbox_state=~"waiting|running"}

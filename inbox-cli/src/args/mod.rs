@@ -74,6 +74,7 @@ What you need most:
   inbox pending list --by-error    Why did messages fail?
   inbox pending list --text 1042   Which failed message contains this order number?
   inbox pending retry --all        After you have fixed the cause: process them again
+  inbox pause --group billing      Stop a group's work in all its processes, until `inbox resume`
   inbox ui                         The same in a browser
 
 Words:
@@ -185,6 +186,14 @@ pub(crate) enum Command {
     #[command(hide = true)]
     Discard(Discard),
 
+    /// Pause the consumers or relays of one group, in all processes
+    #[command(after_help = PAUSE)]
+    Pause,
+
+    /// Let a paused group continue
+    #[command(after_help = RESUME)]
+    Resume,
+
     /// Check that messages can be processed, and that the database's settings are safe
     #[command(
         after_help = "Changes nothing. Exit codes: 0 if there are no faults (warnings are possible), 4 if there are."
@@ -257,13 +266,25 @@ consumers begin new checkpoints where they are.
 
 JSON: group, result, count";
 
+const PAUSE: &str = "\
+Name the group with --group. Within about two seconds, its consumers take no more messages. They
+finish those that they have, and the others wait in the broker or the store. The pause outlasts
+restarts, until `inbox resume`. HTTP requests and `inbox exec` are not paused.
+
+JSON: group, result (paused or unchanged), paused_since";
+
+const RESUME: &str = "\
+Name the group with --group. Its consumers continue within about two seconds.
+
+JSON: group, result (resumed or unchanged), paused_since (null)";
+
 const STATS: &str = "\
 DONE counts processed messages, as long as their records are kept. LAST MINUTE counts those that
 were processed, and new ones that have failed. The age in brackets is that of the oldest message.
 
 JSON: group, done, waiting, running, dead, discarded, leased, done_per_minute, failed_per_minute,
 per_minute (both, and messages that have not run yet), oldest_done, oldest_waiting, oldest_running,
-oldest_dead, is_estimate";
+oldest_dead, is_estimate, is_paused (null if that cannot be read), paused_since";
 
 const SHOW: &str = "\
 Says for each group whether it has processed the message, will try again, or has given up,

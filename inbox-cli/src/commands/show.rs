@@ -9,7 +9,8 @@ use inbox::{BlockedKey, Inbox, Key, PendingMessage, PendingState, Record};
 use serde_json::{Value, json};
 
 use crate::args::{Id, Show};
-use crate::commands::pending;
+use crate::commands::pause;
+use crate::commands::pending::{self, blocks_key};
 use crate::failure::{Failure, Result};
 use crate::session::{Session, Store, name, print, print_json};
 use crate::suggest::Suggester;
@@ -22,6 +23,8 @@ struct Found {
     pending: Option<PendingMessage>,
     /// Its ordering key, if the message blocks others or waits for one.
     blocked: Option<BlockedKey>,
+    /// The pause of the group, if the message waits.
+    paused_since: Option<SystemTime>,
 }
 
 pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Result<()> {
@@ -63,11 +66,20 @@ async fn find<S: Store>(inbox: &Inbox<S>, id: &Id) -> Result<Option<Found>> {
     // Read the record first. Otherwise, a message that fails in between would be reported as processed.
     let record = inbox.find(id.id).await?;
     let pending = inbox.find_pending(id.id).await?;
+    let is_queued = |pending: &&PendingMessage| {
+        matches!(pending.state, PendingState::Waiting | PendingState::Running) || blocks_key(pending)
+    };
     let blocked = match pending
         .as_ref()
-        .map(|pending| (pending.state, pending.ordering_key.as_deref()))
+        .filter(is_queued)
+        .map(|pending| pending.ordering_key.as_deref())
     {
-        Some((PendingState::Waiting | PendingState::Running, key @ Some(_))) => inbox.blocked(key, 1).await?.pop(),
+        Some(key @ Some(_)) => inbox.blocked(key, 1).await?.pop(),
+        _ => None,
+    };
+    let paused_since = match pending.as_ref().map(|pending| pending.state) {
+        // Not everybody who can read messages can read the pause.
+        Some(PendingState::Waiting) => inbox.paused_since().await.unwrap_or_default(),
         _ => None,
     };
     let key = inbox.key(id.id);
@@ -76,6 +88,7 @@ async fn find<S: Store>(inbox: &Inbox<S>, id: &Id) -> Result<Option<Found>> {
         record,
         pending,
         blocked,
+        paused_since,
     }))
 }
 
@@ -163,6 +176,21 @@ impl Found {
                 "order",
                 &format!("{} blocks {} with its key", name(first), count(*behind, "message")),
             );
+        }
+        if blocks_key(pending) {
+            text += &field(
+                "blocking",
+                "its ordering key waits until you retry, repair or discard this message",
+            );
+        } else if let Some(first) = self.blocker().filter(|first| blocks_key(first)) {
+            let command = suggest.in_group(self.key.group(), &format!("show {}", name(first)));
+            text += &field(
+                "blocked",
+                &format!("by a dead letter, until you retry, repair or discard it: {command}"),
+            );
+        }
+        if let Some(since) = self.paused_since {
+            text += &field("group", &pause::describe(since));
         }
         if pending.may_have_effects() {
             return text + &field("warning", "a retry could repeat an effect; ask the developers");

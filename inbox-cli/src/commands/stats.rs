@@ -7,9 +7,22 @@ use inbox::GroupStats;
 use serde::Serialize;
 
 use crate::args::Stats;
+use crate::commands::pause;
 use crate::failure::Result;
 use crate::session::{Session, Store, note, print, print_json};
 use crate::text::{age, clean, fit, hide_if_empty, table, time};
+
+struct Group {
+    stats: GroupStats,
+    /// An error leaves the numbers usable: a standby, or a user without the privilege, cannot read the pause.
+    paused_since: inbox::Result<Option<SystemTime>>,
+}
+
+impl Group {
+    fn pause(&self) -> Option<SystemTime> {
+        *self.paused_since.as_ref().ok()?
+    }
+}
 
 #[derive(Serialize)]
 struct Json<'a> {
@@ -28,10 +41,13 @@ struct Json<'a> {
     oldest_running: Option<String>,
     oldest_dead: Option<String>,
     is_estimate: bool,
+    is_paused: Option<bool>,
+    paused_since: Option<String>,
 }
 
-impl<'a> From<&'a GroupStats> for Json<'a> {
-    fn from(stats: &'a GroupStats) -> Self {
+impl<'a> From<&'a Group> for Json<'a> {
+    fn from(group: &'a Group) -> Self {
+        let stats = &group.stats;
         let (records, pending) = (&stats.records, &stats.pending);
         Self {
             group: stats.group.as_str(),
@@ -49,6 +65,8 @@ impl<'a> From<&'a GroupStats> for Json<'a> {
             oldest_running: pending.oldest_running.map(time),
             oldest_dead: pending.oldest_dead.map(time),
             is_estimate: records.is_estimate,
+            is_paused: group.paused_since.as_ref().ok().map(Option::is_some),
+            paused_since: group.pause().map(time),
         }
     }
 }
@@ -69,10 +87,10 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
             // If the terminal wrapped a line, the next refresh could not replace it.
             Ok(stats) if options.watch => {
                 // A command that is cut would reach other data.
-                let hint = hint(session, &stats).filter(|hint| fit(hint) == *hint);
-                fit(&text(&stats)) + &hint.unwrap_or_default()
+                let hints: String = hints(session, &stats).filter(|hint| fit(hint) == *hint).collect();
+                fit(&text(&stats)) + &hints
             }
-            Ok(stats) => text(&stats) + &hint(session, &stats).unwrap_or_default(),
+            Ok(stats) => text(&stats) + &hints(session, &stats).collect::<String>(),
             // Continue to watch while the database restarts.
             Err(error) if options.watch && error.is_retryable() => {
                 let problem = format!("{error}; trying again");
@@ -99,24 +117,33 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
     }
 }
 
-async fn count_groups<S: Store>(session: &Session<S>) -> inbox::Result<Vec<GroupStats>> {
+async fn count_groups<S: Store>(session: &Session<S>) -> inbox::Result<Vec<Group>> {
     let mut stats = Vec::new();
     for group in session.groups().await? {
         if session.group.as_ref().is_none_or(|chosen| *chosen == group) {
-            stats.push(session.inbox.for_group(group)?.group_stats(1).await?);
+            let inbox = session.inbox.for_group(group)?;
+            stats.push(Group {
+                stats: inbox.group_stats(1).await?,
+                paused_since: inbox.paused_since().await,
+            });
         }
     }
     Ok(stats)
 }
 
-fn hint<S>(session: &Session<S>, stats: &[GroupStats]) -> Option<String> {
+fn hints<S>(session: &Session<S>, groups: &[Group]) -> impl Iterator<Item = String> {
     let command = session.suggest.command("pending list --by-error");
-    let has_dead = stats.iter().any(|stats| stats.pending.dead > 0);
-    has_dead.then(|| format!("`{command}` shows why messages are dead.\n"))
+    let has_dead = groups.iter().any(|group| group.stats.pending.dead > 0);
+    let paused = groups.iter().filter(|group| group.pause().is_some());
+    let resume = paused.map(|group| session.suggest.in_group(&group.stats.group, "resume"));
+    let dead = has_dead.then(|| format!("`{command}` shows why messages are dead.\n"));
+    resume
+        .map(|command| format!("`{command}` ends the pause.\n"))
+        .chain(dead)
 }
 
-fn text(stats: &[GroupStats]) -> String {
-    if stats.is_empty() {
+fn text(groups: &[Group]) -> String {
+    if groups.is_empty() {
         return "No messages have been processed yet.\n".into();
     }
     let headings = [
@@ -130,7 +157,7 @@ fn text(stats: &[GroupStats]) -> String {
         "LAST MINUTE",
     ];
     let mut rows = vec![headings.map(str::to_owned).to_vec()];
-    for group in stats {
+    for Group { stats: group, .. } in groups {
         let (records, pending) = (&group.records, &group.pending);
         let estimate = if records.is_estimate { "~" } else { "" };
         let dead = count(pending.dead, pending.oldest_dead);
@@ -158,8 +185,14 @@ fn text(stats: &[GroupStats]) -> String {
     }
     let mut text = fit(&table(&rows));
     text += "In brackets: the age of the oldest.\n";
-    if stats.iter().any(|stats| stats.records.is_estimate) {
+    if groups.iter().any(|group| group.stats.records.is_estimate) {
         text += "~ marks an estimate.\n";
+    }
+    for group in groups {
+        if let Some(since) = group.pause() {
+            let line = format!("{} is {}.", clean(group.stats.group.as_str()), pause::describe(since));
+            text = text + &style(line).yellow().to_string() + "\n";
+        }
     }
     text
 }

@@ -11,6 +11,7 @@ mod frozen;
 mod input;
 mod options;
 mod page;
+mod pause;
 mod repair;
 mod search;
 mod store;

@@ -9,6 +9,7 @@ use inbox_core::{
 use maud::{Markup, html};
 
 use super::view::{Total, View};
+use crate::blocked;
 use crate::change::{buttons, buttons_of, buttons_of_selected};
 use crate::filter::Filter;
 use crate::html::{count, relative, short};
@@ -95,6 +96,7 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
                 } @else if let Some(key) = &message.ordering_key {
                     p { "Waits for earlier messages with the ordering key " (short(key)) }
                 }
+                (blocked::mark(message))
             }
             @if view.has_buttons() { (buttons_of(message, here)) }
         }

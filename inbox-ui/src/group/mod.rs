@@ -15,14 +15,15 @@ use serde::Deserialize;
 
 use self::view::{Total, View};
 use crate::app::{self, App, Group};
-use crate::blocked;
 use crate::change::Notice;
 use crate::chart::{chart, failure_rate, rate};
 use crate::filter::Filter;
 use crate::groups::done;
 use crate::html::{Page, number, relative, short};
+use crate::options::Mode;
 use crate::patience::patiently;
 use crate::problem::Problem;
+use crate::{blocked, pause};
 
 #[derive(Deserialize)]
 pub(crate) struct Options {
@@ -40,19 +41,16 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     let inbox = app.inbox_of(&options.name)?;
     let groups = app.groups().await?;
     let checkpoints = app.in_time(inbox.checkpoints()).await;
+    // Not from the shared counts, because another process may just have changed it.
+    let pause = app.in_time(inbox.paused_since()).await;
+    let is_paused = matches!(pause, Ok(Some(_)));
     let group = match groups.into_iter().find(|group| group.stats.group == *inbox.group()) {
         Some(group) => group,
         // The store lists only groups with messages.
-        None if checkpoints.as_ref().is_ok_and(|all| !all.is_empty()) => patiently(Group::count(&inbox)).await?,
-        None => {
-            return Err(Problem {
-                status: StatusCode::NOT_FOUND,
-                title: "Unknown group".into(),
-                details: options.name,
-                advice: "The store has no messages of this group. They may be purged, or the name may be different.",
-                live: true,
-            });
+        None if is_paused || checkpoints.as_ref().is_ok_and(|all| !all.is_empty()) => {
+            patiently(Group::count(&inbox)).await?
         }
+        None => return Err(Problem::unknown_group(options.name)),
     };
     let pending = &group.stats.pending;
     let state = PendingState::from_name(&filter.state).unwrap_or_else(|| most_important(pending));
@@ -72,8 +70,11 @@ pub(crate) async fn group<S: Upkeep + Pending>(
             html! { p.state.bad role="alert" { "Correct the filter: " (error) "." } },
         ),
     };
+    let can_pause = view.mode == Mode::ReadWrite && matches!(pause, Ok(None)) && inbox.store().checkpoints().is_some();
     let content = html! {
-        (history(&group)) (tabs(pending, &view)) (view.filter.form(&view.group)) (results)
+        (history(&group, can_pause))
+        @if let Ok(Some(since)) = pause { (pause::banner(&view.group, since, view.mode)) }
+        (tabs(pending, &view)) (view.filter.form(&view.group)) (results)
         (checkpoints::section(checkpoints))
     };
     let notice = notice.text(&app, &inbox, &view.link()).await?;
@@ -150,7 +151,7 @@ fn tabs(pending: &PendingCounts, view: &View) -> Markup {
 }
 
 /// Shows what happened so far.
-fn history(group: &Group) -> Markup {
+fn history(group: &Group, can_pause: bool) -> Markup {
     let (name, records) = (group.stats.group.as_str(), &group.stats.records);
     html! {
         div.history {
@@ -162,6 +163,7 @@ fn history(group: &Group) -> Markup {
                         ", the first " (relative(oldest))
                     }
                 }
+                @if can_pause { (pause::button(name)) }
             }
             figure {
                 (chart(&group.stats))

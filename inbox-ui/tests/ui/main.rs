@@ -13,6 +13,7 @@ mod forms;
 mod input;
 mod options;
 mod pages;
+mod pause;
 mod repair;
 
 use std::time::Duration;

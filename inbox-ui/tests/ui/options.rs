@@ -7,7 +7,7 @@ use inbox_ui::Ui;
 use crate::{billing, dead, get, park, post};
 
 const FORMS: [&str; 4] = ["discard", "confirm-retry", "confirm-restore", "repair"];
-const CHANGES: [&str; 4] = ["retry", "discard", "restore", "repair"];
+const CHANGES: [&str; 6] = ["retry", "discard", "restore", "repair", "resume", "pause"];
 
 /// Tries each change of the dead letter `order-1`, and each form that leads to one.
 async fn assert_refuses_changes(router: &axum::Router, inbox: &Inbox<MemoryInbox>, status: StatusCode) {
@@ -25,6 +25,7 @@ async fn assert_refuses_changes(router: &axum::Router, inbox: &Inbox<MemoryInbox
         );
     }
     assert_eq!(inbox.count_pending().await.unwrap(), before);
+    assert_eq!(inbox.paused_since().await.unwrap(), None);
 }
 
 #[tokio::test]

@@ -18,6 +18,7 @@ pub(crate) struct Json<'a> {
     message_id: Option<&'a str>,
     group: &'a str,
     state: &'a str,
+    blocks_key: bool,
     attempts: u32,
     error: &'a str,
     subject: &'a str,
@@ -33,6 +34,7 @@ impl<'a> From<&'a PendingMessage> for Json<'a> {
             message_id: Some(message.original_id.as_str()).filter(|id| !id.is_empty()),
             group: pending.group.as_str(),
             state: pending.state.as_str(),
+            blocks_key: blocks_key(pending),
             attempts: message.attempt,
             error: &pending.error,
             subject: &message.subject,
@@ -42,12 +44,26 @@ impl<'a> From<&'a PendingMessage> for Json<'a> {
     }
 }
 
+/// Returns whether the message is a dead letter that holds back the later messages with its ordering key.
+pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
+    message.state == PendingState::Dead && message.blocks_key
+}
+
+/// Says what to do, if one of these messages is such a dead letter.
+pub(super) fn advice<'m>(mut messages: impl Iterator<Item = &'m PendingMessage>) -> &'static str {
+    if messages.any(blocks_key) {
+        "A blocking dead letter holds back its ordering key until you retry, repair or discard it.\n"
+    } else {
+        ""
+    }
+}
+
 pub(super) fn table_of(messages: &[PendingMessage]) -> String {
     let mut rows = vec![HEADINGS.map(str::to_owned).to_vec()];
     rows.extend(messages.iter().map(row));
     // Only waiting messages have a next attempt.
     hide_if_empty(&mut rows, 4, "-");
-    fit(&table(&rows))
+    fit(&table(&rows)) + advice(messages.iter())
 }
 
 pub(super) fn row(message: &PendingMessage) -> Vec<String> {
@@ -60,7 +76,12 @@ pub(super) fn row(message: &PendingMessage) -> Vec<String> {
     vec![
         name(message),
         clean(message.group.as_str()),
-        message.state.as_str().into(),
+        if blocks_key(message) {
+            "dead, blocking"
+        } else {
+            message.state.as_str()
+        }
+        .into(),
         age(message.created_at),
         next,
         clean(message.error.lines().next().unwrap_or_default()),

@@ -3,7 +3,7 @@
 use inbox::{ConsumerGroup, ErrorCount, PendingFilter, PendingState};
 use serde_json::json;
 
-use super::rows::{HEADINGS, Json, row};
+use super::rows::{HEADINGS, Json, advice, row};
 use crate::args::List;
 use crate::failure::Result;
 use crate::session::{Session, Store, note, print, print_json};
@@ -85,10 +85,11 @@ pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> R
     let key = options.filter.conditions.ordering_key.as_deref();
     let headings = ["ORDERING KEY", "BEHIND", "BLOCKED BY"].iter().chain(&HEADINGS[1..]);
     let (mut rows, mut is_cut) = (vec![headings.map(ToString::to_string).collect()], false);
+    let mut firsts = Vec::new();
     for inbox in session.inboxes().await? {
         let keys = inbox.blocked(key, options.limit.saturating_add(1)).await?;
         is_cut |= keys.len() > options.limit as usize;
-        for key in keys.iter().take(options.limit as usize) {
+        for key in keys.into_iter().take(options.limit as usize) {
             if session.json {
                 let mut json = json!(Json::from(&key.first));
                 json["ordering_key"] = json!(key.ordering_key);
@@ -96,12 +97,13 @@ pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> R
                 print_json(&json)?;
             }
             rows.push([vec![clean(&key.ordering_key), key.behind.to_string()], row(&key.first)].concat());
+            firsts.push(key.first);
         }
     }
     match rows.len() {
         _ if session.json => {}
         1 => print("No ordering key is blocked.\n")?,
-        _ => print(fit(&table(&rows)))?,
+        _ => print(fit(&table(&rows)) + advice(firsts.iter()))?,
     }
     if is_cut {
         note("there are more blocked keys; use --limit");

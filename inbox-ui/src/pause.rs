@@ -1,0 +1,90 @@
+//! Shows the pause of a group, and has the buttons that begin and end it.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use axum::Form;
+use axum::extract::State;
+use axum::response::Redirect;
+use inbox_core::{Error, Pending, Upkeep, input};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::app::App;
+use crate::html::{absolute, hidden, link};
+use crate::options::Mode;
+use crate::problem::Problem;
+
+#[derive(Deserialize)]
+pub(crate) struct Which {
+    group: String,
+}
+
+/// Shows the button that pauses a running group.
+pub(crate) fn button(group: &str) -> Markup {
+    html! {
+        form #pause method="post" action="pause" {
+            (hidden(&[("group", group)]))
+            button.quiet title="Its consumers take no more messages, until somebody resumes it" { "Pause the group" }
+        }
+    }
+}
+
+/// Says that a group is paused.
+pub(crate) fn banner(group: &str, since: SystemTime, mode: Mode) -> Markup {
+    html! {
+        div #paused .state.bad {
+            h2 { "Paused" }
+            p {
+                "Since " (absolute(since)) ", the group's consumers take no more messages. New messages and retries wait "
+                "until somebody resumes it."
+            }
+            @if mode == Mode::ReadWrite {
+                form method="post" action="resume" { (hidden(&[("group", group)])) button.primary { "Resume the group" } }
+            }
+        }
+    }
+}
+
+pub(crate) async fn pause<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    Form(Which { group }): Form<Which>,
+) -> Result<Redirect, Problem> {
+    let inbox = app.inbox_of(&group)?;
+    // No list would show the pause of a misspelled group.
+    let is_known = app.names().await.map_err(failed)?.contains(inbox.group())
+        || !app.in_time(inbox.checkpoints()).await.map_err(failed)?.is_empty();
+    if !is_known {
+        return Err(Problem {
+            live: false,
+            ..Problem::unknown_group(group)
+        });
+    }
+    if app.in_time(inbox.pause()).await.map_err(failed)? {
+        tracing::info!(group = %input::printable(&group), change = "pause", "an operator paused the group");
+    }
+    // If this fails, the list of groups is only a little late.
+    let _ = app.in_time(app.recount(&inbox)).await;
+    Ok(Redirect::to(&link("group", &[("name", &group)])))
+}
+
+pub(crate) async fn resume<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    Form(Which { group }): Form<Which>,
+) -> Result<Redirect, Problem> {
+    let inbox = app.inbox_of(&group)?;
+    if app.in_time(inbox.resume()).await.map_err(failed)? {
+        tracing::info!(group = %input::printable(&group), change = "resume", "an operator resumed the group");
+    }
+    let _ = app.in_time(app.recount(&inbox)).await;
+    Ok(Redirect::to(&link("group", &[("name", &group)])))
+}
+
+fn failed(error: Error) -> Problem {
+    let is_retryable = error.is_retryable();
+    let mut problem = Problem::of_change(error);
+    if is_retryable {
+        problem.advice = "The change may have worked. Go back and look at the group: repeating the change is safe.";
+    }
+    problem
+}

@@ -1,0 +1,69 @@
+//! Work that waits for an operator: a paused group, and a key that a dead letter blocks.
+
+use axum::body::Body;
+use axum::http::{Request, StatusCode, header};
+use inbox_core::PendingState;
+use inbox_ui::Ui;
+
+use crate::forms::press;
+use crate::{billing, dead, get, park, post, process, send};
+
+#[tokio::test]
+async fn buttons_pause_and_resume_a_group() {
+    let inbox = billing();
+    process(&inbox, "order-1").await;
+    let router = inbox_ui::router(inbox.clone());
+    let foreign = Request::post("/pause")
+        .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
+        .header("sec-fetch-site", "cross-site");
+    let foreign = foreign.body(Body::from("group=billing")).unwrap();
+    assert_eq!(send(&router, foreign).await.status, StatusCode::FORBIDDEN);
+    assert_eq!(
+        get(&router, "/pause?group=billing").await.status,
+        StatusCode::METHOD_NOT_ALLOWED
+    );
+    assert_eq!(
+        post(&router, "/pause", "group=biling").await.status,
+        StatusCode::NOT_FOUND
+    );
+    assert_eq!(inbox.paused_since().await.unwrap(), None);
+
+    let page = get(&router, "/group?name=billing").await;
+    let page = press(&router, &page, "Pause the group", &[]).await;
+    assert!(inbox.paused_since().await.unwrap().is_some());
+    get(&router, "/groups").await.assert_shows("1 paused group");
+    let read_only = get(&Ui::new(inbox.clone()).read_only().router(), "/group?name=billing").await;
+    read_only.assert_shows("<h2>Paused</h2>");
+    assert!(!read_only.body.contains(r#"method="post""#));
+
+    press(&router, &page, "Resume the group", &[])
+        .await
+        .assert_shows("Pause the group");
+    assert_eq!(inbox.paused_since().await.unwrap(), None);
+    assert!(!get(&router, "/groups").await.body.contains("aused"));
+}
+
+#[tokio::test]
+async fn dead_letter_that_blocks_its_key_is_marked() {
+    let inbox = billing();
+    for (id, state, key, blocks_key) in [
+        ("first", PendingState::Dead, "<a>", true),
+        ("second", PendingState::Waiting, "<a>", false),
+        ("other", PendingState::Dead, "b", false),
+    ] {
+        let mut message = dead(&inbox, id, "no account");
+        (message.state, message.ordering_key, message.blocks_key) = (state, Some(key.into()), blocks_key);
+        park(&inbox, &message).await;
+    }
+    let router = inbox_ui::router(inbox);
+    for path in [
+        "/group?name=billing&state=dead",
+        "/group?name=billing&state=waiting",
+        "/message?group=billing&id=first",
+        "/message?group=billing&id=second",
+    ] {
+        let page = get(&router, path).await;
+        page.assert_shows("the ordering key &lt;a&gt; waits until you retry");
+        assert_eq!(page.body.matches("Blocking dead letter").count(), 1, "{path}");
+    }
+}
