@@ -6,8 +6,8 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
-use inbox_consumer::Consumer;
-use inbox_core::{BoxError, Inbox, NewMessage, Transactions};
+use inbox_consumer::{Consumer, Outbox};
+use inbox_core::{BoxError, Inbox, MemoryInbox, NewMessage, Transactions};
 use inbox_http::{Failure, IdempotencyLayer, Tx};
 use inbox_sqlite::SqliteInbox;
 
@@ -19,7 +19,7 @@ async fn receive(
     event: String,
 ) -> Result<StatusCode, Failure> {
     events
-        .enqueue(&mut *tx, NewMessage::new(&event, event.as_bytes())?)
+        .enqueue(&mut tx, NewMessage::new(&event, event.as_bytes())?)
         .await?;
     Ok(if event == "refused" {
         StatusCode::BAD_REQUEST
@@ -84,4 +84,35 @@ async fn webhook_answers_before_the_work_and_the_work_is_done_once() {
         row.get::<_, String>(0)
     });
     assert_eq!(done.unwrap(), "paid");
+}
+
+#[tokio::test]
+async fn messages_are_sent_and_enqueued_with_the_extractor_itself() {
+    let inbox = Inbox::new(MemoryInbox::new(), "api").unwrap();
+    let (outbox, jobs) = (Outbox::new(&inbox).unwrap(), inbox.for_group("jobs").unwrap());
+    let groups = [inbox.for_group("api-outbox").unwrap(), jobs.clone()];
+    let handler = async move |mut tx: Tx<MemoryInbox>, order: String| {
+        let message = |part: u8| {
+            NewMessage::new(format!("{order}-{part}"), "")
+                .unwrap()
+                .subject("orders")
+        };
+        outbox.send(&mut tx, message(1)).await?;
+        jobs.enqueue(&mut tx, message(1)).await?;
+        jobs.enqueue_batch(&mut tx, [message(2), message(3)]).await?;
+        Ok::<_, Failure>(if order == "refused" {
+            StatusCode::BAD_REQUEST
+        } else {
+            StatusCode::CREATED
+        })
+    };
+    let app = Router::new()
+        .route("/orders", post(handler))
+        .layer(IdempotencyLayer::new(inbox));
+    for (order, status) in [("paid", 201), ("refused", 400)] {
+        assert_eq!(send(&app, request(order, order)).await.status, status);
+    }
+    for (group, waiting) in groups.iter().zip([1, 3]) {
+        assert_eq!(group.count_pending().await.unwrap().waiting, waiting);
+    }
 }
