@@ -24,39 +24,32 @@ impl Backlog {
         self.size_class.store((bytes / SMALL).max(1).ilog(8), Ordering::Relaxed);
     }
 
-    pub(crate) fn sweep(&self, group: &ConsumerGroup) -> Sweep {
-        let sweeps = self.sweeps.lock().unwrap_or_else(PoisonError::into_inner);
-        sweeps.get(group).cloned().unwrap_or_default()
+    /// Returns the key to start with, if it is time for a sweep.
+    pub(crate) fn start_sweep(&self, group: &ConsumerGroup) -> Option<String> {
+        let mut sweeps = self.sweeps.lock().unwrap_or_else(PoisonError::into_inner);
+        let sweep = sweeps.entry(group.clone()).or_default();
+        if sweep.rests_since.is_some_and(|start| start.elapsed() < Sweep::PAUSE) {
+            return None;
+        }
+        sweep.rests_since = Some(Instant::now());
+        Some(sweep.next_key.clone())
     }
 
-    pub(crate) fn swept(&self, group: &ConsumerGroup, next_key: String) {
-        let last = Some(Instant::now());
+    /// A sweep that has repaired something continues with the next take.
+    pub(crate) fn end_sweep(&self, group: &ConsumerGroup, next_key: String, has_repaired: bool) {
+        let rests_since = (!has_repaired).then(Instant::now);
         let mut sweeps = self.sweeps.lock().unwrap_or_else(PoisonError::into_inner);
-        sweeps.insert(group.clone(), Sweep { next_key, last });
+        sweeps.insert(group.clone(), Sweep { next_key, rests_since });
     }
 }
 
-/// The position of the sweep, which visits the ordering keys of a group in a circle to repair their hints.
-#[derive(Clone, Default)]
-pub(crate) struct Sweep {
-    pub(crate) next_key: String,
-    last: Option<Instant>,
+/// The position of the sweep, which visits the ordering keys of a group in a circle to repair the hints of older versions.
+#[derive(Default)]
+struct Sweep {
+    next_key: String,
+    rests_since: Option<Instant>,
 }
 
 impl Sweep {
-    /// Returns whether to sweep although there are due messages.
-    pub(crate) fn is_overdue(&self) -> bool {
-        self.pause() >= Duration::from_millis(250)
-    }
-
-    /// Returns how many keys to visit now: about 2,000 per second, however often the store is asked.
-    pub(crate) fn keys(&self) -> i64 {
-        i64::try_from(2 * self.pause().as_millis())
-            .unwrap_or(i64::MAX)
-            .clamp(32, 1_000)
-    }
-
-    fn pause(&self) -> Duration {
-        self.last.map_or(Duration::MAX, |last| last.elapsed())
-    }
+    const PAUSE: Duration = Duration::from_secs(1);
 }

@@ -65,6 +65,7 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         }
         let mut tx = self.begin_read_committed().await?;
         try_tables(self, &mut tx).await?;
+        self.remember_tables(&mut tx).await?;
         let is_sequence_behind = self.is_sequence_behind(&mut tx, None).await?;
         let has_checkpoints = !self.is_needed(&mut tx, &self.sql.schema.create_checkpoints).await?;
         self.rollback(tx).await?;

@@ -1,9 +1,10 @@
 //! Enqueues messages. This happens between the application's statements, so it cannot rely on the `search_path`.
 
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use inbox_core::{EnqueueIn, Enqueued, Error, PendingMessage, Result, async_trait, duration_to_micros};
+use inbox_core::uuid::Uuid;
+use inbox_core::{EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, async_trait, duration_to_micros};
 
 use super::park::check_size;
 use super::row::{stored_key, text, ticks};
@@ -12,8 +13,11 @@ use crate::connection::{one, rows};
 use crate::driver::{Connection, Pool, Query, Transaction};
 use crate::error;
 use crate::identity::Identity;
-use crate::sql::{Statements, fingerprint};
+use crate::sql::{Enqueues, fingerprint};
 use crate::store::PostgresInbox;
+
+/// The most ids that one statement claims.
+const CLAIMS_PER_STATEMENT: usize = 10_000;
 
 /// Enqueues messages in a transaction that you began with your database driver. They go to the tables that the store's
 /// pool uses, whatever the transaction's `search_path` is.
@@ -21,6 +25,14 @@ use crate::store::PostgresInbox;
 impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
     async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         self.enqueue_on(tx, &mut None, message, delay).await
+    }
+
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut T,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        self.enqueue_batch_on(tx, &mut None, messages).await
     }
 }
 
@@ -33,52 +45,14 @@ impl<P: Pool> PostgresInbox<P> {
         delay: Duration,
     ) -> Result<Enqueued> {
         check_size(&pending.message)?;
-        let mut store = self.clone();
-        store.sql = self.qualified_statements().await?;
-        let has_fingerprints = store.has_fingerprints(conn).await?;
-        for _ in 0..ATTEMPTS {
-            let mut row = one(rows(conn, store.claim_and_park(pending, delay, has_fingerprints)).await?)?;
-            Identity::remember(identity, &mut row)?;
-            if pending.ordering_key.is_some() {
-                self.shared.backlog.set_size(row.take(5)?);
-            }
-            let (is_claimed, is_parked) = (row.take::<i64>(3)? > 0, row.take::<i64>(4)? > 0);
-            if is_parked {
-                return Ok(Enqueued::New);
-            }
-            if is_claimed {
-                return Err(Error::not_enqueued(&pending.key()));
-            }
-            let ids = vec![pending.message.id.as_uuid()];
-            if let Some(found) = store.find_durable(conn, &pending.group, ids).await?.pop() {
-                return Enqueued::duplicate_of(pending, found.processed);
-            }
-        }
-        Err(error::record_missing(&store.sql.names.table))
-    }
-
-    /// Only the first call asks the server.
-    async fn has_fingerprints<C: Connection>(&self, conn: &mut C) -> Result<bool> {
-        let sql = &self.sql.enqueue;
-        if let Some(&known) = sql.has_fingerprints.get() {
-            return Ok(known);
-        }
-        let mut found = rows(conn, Query::unprepared(&sql.count_fingerprints)).await?;
-        let columns: i64 = found.pop().ok_or_else(|| self.tables_missing())?.take(0)?;
-        Ok(*sql.has_fingerprints.get_or_init(|| columns > 0))
-    }
-
-    fn claim_and_park<'a>(&self, pending: &'a PendingMessage, delay: Duration, has_fingerprints: bool) -> Query<'a> {
-        let sql = &self.sql.enqueue;
-        let sql = if has_fingerprints {
-            &sql.with_fingerprint
-        } else {
-            &sql.plain
-        };
-        let message = &pending.message;
-        let query = |sql| {
-            self.on_pending(sql, &pending.group)
+        let store = self.with_qualified_names(conn).await?;
+        let (sql, message) = (store.enqueue_sql(conn).await?, &pending.message);
+        for attempt in 0..ATTEMPTS {
+            let query = store
+                .on_pending(&sql.one, &pending.group)
                 .bind(message.id.as_uuid())
+                .bind(fingerprint(pending.delivery()).unwrap_or_default())
+                .bind(skips_pending(attempt))
                 .bind(text(&message.original_id))
                 .bind(text(&message.subject))
                 .bind(text(&message.origin))
@@ -86,27 +60,124 @@ impl<P: Pool> PostgresInbox<P> {
                 .bind(&message.payload[..])
                 .bind(duration_to_micros(delay))
                 .bind(message.published_at.map(ticks))
-                .bind(fingerprint(pending.delivery()).unwrap_or_default())
-        };
-        match &pending.ordering_key {
-            Some(key) => query(&sql.with_key).bind(stored_key(key)),
-            None => query(&sql.without_key),
+                .bind(pending.ordering_key.as_deref().map(stored_key));
+            let mut row = one(rows(conn, query).await?)?;
+            Identity::remember(identity, &mut row)?;
+            self.shared.backlog.set_size(row.take(5)?);
+            let (is_claimed, is_parked) = (row.take::<i64>(3)? > 0, row.take::<i64>(4)? > 0);
+            if is_parked {
+                if delay.is_zero() {
+                    store.announce(*identity, &pending.group);
+                }
+                return Ok(Enqueued::New);
+            }
+            if is_claimed {
+                return Err(Error::not_enqueued(&pending.key()));
+            }
+            let ids = vec![message.id.as_uuid()];
+            if let Some(found) = store.find_durable(conn, &pending.group, ids).await?.pop() {
+                return Enqueued::duplicate_of(pending, found.processed);
+            }
         }
+        Err(error::record_missing(&store.sql.names.table))
     }
 
-    /// Returns statements that name the schemas of the tables. The first call may ask another connection for them.
-    async fn qualified_statements(&self) -> Result<Arc<Statements>> {
-        if self.sql.names.schema.is_some() {
-            return Ok(Arc::clone(&self.sql));
+    /// Claims all ids in ascending order, so that batches cannot deadlock. Then parks the new messages in the given order.
+    pub(crate) async fn enqueue_batch_on<C: Connection>(
+        &self,
+        conn: &mut C,
+        identity: &mut Option<Identity>,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let Some((first, _)) = messages.first() else {
+            return Ok(Vec::new());
+        };
+        let mut ascending: Vec<&PendingMessage> = messages.iter().map(|(pending, _)| *pending).collect();
+        ascending.iter().try_for_each(|pending| check_size(&pending.message))?;
+        ascending.sort_unstable_by_key(|pending| id(pending));
+        let store = self.with_qualified_names(conn).await?;
+        let mut duplicates = HashMap::new();
+        for chunk in ascending.chunks(CLAIMS_PER_STATEMENT) {
+            duplicates.extend(store.claim_for_queue(conn, identity, chunk.to_vec()).await?);
         }
-        if let Some(known) = self.shared.qualified.get() {
-            return Ok(Arc::clone(known));
+
+        let mut new = messages.to_vec();
+        new.retain(|(pending, _)| !duplicates.contains_key(&id(pending)));
+        let parked = store.park_all(conn, identity, &new).await?;
+        if let Some((leased, _)) = new.iter().find(|(pending, _)| !parked.contains(&id(pending))) {
+            return Err(Error::not_enqueued(&leased.key()));
         }
-        let mut found = Box::pin(self.run_urgently(Query::unprepared(&self.sql.enqueue.locate))).await?;
-        let mut row = found.pop().ok_or_else(|| self.tables_missing())?;
-        let mut names = self.sql.names.clone();
-        (names.table, names.pending) = (row.take(0)?, row.take(1)?);
-        let statements = || Arc::new(Statements::new(names, 1));
-        Ok(Arc::clone(self.shared.qualified.get_or_init(statements)))
+        if new.iter().any(|(_, delay)| delay.is_zero()) {
+            store.announce(*identity, &first.group);
+        }
+        let answer = |pending| match duplicates.get(&id(pending)) {
+            Some(&record) => Enqueued::duplicate_of(pending, record),
+            None => Ok(Enqueued::New),
+        };
+        Ok(messages.iter().map(|&(pending, _)| answer(pending)).collect())
     }
+
+    /// Claims at least one message, and returns the records of the duplicates.
+    async fn claim_for_queue<C: Connection>(
+        &self,
+        conn: &mut C,
+        identity: &mut Option<Identity>,
+        mut open: Vec<&PendingMessage>,
+    ) -> Result<HashMap<Uuid, Processed>> {
+        let (sql, group) = (self.enqueue_sql(conn).await?, &open[0].group);
+        let ids = |open: &[&PendingMessage]| open.iter().map(|pending| id(pending)).collect::<Vec<_>>();
+        let mut duplicates = HashMap::new();
+        for attempt in 0..ATTEMPTS {
+            let fingerprints = open
+                .iter()
+                .map(|pending| fingerprint(pending.delivery()).unwrap_or_default());
+            let query = self
+                .on_pending(&sql.claim_batch, group)
+                .bind(ids(&open))
+                .bind(fingerprints.collect::<Vec<_>>())
+                .bind(skips_pending(attempt));
+            let mut row = one(rows(conn, query).await?)?;
+            Identity::remember(identity, &mut row)?;
+            let new: HashSet<Uuid> = row.take::<Vec<Uuid>>(3)?.into_iter().collect();
+            open.retain(|pending| !new.contains(&id(pending)));
+            if !open.is_empty() {
+                let records = self.find_durable(conn, group, ids(&open)).await?;
+                duplicates.extend(records.into_iter().map(|found| (found.id, found.processed)));
+                open.retain(|pending| !duplicates.contains_key(&id(pending)));
+            }
+            if open.is_empty() {
+                return Ok(duplicates);
+            }
+        }
+        Err(error::record_missing(&self.sql.names.table))
+    }
+
+    async fn with_qualified_names<C: Connection>(&self, conn: &mut C) -> Result<Self> {
+        let mut store = self.clone();
+        store.sql = self.qualified_statements(conn).await?;
+        Ok(store)
+    }
+
+    /// Returns the statements that fit the table of records. Only the first call asks the server.
+    async fn enqueue_sql<C: Connection>(&self, conn: &mut C) -> Result<&Enqueues> {
+        let sql = &self.sql.enqueue;
+        if sql.has_fingerprints.get().is_none() {
+            let mut found = rows(conn, Query::unprepared(&sql.count_fingerprints)).await?;
+            let columns: i64 = found.pop().ok_or_else(|| self.tables_missing())?.take(0)?;
+            sql.has_fingerprints.get_or_init(|| columns > 0);
+        }
+        Ok(match sql.has_fingerprints.get() {
+            Some(true) => &sql.with_fingerprint,
+            _ => &sql.plain,
+        })
+    }
+}
+
+const fn id(pending: &PendingMessage) -> Uuid {
+    pending.message.id.as_uuid()
+}
+
+/// Only the first attempt trusts that a pending message has a record. Another program may have deleted it.
+fn skips_pending(attempt: usize) -> i64 {
+    i64::from(attempt == 0)
 }

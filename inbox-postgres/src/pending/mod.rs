@@ -31,7 +31,9 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn park_batch(&self, tx: &mut PostgresTx<P>, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-        let parked = self.park_all(tx, messages).await?;
+        let (conn, identity) = tx.parts();
+        let parked = self.park_all(conn, identity, messages).await;
+        let parked = tx.close_if_broken(parked)?;
         let ids = messages.iter().map(|(pending, _)| pending.message.id.as_uuid());
         Ok(ids.map(|id| parked.contains(&id)).collect())
     }
@@ -117,12 +119,16 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let fail = self
-            .on_message(&self.sql.pending.fail, key)
-            .bind(token)
-            .bind(text(error))
-            .bind(retry_after.map(duration_to_micros));
-        self.change(fail).await
+        self.end_attempt(&self.sql.pending.fail, key, token, error, retry_after)
+            .await
+    }
+
+    fn can_block_keys(&self) -> bool {
+        true
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.end_attempt(&self.sql.pending.block, key, token, error, None).await
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {
@@ -130,8 +136,17 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        let release = self.on_leases(&self.sql.pending.release, group, leases);
-        were_returned(leases, self.run_with(&self.shared.with_indexes, release).await?)
+        self.give_back(group, leases, None, Duration::ZERO).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.give_back(group, leases, Some(reason), delay).await
     }
 
     async fn blocked_keys(
@@ -195,6 +210,10 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         Ok(counts)
     }
 
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        self.listen_for(group, wake).await
+    }
+
     async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
         operators::scan_pending(self, group, page).await
     }
@@ -245,6 +264,33 @@ impl<P: Pool> PostgresInbox<P> {
         self.run_with(&setup, self.on_leases(&self.sql.pending.finish, group, leases))
             .await
             .map(drop)
+    }
+
+    async fn end_attempt(
+        &self,
+        sql: &str,
+        key: &Key,
+        token: i64,
+        error: &str,
+        retry_after: Option<Duration>,
+    ) -> Result<bool> {
+        let query = self.on_message(sql, key).bind(token).bind(text(error));
+        self.change(query.bind(retry_after.map(duration_to_micros))).await
+    }
+
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let release = self
+            .on_leases(&self.sql.pending.release, group, leases)
+            .bind(reason.map(text))
+            .bind(duration_to_micros(delay));
+        were_returned(leases, self.run_with(&self.shared.with_indexes, release).await?)
     }
 
     /// Runs a query that returns the changed row. Returns whether there was one.

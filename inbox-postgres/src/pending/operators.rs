@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    ConsumerGroup, KeyQueue, MessageId, PendingChange, PendingMessage, PendingState, Result, Revision, ScanPage,
-    Scanned, Transactions,
+    ConsumerGroup, KeyQueue, MessageId, PendingChange, PendingMessage, Result, Revision, ScanPage, Scanned,
+    Transactions,
 };
 
 use super::row::{read, stored_key, ticks};
@@ -56,9 +56,10 @@ pub(super) async fn change_batch<P: Pool>(
             seen.token.map(|token| token.to_string()).unwrap_or_default()
         }))
         .bind(change.result().as_str());
-    let mut tx = store.begin_with(&store.shared.with_indexes).await?;
+    let setup = format!("{}; {}", store.shared.with_indexes, sql.take_turn);
+    let mut tx = store.begin_with(&setup).await?;
     let changed: Vec<Uuid> = one(tx.rows(update).await?)?.take(0)?;
-    if change == PendingChange::Discard && messages.iter().any(|seen| seen.state == PendingState::Waiting) {
+    if change == PendingChange::Discard && !changed.is_empty() {
         tx.rows(store.on_pending(&sql.unblock, group).bind(changed.clone()))
             .await?;
     }

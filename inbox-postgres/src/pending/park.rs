@@ -1,18 +1,20 @@
 //! Stores many messages with one statement.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Message, PendingMessage, PendingState, Result, duration_to_micros};
-use serde_json::{Value, json};
 
 use super::row::{stored_key, text, ticks};
-use crate::driver::Pool;
+use crate::connection::{one, rows};
+use crate::driver::{Connection, Pool};
+use crate::identity::Identity;
+use crate::sql::PARKED_TEXTS;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
-/// A statement is sent when its payloads have this many bytes. This bounds the memory of the client and the server.
+/// A statement is sent when its messages have this many bytes. This bounds the memory of the client and the server.
 const PORTION_BYTES: usize = 16 << 20;
 
 /// A larger payload could not be backed up: a value has at most 1 GB, and a dump writes two digits per byte.
@@ -20,20 +22,19 @@ const MAX_PAYLOAD_BYTES: usize = 500_000_000;
 
 impl<P: Pool> PostgresInbox<P> {
     /// Returns the ids of the messages that were stored.
-    pub(super) async fn park_all(
+    pub(super) async fn park_all<C: Connection>(
         &self,
-        tx: &mut PostgresTx<P>,
+        conn: &mut C,
+        identity: &mut Option<Identity>,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<HashSet<Uuid>> {
-        let mut parked = HashSet::new();
+        let mut parked = HashSet::with_capacity(messages.len());
         let mut portion = Portion::default();
         for (index, &(message, delay)) in messages.iter().enumerate() {
             portion.push(message, delay)?;
-            if portion.payloads.len() >= PORTION_BYTES || index + 1 == messages.len() {
-                parked.extend(
-                    self.park_portion(tx, &message.group, std::mem::take(&mut portion))
-                        .await?,
-                );
+            if portion.bytes >= PORTION_BYTES || index + 1 == messages.len() {
+                let portion = std::mem::take(&mut portion);
+                parked.extend(self.park_portion(conn, identity, &message.group, portion).await?);
             }
         }
         Ok(parked)
@@ -41,17 +42,38 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Runs the statement without a message, which still needs its privileges.
     pub(crate) async fn park_nothing(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<()> {
-        self.park_portion(tx, group, Portion::default()).await.map(drop)
+        let (conn, identity) = tx.parts();
+        let parked = self.park_portion(conn, identity, group, Portion::default()).await;
+        tx.close_if_broken(parked.map(drop))
     }
 
-    async fn park_portion(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, portion: Portion) -> Result<Vec<Uuid>> {
-        let query = self
+    async fn park_portion<C: Connection>(
+        &self,
+        conn: &mut C,
+        identity: &mut Option<Identity>,
+        group: &ConsumerGroup,
+        portion: Portion,
+    ) -> Result<Vec<Uuid>> {
+        let count = portion.ids.len();
+        let mut query = self
             .on_pending(&self.sql.pending.park, group)
-            .bind(Value::Array(portion.rows).to_string())
+            .bind(portion.ids)
             .bind(portion.payloads);
-        let mut row = tx.row_with_identity(query).await?;
+        query.arguments.extend(portion.texts.map(Into::into));
+        let mut row = one(rows(conn, query).await?)?;
+        Identity::remember(identity, &mut row)?;
         self.shared.backlog.set_size(row.take(4)?);
-        row.take(3)
+        let parked: Vec<Uuid> = row.take(3)?;
+        if parked.len() < count && !portion.waiting_keys.is_empty() {
+            // Others may have got their hint behind a message that was refused.
+            rows(
+                conn,
+                self.on_pending(&self.sql.pending.clear_hints, group)
+                    .bind(parked.clone()),
+            )
+            .await?;
+        }
+        Ok(parked)
     }
 }
 
@@ -70,10 +92,13 @@ pub(super) fn check_size(message: &Message) -> Result<()> {
 /// The arguments of one statement.
 #[derive(Default)]
 struct Portion {
-    rows: Vec<Value>,
+    ids: Vec<Uuid>,
     payloads: Vec<u8>,
-    /// The state of each key's last message, because the statement does not see the rows that it inserts.
-    last_states: HashMap<String, PendingState>,
+    texts: [Vec<String>; PARKED_TEXTS.len()],
+    /// About the memory that the arguments take.
+    bytes: usize,
+    /// The keys that have a waiting message in this statement. Their later messages get the hint `is_behind`.
+    waiting_keys: HashSet<String>,
 }
 
 impl Portion {
@@ -82,28 +107,40 @@ impl Portion {
         check_size(message)?;
         let is_dead = pending.state == PendingState::Dead;
         let key = pending.ordering_key.as_deref().map(stored_key);
-        let previous_state = match &key {
-            Some(key) if !is_dead => self.last_states.insert(key.clone(), pending.state),
-            _ => None,
+        let state = if is_dead && pending.blocks_key && key.is_some() {
+            PendingState::Waiting
+        } else {
+            pending.state
         };
-        self.rows.push(json!({
-            "event_id": message.id.to_string(),
-            "state": pending.state.as_str(),
-            "attempts": message.attempt,
-            "token": message.token,
-            "message_id": text(&message.original_id),
-            "error": text(&pending.error),
-            "subject": text(&message.subject),
-            "origin": text(&message.origin),
-            "ordering_key": key,
-            "headers": message.headers.to_json(),
-            "payload_start": self.payloads.len(),
-            "payload_length": message.payload.len(),
-            "delay": (!is_dead).then(|| duration_to_micros(delay)),
-            "published_at": message.published_at.map(ticks),
-            "previous_state": previous_state.map(PendingState::as_str),
-        }));
+        let role = match &key {
+            None => "",
+            Some(key) if state == PendingState::Waiting && !self.waiting_keys.insert(key.clone()) => "behind",
+            Some(_) => "first",
+        };
+        let number = |number: Option<i64>| number.map(|number| number.to_string()).unwrap_or_default();
+        let texts: [String; PARKED_TEXTS.len()] = [
+            state.as_str().into(),
+            message.attempt.to_string(),
+            message.token.to_string(),
+            text(&message.original_id),
+            text(&pending.error),
+            text(&message.subject),
+            text(&message.origin),
+            key.unwrap_or_default(),
+            role.into(),
+            message.headers.to_json(),
+            self.payloads.len().to_string(),
+            message.payload.len().to_string(),
+            number((!is_dead).then(|| duration_to_micros(delay))),
+            number(message.published_at.map(ticks)),
+        ];
+        for (column, text) in self.texts.iter_mut().zip(texts) {
+            self.bytes += size_of::<String>() + text.len();
+            column.push(text);
+        }
+        self.ids.push(message.id.as_uuid());
         self.payloads.extend_from_slice(&message.payload);
+        self.bytes += message.payload.len();
         Ok(())
     }
 }

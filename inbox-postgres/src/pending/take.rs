@@ -1,103 +1,163 @@
 //! Leases due messages. The module `sql::take` explains how they are found.
 
-use inbox_core::{ConsumerGroup, Lease, Pending, PendingMessage, Result, Take, Transactions, duration_to_micros};
+use std::collections::HashMap;
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{
+    ConsumerGroup, Lease, Pending, PendingMessage, PendingState, Result, Take, Transactions, duration_to_micros,
+};
 
 use super::row::{read, state};
-use crate::backlog::Sweep;
 use crate::connection::one;
 use crate::driver::Pool;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
+/// How many waiting messages a statement looks at besides those that it takes.
+const LOOKAHEAD: i64 = 2_000;
+
+/// Passing over fewer messages than this in each take costs less than setting and clearing their hints.
+const WORTH_HINTS: i64 = 32;
+
+const KEYS_PER_SWEEP: i64 = 1_000;
+
+/// What a take has learned in its earlier rounds.
+struct Search {
+    take: Take,
+    /// Keys that another consumer has.
+    busy: Vec<String>,
+    /// How many waiting messages to look at.
+    reach: i64,
+}
+
+/// The result of one transaction.
+#[derive(Default)]
+struct Round {
+    /// The leased messages with their positions, in that order.
+    taken: Vec<(i64, PendingMessage)>,
+    /// Whether another round can find what this one could not.
+    may_have_missed: bool,
+}
+
 impl<P: Pool> PostgresInbox<P> {
     pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        let mut busy = Vec::new();
+        let mut search = Search {
+            take,
+            busy: Vec::new(),
+            reach: i64::from(take.limit) + LOOKAHEAD,
+        };
         loop {
-            let mut taken = self.commit_leases(group, take, &busy).await?;
-            if taken.is_empty() {
-                return Ok(taken);
+            let round = self.commit_leases(group, &mut search).await?;
+            if round.taken.is_empty() && !round.may_have_missed {
+                return Ok(Vec::new());
             }
-            let keys = self.give_way(group, &taken).await;
+            let keys = self.give_way(group, &round.taken).await;
+            let mut taken: Vec<_> = round.taken.into_iter().map(|(_, pending)| pending).collect();
             if keys.is_err() {
                 // The leases are committed. If they expired, each message would lose an attempt.
                 let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
                 let _ = self.release_batch(group, &leases).await;
             }
-            busy.extend(keys?);
-            taken.retain(|pending| pending.ordering_key.as_ref().is_none_or(|key| !busy.contains(key)));
+            search.busy.extend(keys?);
+            taken.retain(|pending| {
+                pending
+                    .ordering_key
+                    .as_ref()
+                    .is_none_or(|key| !search.busy.contains(key))
+            });
             if !taken.is_empty() {
                 return Ok(taken);
             }
         }
     }
 
-    /// Gives back the messages of keys that another consumer has, and returns these keys.
+    /// Hands each key over to its next message. Gives back the messages of keys that another consumer has, and returns
+    /// these keys.
     ///
     /// A late commit or a retry can put a message in front of one that is being taken. Both consumers look only after
     /// they have committed their leases, so at least one of them sees the other.
-    async fn give_way(&self, group: &ConsumerGroup, taken: &[PendingMessage]) -> Result<Vec<String>> {
-        let (leases, keys): (Vec<Lease>, Vec<String>) = taken
-            .iter()
-            .filter_map(|pending| Some((pending.message.lease(), pending.ordering_key.clone()?)))
-            .unzip();
-        if keys.is_empty() {
-            return Ok(keys);
+    async fn give_way(&self, group: &ConsumerGroup, taken: &[(i64, PendingMessage)]) -> Result<Vec<String>> {
+        let mut leases: Vec<Lease> = Vec::new();
+        let mut interrupted: Vec<Uuid> = Vec::new();
+        let mut last_positions = HashMap::new();
+        for (position, pending) in taken {
+            let Some(key) = &pending.ordering_key else { continue };
+            last_positions.insert(key, position);
+            leases.push(pending.message.lease());
+            if pending.state == PendingState::Running {
+                interrupted.push(pending.message.id.as_uuid());
+            }
         }
+        if leases.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (keys, positions): (Vec<String>, Vec<String>) = last_positions
+            .into_iter()
+            .map(|(key, position)| (key.clone(), position.to_string()))
+            .unzip();
         let query = self.on_leases(&self.sql.take.give_way, group, &leases);
         let busy = self
-            .run_urgently(query.bind(keys).bind(taken[0].state.as_str()))
+            .run_urgently(query.bind(keys).bind(positions).bind(interrupted))
             .await?;
         busy.into_iter().map(|mut row| row.take(0)).collect()
     }
 
-    async fn commit_leases(&self, group: &ConsumerGroup, take: Take, busy: &[String]) -> Result<Vec<PendingMessage>> {
+    async fn commit_leases(&self, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
         let mut tx = self.begin_with(&self.shared.with_indexes).await?;
         self.remember_session(&mut tx).await?;
-        let mut taken = self.lease_due(&mut tx, group, take, busy).await?;
-        let sweep = self.shared.backlog.sweep(group);
-        if taken.is_empty() || sweep.is_overdue() {
-            let has_repaired = self.sweep(&mut tx, group, &sweep).await?;
-            if has_repaired && taken.is_empty() {
-                taken = self.lease_due(&mut tx, group, take, busy).await?;
-            }
+        let mut round = self.lease_due(&mut tx, group, search).await?;
+        if let Some(first_key) = self.shared.backlog.start_sweep(group) {
+            round.may_have_missed |= self.sweep(&mut tx, group, first_key).await?;
         }
         self.commit(tx).await?;
-        Ok(taken)
+        Ok(round)
     }
 
-    async fn lease_due(
-        &self,
-        tx: &mut PostgresTx<P>,
-        group: &ConsumerGroup,
-        take: Take,
-        busy: &[String],
-    ) -> Result<Vec<PendingMessage>> {
+    async fn lease_due(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
+        let take = search.take;
         let query = self
             .on_pending(&self.sql.take.take, group)
             .bind(i64::from(take.limit))
             .bind(i64::from(take.per_key.min(take.limit).max(1)))
             .bind(duration_to_micros(take.lease))
-            .bind(busy.to_vec());
-        let mut taken = Vec::new();
+            .bind(search.busy.clone())
+            .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX))
+            .bind(i64::from(take.isolates_interrupted))
+            .bind(search.reach);
+        let mut round = Round::default();
+        let (mut looked_at, mut unhinted, mut size) = (0, 0, 0);
         for mut row in tx.rows(query).await? {
-            let previous_state = state(&mut row, 14)?;
-            let mut message = read(row, group)?;
-            message.state = previous_state;
-            taken.push(message);
+            (looked_at, unhinted, size) = (row.take(16)?, row.take(17)?, row.take(18)?);
+            let Some(position) = row.take(14)? else { continue };
+            let previous_state = state(&mut row, 15)?;
+            let mut pending = read(row, group)?;
+            pending.state = previous_state;
+            round.taken.push((position, pending));
         }
-        Ok(taken)
+        round.taken.sort_by_cached_key(|(position, _)| *position);
+        self.shared.backlog.set_size(size);
+
+        let mut hinted = 0;
+        if unhinted >= WORTH_HINTS {
+            let query = self.on_pending(&self.sql.take.set_hints, group).bind(looked_at);
+            hinted = one(tx.rows(query).await?)?.take(0)?;
+        }
+        // Setting hints locks messages, so another take may have passed over them.
+        round.may_have_missed = looked_at == search.reach || hinted > 0;
+        // The next round looks past the messages that are still in its way.
+        search.reach += (looked_at - hinted).max(0);
+        Ok(round)
     }
 
-    /// Returns whether a message was wrongly marked as being behind another one.
-    async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, sweep: &Sweep) -> Result<bool> {
-        let query = self
-            .on_pending(&self.sql.take.sweep, group)
-            .bind(&*sweep.next_key)
-            .bind(sweep.keys());
-        let mut row = one(tx.rows(query).await?)?;
+    /// Returns whether a first message had the hint.
+    async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, first_key: String) -> Result<bool> {
+        let query = self.on_pending(&self.sql.take.sweep, group);
+        let mut row = one(tx.rows(query.bind(first_key).bind(KEYS_PER_SWEEP)).await?)?;
         let next_key: Option<String> = row.take(0)?;
-        self.shared.backlog.swept(group, next_key.unwrap_or_default());
-        self.shared.backlog.set_size(row.take(2)?);
-        Ok(row.take::<i64>(1)? > 0)
+        let has_repaired = row.take::<i64>(1)? > 0;
+        self.shared
+            .backlog
+            .end_sweep(group, next_key.unwrap_or_default(), has_repaired);
+        Ok(has_repaired)
     }
 }

@@ -1,15 +1,14 @@
-//! Statements that claim and park a new message at once.
+//! Statements that claim a new message for the queue. They do not read its key's other messages: see `sql::take`.
 
 use std::sync::OnceLock;
 
-use super::fragments::queue;
+use super::fragments::IN_GROUP;
 use super::names::{Names, regclass};
 use super::pending::REPLACE_UNLESS_LEASED;
 use crate::identity::IDENTITY;
+use crate::wakeup::HOLD_LOCK;
 
 pub(crate) struct EnqueueSql {
-    /// Returns the names of both tables with their schemas, or no row if one is missing.
-    pub(crate) locate: String,
     /// Returns the number of columns `fingerprint`, or no row if the table is missing. That of nats-outbox has none.
     pub(crate) count_fingerprints: String,
     /// The result of that statement.
@@ -18,71 +17,70 @@ pub(crate) struct EnqueueSql {
     pub(crate) with_fingerprint: Enqueues,
 }
 
-/// These return the transaction's identity, and the numbers of new records and of new pending messages. `$10` is the
-/// fingerprint, where the nil UUID means none.
+/// These take the group, the ids, their fingerprints (the nil UUID for none), and whether to leave out the ids of pending
+/// messages (0 or 1). They return the transaction's identity first.
 pub(crate) struct Enqueues {
-    pub(crate) without_key: String,
-    /// Also takes the ordering key, and also returns the size of the table.
-    pub(crate) with_key: String,
+    /// Also parks the message. Returns the numbers of new records and of new pending messages, and the size of the table.
+    pub(crate) one: String,
+    /// Claims the ids in their order. Returns the bytes of the new ones.
+    pub(crate) claim_batch: String,
 }
 
 impl EnqueueSql {
     pub(super) fn new(names: &Names) -> Self {
-        let (records, relation) = (regclass(&names.table), regclass(&names.pending));
         Self {
-            locate: format!(
-                "SELECT format('%s.%I', r.relnamespace::regnamespace, r.relname),
-                        format('%s.%I', p.relnamespace::regnamespace, p.relname)
-                 FROM pg_class r, pg_class p WHERE r.oid = {records} AND p.oid = {relation}"
-            ),
             count_fingerprints: format!(
-                "SELECT count(*) FILTER (WHERE attname = 'fingerprint') FROM pg_attribute WHERE attrelid = {records}
-                 HAVING count(*) > 0"
+                "SELECT count(*) FILTER (WHERE attname = 'fingerprint') FROM pg_attribute WHERE attrelid = {}
+                 HAVING count(*) > 0",
+                regclass(&names.table)
             ),
             has_fingerprints: OnceLock::new(),
-            plain: Enqueues::new(names, ") SELECT $1, $2 WHERE $10::uuid IS NOT NULL"),
+            plain: Enqueues::new(names, "", ""),
             with_fingerprint: Enqueues::new(
                 names,
-                ", fingerprint) VALUES ($1, $2, nullif($10, '00000000-0000-0000-0000-000000000000'::uuid))",
+                ", fingerprint",
+                ", nullif(fingerprint, '00000000-0000-0000-0000-000000000000')",
             ),
         }
     }
 }
 
 impl Enqueues {
-    /// `record` completes the list of the record's columns, and has its values.
-    fn new(Names { table, pending, .. }: &Names, record: &str) -> Self {
-        let enqueue = |key: &str, is_behind: &str| {
+    /// `column` and `value` complete the record.
+    fn new(Names { table, pending, .. }: &Names, column: &str, value: &str) -> Self {
+        // A handler that has settled a message is updating its record, and the insert would wait for it. Others still see
+        // the pending message. At SERIALIZABLE, looking for it would make transactions with different ids conflict.
+        let claim = |rows: &str| {
             format!(
-                "WITH claimed AS (
-                     INSERT INTO {table} (consumer_group, event_id{record}
-                     ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING 1
-                 ), parked AS (
-                     INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, subject,
-                         origin, headers, payload, available_at, published_at, ordering_key, is_behind)
-                     SELECT $1, $2, 'waiting', 0, 0, $3, $4, $5, $6, $7,
-                         clock_timestamp() + $8 * interval '1 microsecond',
-                         timestamptz 'epoch' + $9 * interval '1 microsecond', {key}, {is_behind}
-                     FROM claimed {REPLACE_UNLESS_LEASED} RETURNING 1
-                 )
-                 SELECT {IDENTITY}, (SELECT count(*) FROM claimed), count(*)"
+                "claimed AS (
+                     INSERT INTO {table} (consumer_group, event_id{column})
+                     SELECT $1, event_id{value} FROM ({rows}) AS new (event_id, fingerprint)
+                     WHERE $4 = 0 OR (SELECT current_setting('transaction_isolation') = 'serializable') OR (
+                         SELECT p.state = 'leased' FROM {pending} p WHERE p.event_id = new.event_id AND {IN_GROUP}
+                     ) IS NOT FALSE
+                     ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id
+                 )"
             )
         };
-        // A consumer that keeps up takes the previous message before this one is committed, and could not clear its
-        // hint. So only messages behind a backlog get one. At SERIALIZABLE, reading the queue would cause conflicts.
-        let is_behind = format!(
-            "current_setting('transaction_isolation') <> 'serializable' AND
-             (SELECT q.state = 'waiting' AND (q.is_behind OR
-                  (SELECT q.created_at FROM {same_key} ORDER BY q.position LIMIT 1) < clock_timestamp() - interval '1s')
-              FROM {same_key} ORDER BY q.position DESC LIMIT 1) IS TRUE",
-            same_key = queue(pending, "= (SELECT $11)"),
-        );
-        let relation = regclass(pending);
         Self {
-            without_key: format!("{} FROM parked", enqueue("NULL", "false")),
-            with_key: format!(
-                "{}, pg_relation_size({relation}) FROM parked",
-                enqueue("$11", &is_behind)
+            one: format!(
+                "WITH {claim}, parked AS (
+                     INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, subject,
+                         origin, headers, payload, available_at, published_at, ordering_key)
+                     SELECT $1, $2, 'waiting', 0, 0, $5, $6, $7, $8, $9,
+                         clock_timestamp() + $10 * interval '1 microsecond',
+                         timestamptz 'epoch' + $11 * interval '1 microsecond', $12
+                     FROM claimed {REPLACE_UNLESS_LEASED} RETURNING 1
+                 )
+                 SELECT {IDENTITY}, (SELECT count(*) FROM claimed), count(*), pg_relation_size({relation}), {HOLD_LOCK}
+                 FROM parked",
+                claim = claim("SELECT $2::uuid, $3::uuid"),
+                relation = regclass(pending),
+            ),
+            // The subqueries hide the number of ids, so that one plan serves all calls.
+            claim_batch: format!(
+                "WITH {claim} SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), {HOLD_LOCK} FROM claimed",
+                claim = claim("SELECT unnest((SELECT $2::uuid[])), unnest((SELECT $3::uuid[]))"),
             ),
         }
     }

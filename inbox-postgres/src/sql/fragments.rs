@@ -27,12 +27,24 @@ pub(super) fn queue(pending: &str, comparison: &str) -> String {
     format!("{pending} q WHERE q.consumer_group {POSIX} = $1 AND q.ordering_key {POSIX} {comparison} AND q.{IS_QUEUED}")
 }
 
-/// Returns a statement that sets the hint `is_behind` of the messages that the query `ids` returns. It skips locked
-/// messages, because a hint is not worth a wait or a deadlock.
-pub(super) fn set_behind(pending: &str, is_behind: bool, ids: &str) -> String {
+/// The state that operators see. A dead letter that blocks its key is stored as waiting, without a due time.
+pub(super) const STATE: &str = "CASE WHEN p.state = 'waiting' AND p.available_at IS NULL THEN 'dead' ELSE p.state END";
+
+/// Returns a statement that clears the hint `is_behind` of the messages that the query `ids` returns. It skips locked
+/// messages.
+pub(super) fn clear_hints(pending: &str, ids: &str) -> String {
     format!(
-        "UPDATE {pending} p SET is_behind = {is_behind} WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(
+        "UPDATE {pending} p SET is_behind = false WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(
              SELECT p.event_id FROM {pending} p WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY({ids}))
              FOR UPDATE SKIP LOCKED))"
+    )
+}
+
+/// Returns a query for the first waiting message after `p` with its key, among those that meet `condition`.
+pub(super) fn next_waiting(pending: &str, condition: &str) -> String {
+    format!(
+        "SELECT q.event_id, q.is_behind FROM {same_key} AND q.position > p.position AND (q.state = 'waiting') IS TRUE
+         AND {condition} ORDER BY q.position LIMIT 1",
+        same_key = queue(pending, "= p.ordering_key"),
     )
 }

@@ -15,7 +15,9 @@ mod take;
 mod upkeep;
 
 pub(crate) use claim::fingerprint;
+pub(crate) use enqueue::Enqueues;
 pub(crate) use names::Names;
+pub(crate) use pending::PARKED_TEXTS;
 pub(crate) use schema::{SETUP_LOCK, Step};
 
 /// Settings for transactions that change pending messages. A backlog grows faster than the table's statistics follow,

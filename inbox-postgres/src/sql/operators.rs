@@ -1,14 +1,17 @@
 //! The statements with which operators read and change many pending messages. `$1` is the group.
 
-use super::fragments::{COLUMNS, IN_GROUP, queue, set_behind};
-use super::names::Names;
+use super::fragments::{COLUMNS, IN_GROUP, STATE, next_waiting, queue};
+use super::names::{Names, regclass};
 
 pub(crate) struct OperatorsSql {
     /// Takes the state or NULL, the last time and id, the limit, and the size below which messages are whole.
     pub(crate) scan: String,
+    /// Waits for other changes of the table by operators. They lock many messages, and could deadlock.
+    pub(crate) take_turn: String,
     /// Takes the ids, the states and tokens to compare, and the new state. Returns the bytes of the changed ids.
     pub(crate) change: String,
-    /// Takes the ids of discarded messages, and clears the hint `is_behind` of the next ones in their queues.
+    /// Takes the ids of discarded messages, and clears the hint `is_behind` of the next ones in their queues. Also
+    /// locks those that have no hint, so that they get none before the commit.
     pub(crate) unblock: String,
     /// Takes the id, the state and token to compare, the headers and the payload.
     pub(crate) repair: String,
@@ -19,19 +22,27 @@ pub(crate) struct OperatorsSql {
 impl OperatorsSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
         let is_small = "octet_length(p.headers) + octet_length(p.payload) < $6";
+        // Each search ends at the key's next discarded message, so that none passes over all of them.
         let next_in_line = format!(
-            "SELECT (SELECT q.event_id FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT 1)
-             FROM (SELECT p.ordering_key, min(p.position) AS position FROM {pending} p
-                   WHERE p.event_id = ANY ($2) AND {IN_GROUP} GROUP BY p.ordering_key) p",
-            same_key = queue(pending, "= p.ordering_key"),
+            "SELECT next.event_id FROM (
+                 SELECT p.ordering_key, p.position,
+                     lead(p.position, 1, {last}) OVER (PARTITION BY p.ordering_key ORDER BY p.position) AS until
+                 FROM {pending} p WHERE p.event_id = ANY ($2) AND {IN_GROUP}) p, LATERAL ({next}) AS next",
+            last = i64::MAX,
+            next = next_waiting(pending, "q.position < p.until"),
         );
         Self {
             scan: format!(
                 "SELECT {COLUMNS}, CASE WHEN {is_small} THEN p.headers ELSE '[]' END,
                      CASE WHEN {is_small} THEN p.payload ELSE '' END, ({is_small})::int::bigint
-                 FROM {pending} p WHERE p.consumer_group = $1 AND p.state = coalesce($2, p.state)
+                 FROM {pending} p WHERE p.consumer_group = $1 AND ($2 IS NULL OR {STATE} = $2) IS TRUE
                      AND (p.created_at, p.event_id) > (timestamptz 'epoch' + $3 * interval '1 microsecond', $4)
                  ORDER BY p.created_at, p.event_id LIMIT $5"
+            ),
+            // The first number is "inbo" in ASCII.
+            take_turn: format!(
+                "SELECT pg_advisory_xact_lock(1768841839, {}::oid::int)",
+                regclass(pending)
             ),
             // With the unknown limit, the planner expects one message, and looks each up by its primary key.
             change: format!(
@@ -42,16 +53,18 @@ impl OperatorsSql {
                      FROM (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::text[]), (SELECT $4::text[]))
                            LIMIT (SELECT cardinality($2))) AS seen (event_id, state, token)
                      WHERE p.event_id = seen.event_id AND {IN_GROUP}
-                         AND (p.state = seen.state AND seen.token IN ('', p.token::text)) IS TRUE
+                         AND ({STATE} = seen.state AND seen.token IN ('', p.token::text)) IS TRUE
                      RETURNING p.event_id
                  )
                  SELECT string_agg(uuid_send(event_id), '') FROM changed"
             ),
-            unblock: set_behind(pending, false, &next_in_line),
+            unblock: format!(
+                "UPDATE {pending} p SET is_behind = false WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY({next_in_line}))"
+            ),
             repair: format!(
                 "UPDATE {pending} p SET state = 'waiting', attempts = 0, available_at = clock_timestamp(),
                      is_behind = false, token = p.token + 1, headers = $5, payload = $6
-                 WHERE p.event_id = $2 AND {IN_GROUP} AND (p.state = $3 AND p.token = $4) IS TRUE RETURNING p.event_id"
+                 WHERE p.event_id = $2 AND {IN_GROUP} AND ({STATE} = $3 AND p.token = $4) IS TRUE RETURNING p.event_id"
             ),
             queues: format!(
                 "SELECT (array_agg(q.event_id ORDER BY q.position))[1], count(*) FROM {queued}

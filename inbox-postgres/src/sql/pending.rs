@@ -1,6 +1,6 @@
 //! Statements that store, change and read pending messages. `$1` is the group, and `$2` usually the id or the ids.
 
-use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, queue};
+use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, STATE, clear_hints, queue};
 use super::names::{Names, regclass};
 use crate::identity::IDENTITY;
 
@@ -24,6 +24,8 @@ WHERE p.state IN ('waiting', 'dead') OR p.token = excluded.token OR p.available_
 pub(crate) struct PendingSql {
     /// Returns the transaction's identity, the bytes of all stored ids, and the size of the table.
     pub(crate) park: String,
+    /// Takes the ids of messages that the transaction has parked.
+    pub(crate) clear_hints: String,
     pub(crate) acquire: String,
     pub(crate) remaining: String,
     /// Returns the transaction's identity, and the bytes of the ids that were running and of those that were leased.
@@ -31,6 +33,9 @@ pub(crate) struct PendingSql {
     pub(crate) finish: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
+    /// Takes the same arguments as `fail`.
+    pub(crate) block: String,
+    /// Takes the leases, the new error or NULL, and the delay.
     pub(crate) release: String,
     pub(crate) blocked_keys: String,
     pub(crate) find: String,
@@ -45,8 +50,17 @@ impl PendingSql {
             "p.event_id = lease.event_id AND {IN_GROUP} \
              AND (p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE"
         );
+        let fail = |final_state: &str| {
+            format!(
+                "UPDATE {pending} p SET error = $4, token = {NEXT_TOKEN},
+                     available_at = clock_timestamp() + $5 * interval '1 microsecond',
+                     state = CASE WHEN $5 IS NULL THEN {final_state} WHEN state = 'running' THEN 'waiting' ELSE state END
+                 FROM (SELECT $2, $3) AS lease (event_id, token) WHERE {is_leased} RETURNING p.event_id"
+            )
+        };
         Self {
             park: park(pending),
+            clear_hints: clear_hints(pending, "SELECT unnest($2::uuid[])"),
             acquire: acquire(pending, &is_this),
             remaining: format!(
                 "SELECT (extract(epoch FROM available_at - clock_timestamp()) * 1000000)::bigint
@@ -77,14 +91,11 @@ impl PendingSql {
                  )
                  SELECT p.event_id FROM {pending} p, {LEASES} WHERE {is_leased}"
             ),
-            fail: format!(
-                "UPDATE {pending} p SET error = $4, token = {NEXT_TOKEN},
-                     available_at = clock_timestamp() + $5 * interval '1 microsecond',
-                     state = CASE WHEN $5 IS NULL THEN 'dead' WHEN state = 'running' THEN 'waiting' ELSE state END
-                 FROM (SELECT $2, $3) AS lease (event_id, token) WHERE {is_leased} RETURNING p.event_id"
-            ),
+            fail: fail("'dead'"),
+            block: fail("CASE WHEN ordering_key IS NULL THEN 'dead' ELSE 'waiting' END"),
             release: format!(
-                "UPDATE {pending} p SET attempts = attempts - 1, available_at = clock_timestamp(), token = {NEXT_TOKEN},
+                "UPDATE {pending} p SET attempts = attempts - 1, token = {NEXT_TOKEN}, error = coalesce($4, error),
+                     available_at = clock_timestamp() + $5 * interval '1 microsecond',
                      state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
                  FROM {LEASES} WHERE {is_leased} RETURNING p.event_id"
             ),
@@ -97,41 +108,58 @@ impl PendingSql {
             find: format!("SELECT {COLUMNS}, p.headers, p.payload FROM {pending} p WHERE {is_this}"),
             list: format!(
                 "SELECT {COLUMNS}, '[]', ''::bytea FROM {pending} p
-                 WHERE p.consumer_group = $1 AND p.state = ANY ($2)
+                 WHERE p.consumer_group = $1 AND ({STATE} = ANY ($2)) IS TRUE
                    AND (p.created_at, p.event_id) > (timestamptz 'epoch' + $3 * interval '1 microsecond', $4)
                  ORDER BY p.created_at, p.event_id LIMIT $5"
             ),
             count: format!(
-                "SELECT state, count(*), (extract(epoch FROM min(created_at)) * 1000000)::bigint
-                 FROM {pending} WHERE consumer_group = $1 GROUP BY state"
+                "SELECT {STATE}, count(*), (extract(epoch FROM min(created_at)) * 1000000)::bigint
+                 FROM {pending} p WHERE consumer_group = $1 GROUP BY 1"
             ),
         }
     }
 }
 
-/// `$2` is a JSON array with an object per message, and `$3` contains all payloads. A message that is not returned is
-/// leased to someone else.
+/// The texts that `park` takes of each message, as one array each. An empty number is NULL. `role` is empty without an
+/// ordering key, and otherwise `first` or `behind`.
+pub(crate) const PARKED_TEXTS: [&str; 14] = [
+    "state",
+    "attempts",
+    "token",
+    "message_id",
+    "error",
+    "subject",
+    "origin",
+    "ordering_key",
+    "role",
+    "headers",
+    "payload_start",
+    "payload_length",
+    "delay",
+    "published_at",
+];
+
+/// `$3` contains all payloads, and the [`PARKED_TEXTS`] follow. A message that is not returned is leased to someone else.
 fn park(pending: &str) -> String {
+    let texts = PARKED_TEXTS.iter().zip(4..);
+    let texts: Vec<String> = texts
+        .map(|(name, number)| format!("unnest((SELECT ${number}::text[])) AS {name}"))
+        .collect();
     format!(
         "WITH parked AS (
              INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, error, subject,
-                                         origin, ordering_key, headers, payload, available_at, published_at, is_behind)
-             SELECT $1, event_id, state, attempts, token, message_id, error, subject, origin, ordering_key, headers,
-                 substr($3, payload_start + 1, payload_length),
-                 clock_timestamp() + delay * interval '1 microsecond',
-                 timestamptz 'epoch' + published_at * interval '1 microsecond',
-                 ordering_key IS NOT NULL AND state = 'waiting' AND 'waiting' IS NOT DISTINCT FROM coalesce(
-                     previous_state,
-                     (SELECT q.state FROM {same_key} AND q.event_id <> m.event_id ORDER BY q.position DESC LIMIT 1))
-             FROM json_to_recordset((SELECT $2::json)) AS m (
-                 event_id uuid, state text, attempts bigint, token bigint, message_id text, error text, subject text,
-                 origin text, ordering_key text, headers text, payload_start int, payload_length int, delay bigint,
-                 published_at bigint, previous_state text)
+                                         origin, ordering_key, is_behind, headers, payload, available_at, published_at)
+             SELECT $1, event_id, state, attempts::bigint, token::bigint, message_id, error, subject, origin,
+                 CASE WHEN role <> '' THEN ordering_key END, role = 'behind', headers,
+                 substr($3, payload_start::int + 1, payload_length::int),
+                 clock_timestamp() + nullif(delay, '')::bigint * interval '1 microsecond',
+                 timestamptz 'epoch' + nullif(published_at, '')::bigint * interval '1 microsecond'
+             FROM (SELECT unnest((SELECT $2::uuid[])) AS event_id, {texts}) AS m
              {REPLACE_UNLESS_LEASED}
              RETURNING p.event_id
          )
          SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), pg_relation_size({relation}) FROM parked",
-        same_key = queue(pending, "= m.ordering_key"),
+        texts = texts.join(", "),
         relation = regclass(pending),
     )
 }

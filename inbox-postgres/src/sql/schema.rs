@@ -208,7 +208,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
 CREATE INDEX IF NOT EXISTS {due_index} ON {pending} (consumer_group, state, available_at);
 CREATE INDEX IF NOT EXISTS {list_index} ON {pending} (consumer_group, created_at, event_id);
 CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_key, position)
-    WHERE state IN ('waiting', 'running');
+    WHERE ordering_key IS NOT NULL AND state IN ('waiting', 'running');
 {indexes_for_take}
 {save_version}",
             indexes_for_take = indexes_for_take(names),

@@ -1,26 +1,44 @@
 //! Statements that find and lease due messages, at a cost that does not depend on the backlog.
 //!
-//! Of the messages with one ordering key, only the first can run. The hint `is_behind` keeps the others out of the
-//! index of ready messages. It means that the previous message of the key is waiting:
+//! Of the messages with one ordering key, only the first can run. `take` looks for an earlier message itself, so the
+//! order depends on nothing else. To keep a backlog out of its way, the hint `is_behind` takes a message out of the
+//! index of ready messages. A first message with the hint would never run, so the hand-over of a key keeps one rule:
 //!
-//! - `park` sets it, and `take` sets it on messages that it had to pass over.
-//! - `take` and `discard` clear it on the message after theirs.
-//! - `sweep` clears it where a race, or a program that does not know the hint, left it on a first message.
+//! **A message has the hint only while an earlier one with its key is waiting.** Call that one its *witness*.
 //!
-//! The order never depends on the hint, because `take` looks for an earlier message itself.
+//! - The hint is only set while nobody else can change the witness. `park` sets it behind a message of the same
+//!   statement, which nobody else sees yet. `set_hints` locks the witness, and checks that it is unchanged.
+//! - A message stops waiting by a take or a discard. Both lock it first, and then clear the hint of the next waiting
+//!   message **in a later statement** at READ COMMITTED, which sees every hint that has relied on it. The next message
+//!   is the new witness of those behind it.
+//! - For a take, that statement is `give_way`. It runs before the caller gets the leases, and undoes them if it cannot
+//!   clear the hint. After a crash in between, the messages are taken again, because nobody can settle them.
+//! - A discard also locks the next message until it commits, because others still count on the discarded one.
+//!
+//! The transactions of applications and handlers have no part in this: `enqueue`, `park` and `settle` neither read nor
+//! lock other messages of a key. So their isolation level does not matter, nor how late they commit, and they wait for
+//! nobody. A message that arrives without a hint is in the index of ready messages, where the next take finds it.
+//!
+//! Older versions of this library do not keep the rule, nor does a handwritten `DELETE`. `sweep` repairs what they leave.
 
-use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, POSIX, queue, set_behind};
+use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, POSIX, clear_hints, next_waiting, queue};
 use super::names::{Names, regclass};
 use super::pending::LEASES;
 
 pub(crate) struct TakeSql {
-    /// Takes the group, the limit, the limit per key, the lease, and keys to skip. Returns whole messages and their
-    /// previous state.
+    /// Takes the group, the limit, the limit per key, the lease, keys to skip, the limit in bytes, whether to isolate
+    /// interrupted messages (0 or 1), and how many waiting messages to look at.
+    ///
+    /// Returns whole messages with their position and previous state, or one row of NULLs. Each row ends with the number
+    /// of messages that it looked at, how many of those lack a hint, and the size of the table.
     pub(crate) take: String,
-    /// Takes the group, the ids and tokens of new leases, their keys, and their previous state. Returns the busy keys.
+    /// Takes the group, and how many waiting messages to look at. Returns the number of new hints.
+    pub(crate) set_hints: String,
+    /// Takes the group, the ids and tokens of new leases, their distinct keys, the last leased position of each key, and
+    /// the ids that were running before. Returns the busy keys.
     pub(crate) give_way: String,
     /// Takes the group, the key to start with, and the number of keys to visit. Returns the key to continue with (NULL
-    /// at the end), the number of cleared hints, and the size of the table.
+    /// at the end), and the number of cleared hints.
     pub(crate) sweep: String,
 }
 
@@ -28,70 +46,142 @@ impl TakeSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
         Self {
             take: take(pending),
+            set_hints: set_hints(pending),
             give_way: give_way(pending),
             sweep: sweep(pending),
         }
     }
 }
 
-fn take(pending: &str) -> String {
-    let ready = |state| {
-        format!("{pending} p WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = '{state}' AND NOT p.is_behind")
-    };
-    let (running, waiting) = (ready("running"), ready("waiting"));
-    let same_key = queue(pending, "= p.ordering_key");
-    let previous_state =
-        format!("(SELECT q.state FROM {same_key} AND q.position < p.position ORDER BY q.position DESC LIMIT 1)");
-    let can_run = format!(
-        "p.available_at <= now() AND (p.ordering_key IS NULL OR p.ordering_key <> ALL ($5) AND {previous_state} IS NULL)"
-    );
-    let unblock = set_behind(pending, false, "SELECT event_id FROM next_in_line");
-    let block = set_behind(pending, true, "SELECT event_id FROM passed_over");
+/// What a take needs to know of a message. `octet_length` does not load the payload.
+const FACTS: &str = "place, event_id, ordering_key, position, state, bytes";
+
+/// Returns a query for the first `limit` due messages in a state, with their [`FACTS`] and the state of the message in
+/// front of them.
+fn due(pending: &str, state: &str, limit: &str) -> String {
     format!(
-        "WITH interrupted AS MATERIALIZED (
-             -- Such a message may have crashed its process, so it is taken alone.
-             SELECT p.event_id, p.ordering_key, p.position FROM {running} AND {can_run}
-             ORDER BY p.available_at LIMIT least($2, 1) FOR UPDATE SKIP LOCKED
-         ), heads AS MATERIALIZED (
-             SELECT p.event_id, p.ordering_key, p.position, p.available_at FROM {waiting} AND {can_run}
-                 AND NOT EXISTS (SELECT FROM interrupted)
-             ORDER BY p.available_at LIMIT $2 FOR UPDATE SKIP LOCKED
-         ), followers AS (
-             -- The keys share what is left of the limit. Each stops at its first message that is locked or not due.
-             SELECT follower.event_id, p.ordering_key, follower.position FROM heads p, LATERAL (
-                 SELECT event_id, position, bool_and(is_due) OVER (ORDER BY position) AS has_no_gap FROM (
-                     SELECT q.event_id, q.position, (
-                         SELECT p.state = 'waiting' AND p.available_at <= now() FROM {pending} p
-                         WHERE p.event_id = q.event_id AND {IN_GROUP} FOR UPDATE SKIP LOCKED) IS TRUE AS is_due
-                     FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT $3 - 1) AS queued
-             ) AS follower
-             WHERE p.ordering_key IS NOT NULL AND follower.has_no_gap LIMIT $2 - (SELECT count(*) FROM heads)
-         ), chosen AS MATERIALIZED (
-             SELECT * FROM interrupted
-             UNION ALL SELECT event_id, ordering_key, position FROM heads
-             UNION ALL SELECT * FROM followers
-         ), next_in_line AS MATERIALIZED (
-             SELECT next.event_id
-             FROM (SELECT ordering_key, max(position) AS position FROM chosen GROUP BY ordering_key) p, LATERAL (
-                 SELECT q.event_id FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT 1) AS next
-         ), passed_over AS (
-             (SELECT p.event_id FROM {waiting} AND p.ordering_key IS NOT NULL AND {previous_state} = 'waiting'
-                  AND NOT EXISTS (SELECT FROM interrupted)
-                  AND p.available_at < (SELECT CASE count(*) WHEN $2 THEN max(available_at) ELSE now() END FROM heads)
-              ORDER BY p.available_at LIMIT 10000)
-             EXCEPT SELECT event_id FROM chosen EXCEPT SELECT event_id FROM next_in_line
-         ), unblocked AS ({unblock}), blocked AS ({block}), taken AS (
-             UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {NEXT_TOKEN},
-                 available_at = (SELECT clock_timestamp() + $4 * interval '1 microsecond'), is_behind = false
-             WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(SELECT event_id FROM chosen)) RETURNING p.*
-         )
-         SELECT {COLUMNS}, p.headers, p.payload, coalesce((SELECT 'running' FROM interrupted), 'waiting')
-         FROM taken p ORDER BY p.position"
+        "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,
+             CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS state_in_front
+         FROM {pending} p WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = '{state}' AND NOT p.is_behind
+             AND p.available_at <= now()
+         ORDER BY p.available_at LIMIT {limit}",
+        previous = previous(pending, "q.state"),
     )
 }
 
-/// Undoes new leases whose key is *busy*: another of its messages has a lease that lasts, or is being settled. Revokes
-/// the other leases of these keys, which have expired, by setting their token to 0.
+/// Returns a query for a column of the message in front of `p`.
+fn previous(pending: &str, column: &str) -> String {
+    let same_key = queue(pending, "= p.ordering_key");
+    format!("SELECT {column} FROM {same_key} AND q.position < p.position ORDER BY q.position DESC LIMIT 1")
+}
+
+/// Returns an expression that tries to lock the row at `place` if `condition` holds. It is true if that has worked, and
+/// the row is still as the statement saw it. A changed row has another place.
+fn lock_if(pending: &str, condition: &str, place: &str) -> String {
+    format!(
+        "CASE WHEN {condition} THEN {place} = (
+             SELECT locked.ctid FROM {pending} locked WHERE locked.ctid = {place} FOR UPDATE SKIP LOCKED) END"
+    )
+}
+
+/// Returns a query for the next waiting message after each `p` in `last_leased`, if it has the hint.
+fn hinted_successors(pending: &str, last_leased: &str) -> String {
+    let next = next_waiting(pending, "true");
+    format!("SELECT next.event_id, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next WHERE next.is_behind")
+}
+
+fn take(pending: &str) -> String {
+    let can_run = "ordering_key IS NULL OR (state_in_front IS NULL AND ordering_key <> ALL ($5))";
+    let lock_head = lock_if(pending, can_run, "seen.place");
+    let lock_follower = lock_if(
+        pending,
+        "q.available_at <= now() AND (q.state = 'waiting' OR $7 = 0)",
+        "q.ctid",
+    );
+    let successors = hinted_successors(
+        pending,
+        "(SELECT ordering_key, max(position) AS position FROM chosen WHERE ordering_key IS NOT NULL GROUP BY 1) p",
+    );
+    format!(
+        "WITH interrupted AS MATERIALIZED (
+             SELECT {FACTS} FROM ({running} OFFSET 0) AS seen WHERE {lock_head}
+             LIMIT CASE $7 WHEN 1 THEN least($2, 1) ELSE $2 END
+         ), room AS MATERIALIZED (
+             SELECT CASE WHEN $7 = 1 AND count(*) > 0 THEN 0 ELSE $2 - count(*) END AS room FROM interrupted
+         ), seen AS MATERIALIZED (
+             -- The server only reads as many of these as the other queries ask for.
+             SELECT *, row_number() OVER () AS number FROM ({waiting}) AS due
+         ), heads AS MATERIALIZED (
+             SELECT {FACTS}, number FROM seen WHERE {lock_head} LIMIT (SELECT room FROM room)
+         ), firsts AS MATERIALIZED (
+             SELECT {FACTS} FROM interrupted UNION ALL SELECT {FACTS} FROM heads
+         ), followers AS (
+             -- The keys share what is left of the limit. Each stops at its first message that is locked or not due.
+             SELECT follower.* FROM firsts p, LATERAL (
+                 SELECT *, bool_and(is_ours) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) AS has_no_gap FROM (
+                     SELECT q.ctid AS place, q.event_id, q.ordering_key, q.position, q.state,
+                         octet_length(q.payload) AS bytes, {lock_follower} IS TRUE AS is_ours
+                     FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT $3 - 1) AS queued
+             ) AS follower
+             WHERE p.ordering_key IS NOT NULL AND follower.has_no_gap
+             LIMIT (SELECT room FROM room) - (SELECT count(*) FROM heads)
+         ), chosen AS MATERIALIZED (
+             SELECT {FACTS} FROM (
+                 SELECT *, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before
+                 FROM (SELECT {FACTS} FROM firsts UNION ALL SELECT {FACTS} FROM followers) AS candidates) AS summed
+             WHERE bytes_before < $6
+         ), cleared AS (
+             -- This usually leaves `give_way` nothing to write, so that its commit does not wait for the disk.
+             {clear}
+         ), taken AS (
+             UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {NEXT_TOKEN},
+                 available_at = (SELECT clock_timestamp() + $4 * interval '1 microsecond'), is_behind = false
+             WHERE p.ctid = ANY (ARRAY(SELECT place FROM chosen))
+             RETURNING {COLUMNS}, p.headers, p.payload, p.position,
+                 CASE WHEN p.event_id IN (SELECT event_id FROM chosen WHERE state = 'running')
+                     THEN 'running' ELSE 'waiting' END
+         ), summary AS MATERIALIZED (
+             SELECT count(*) AS looked_at, count(*) FILTER (
+                     WHERE state_in_front = 'waiting' AND event_id NOT IN (SELECT event_id FROM chosen)) AS unhinted,
+                 pg_relation_size({relation})
+             FROM (SELECT event_id, state_in_front FROM seen LIMIT (
+                 SELECT CASE WHEN count(*) = (SELECT room FROM room) THEN coalesce(max(number), 0) END FROM heads)) AS read
+         )
+         SELECT taken.*, summary.* FROM summary LEFT JOIN taken ON true",
+        running = due(pending, "running", "ALL"),
+        waiting = due(pending, "waiting", "$8"),
+        same_key = queue(pending, "= p.ordering_key"),
+        clear = clear_hints(pending, &format!("SELECT event_id FROM ({successors}) AS successors")),
+        relation = regclass(pending),
+    )
+}
+
+/// Of each key, looks at the first message that it has seen. The witness is the message in front of it if that is waiting,
+/// and otherwise the first one itself.
+fn set_hints(pending: &str) -> String {
+    format!(
+        "WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM ({waiting}) AS due), keys AS MATERIALIZED (
+             SELECT p.ordering_key, p.places, CASE WHEN front.state = 'waiting' THEN front.place ELSE p.places[1] END AS witness
+             FROM (SELECT ordering_key, min(position) AS position, array_agg(place ORDER BY position) AS places
+                   FROM seen WHERE ordering_key IS NOT NULL GROUP BY 1) p
+             LEFT JOIN LATERAL ({previous}) AS front ON true
+         ), behind AS MATERIALIZED (
+             SELECT unnest(array_remove(places, witness)) AS place FROM keys WHERE {lock_witness}
+         ), hinted AS (
+             UPDATE {pending} SET is_behind = true WHERE ctid = ANY (ARRAY(SELECT place FROM behind WHERE {lock_behind}))
+             RETURNING 1
+         )
+         SELECT count(*) FROM hinted",
+        waiting = due(pending, "waiting", "$2"),
+        previous = previous(pending, "q.ctid AS place, q.state"),
+        lock_witness = lock_if(pending, "places <> ARRAY[witness]", "keys.witness"),
+        lock_behind = lock_if(pending, "true", "behind.place"),
+    )
+}
+
+/// Undoes new leases whose key is *busy*: another of its messages has a lease that lasts, or is being settled, or the
+/// next one has the hint and is locked. Revokes the other leases of these keys, which have expired, by setting their
+/// token to 0.
 fn give_way(pending: &str) -> String {
     format!(
         "WITH rivals AS MATERIALIZED (
@@ -105,14 +195,21 @@ fn give_way(pending: &str) -> String {
                      AND (p.state = 'running' AND p.available_at <= now()) IS TRUE
                  FOR UPDATE SKIP LOCKED))
              RETURNING p.event_id
-         ), busy AS MATERIALIZED (
-             SELECT DISTINCT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
+         ), successors AS MATERIALIZED ({successors}), cleared AS ({clear} RETURNING p.event_id), busy AS MATERIALIZED (
+             SELECT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
+             UNION SELECT ordering_key FROM successors WHERE event_id NOT IN (SELECT event_id FROM cleared)
          ), undone AS (
-             UPDATE {pending} p SET state = $5, attempts = p.attempts - 1, token = 0, available_at = now() FROM {LEASES}
-             WHERE EXISTS (SELECT FROM busy) AND p.event_id = lease.event_id AND {IN_GROUP}
+             UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = now(),
+                 state = CASE WHEN p.event_id = ANY ($6::uuid[]) THEN 'running' ELSE 'waiting' END
+             FROM {LEASES} WHERE EXISTS (SELECT FROM busy) AND p.event_id = lease.event_id AND {IN_GROUP}
                  AND (p.token = lease.token AND p.ordering_key IN (SELECT ordering_key FROM busy)) IS TRUE
          )
-         SELECT ordering_key FROM busy"
+         SELECT ordering_key FROM busy",
+        successors = hinted_successors(
+            pending,
+            "(SELECT unnest($4::text[]) COLLATE \"C\" AS ordering_key, unnest($5::bigint[]) AS position) p"
+        ),
+        clear = clear_hints(pending, "SELECT event_id FROM successors"),
     )
 }
 
@@ -129,11 +226,9 @@ fn sweep(pending: &str) -> String {
              SELECT 1 AS number, * FROM ({start}) AS head
              UNION ALL SELECT number + 1, head.* FROM heads, LATERAL ({next}) AS head WHERE number < $3
          ), cleared AS ({clear} RETURNING 1)
-         SELECT (SELECT ordering_key FROM heads WHERE number = $3), (SELECT count(*) FROM cleared),
-                pg_relation_size({relation})",
+         SELECT (SELECT ordering_key FROM heads WHERE number = $3), (SELECT count(*) FROM cleared)",
         start = first_where(">= $2"),
         next = first_where("> heads.ordering_key"),
-        clear = set_behind(pending, false, "SELECT event_id FROM heads WHERE is_behind"),
-        relation = regclass(pending),
+        clear = clear_hints(pending, "SELECT event_id FROM heads WHERE is_behind"),
     )
 }

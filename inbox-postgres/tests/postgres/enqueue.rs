@@ -1,10 +1,10 @@
-//! Enqueuing in the transactions of the other drivers, and consumers that take the same key at the same time.
+//! Enqueuing in the transactions of the other drivers, its cost, and consumers that take the same key at the same time.
 
 use std::time::Duration;
 
 use inbox_core::{EnqueueIn, Enqueued, Inbox, NewMessage, Pending};
 
-use crate::database::{Database, Store, eventually, id};
+use crate::database::{Database, Store, eventually, id, pool, proxy};
 
 async fn enqueue<T: Send>(inbox: &Inbox<Store>, tx: &mut T, name: &str)
 where
@@ -81,4 +81,57 @@ async fn consumer_gives_way_to_a_lease_that_it_could_not_see() {
     assert_eq!(held_up.unwrap(), []);
     let counts = inbox.count_pending().await.unwrap();
     assert_eq!((counts.running, counts.waiting), (1, 1));
+}
+
+/// A snapshot keeps the deleted messages of the key in the table and its indexes.
+#[tokio::test]
+async fn enqueue_does_not_read_what_an_old_snapshot_keeps() {
+    const READ: &str = "SELECT seq_tup_read + (SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes i \
+                        WHERE i.relid = t.relid) FROM pg_stat_user_tables t WHERE relid = 'inbox_pending'::regclass";
+    let database = Database::new(1).await;
+    let (inbox, report) = (database.inbox().await, database.observer().await);
+    let message = |n: u32| NewMessage::new(n.to_string(), "").unwrap().ordering_key("customer");
+    let _snapshot = report
+        .pool
+        .begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await
+        .unwrap();
+    let mut tx = database.pool.begin().await.unwrap();
+    inbox
+        .enqueue_batch(&mut tx, (0..2_000).map(message).collect::<Vec<_>>())
+        .await
+        .unwrap();
+    tx.commit().await.unwrap();
+    database
+        .run("DELETE FROM inbox_pending WHERE message_id <> '1999'")
+        .await;
+
+    let before = database.statistic(READ).await;
+    for n in 2_000..2_010 {
+        let mut tx = database.pool.begin().await.unwrap();
+        inbox.enqueue(&mut tx, message(n)).await.unwrap();
+        tx.commit().await.unwrap();
+    }
+    let read = database.statistic(READ).await - before;
+    assert!(read <= 10, "{read} rows and index entries");
+}
+
+#[tokio::test]
+async fn batch_takes_two_round_trips() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    let (proxy, options) = proxy(&database);
+    let mut tx = pool(options, 1).await.begin().await.unwrap();
+    // The first batch prepares the statements.
+    for batch in 0..2 {
+        let messages: Vec<_> = (0..50)
+            .map(|n| NewMessage::new(format!("{batch} {n}"), "").unwrap())
+            .collect();
+        proxy.round_trips();
+        assert_eq!(
+            inbox.enqueue_batch(&mut tx, messages).await.unwrap(),
+            [Enqueued::New; 50]
+        );
+    }
+    assert_eq!(proxy.round_trips(), 2);
 }

@@ -5,6 +5,7 @@
 mod checkpoints;
 mod claims;
 mod conformance;
+mod connections;
 mod consumer;
 mod database;
 mod drivers;

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use inbox_core::{Inbox, Lease, Message, Pending, PendingMessage, PendingState, Take, Transactions};
+use inbox_core::{Inbox, Lease, Message, NewMessage, Pending, PendingMessage, PendingState, Take, Transactions};
 
-use crate::database::{Database, Store, id, pool, proxy};
+use crate::database::{Database, Store, eventually, id, pool, proxy};
 
 const NOW: Duration = Duration::ZERO;
 const HOUR: Duration = Duration::from_hours(1);
+
+const ROWS_READ: &str =
+    "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relid = 'inbox_pending'::regclass";
 
 /// A message whose payload is its name.
 fn message(name: &str, key: &str) -> PendingMessage {
@@ -67,6 +70,12 @@ async fn messages_of_a_key_are_taken_up_to_the_first_that_is_locked_or_not_due()
     let mut other = database.pool.begin().await.unwrap();
     let lock = "SELECT FROM inbox_pending WHERE payload = '3' FOR UPDATE";
     sqlx::raw_sql(lock).execute(&mut *other).await.unwrap();
+    // The key could not be handed over from 2 to 3.
+    assert!(take_and_settle(&inbox, 10, 10).await.is_empty());
+    other.rollback().await.unwrap();
+    database.run("UPDATE inbox_pending SET is_behind = false").await;
+    let mut other = database.pool.begin().await.unwrap();
+    sqlx::raw_sql(lock).execute(&mut *other).await.unwrap();
     assert_eq!(take_and_settle(&inbox, 10, 10).await, ["1", "2"]);
     other.rollback().await.unwrap();
     assert_eq!(take_and_settle(&inbox, 10, 10).await, ["3", "4"]);
@@ -92,12 +101,98 @@ async fn wrong_hints_neither_change_the_order_nor_strand_messages() {
              WHERE ordering_key = 'last'"
         );
         database.run(&spoil).await;
-        let mut order = Vec::new();
-        for _ in 0..10 {
-            order.extend(take_and_settle(&inbox, 10, 1).await);
-        }
-        assert_eq!(order, ["1", "2", "3"], "{is_behind}");
+        let order = std::sync::Mutex::new(Vec::new());
+        eventually("the messages are taken", async || {
+            let taken = take_and_settle(&inbox, 10, 1).await;
+            let mut order = order.lock().unwrap();
+            order.extend(taken);
+            order.len() == 3
+        })
+        .await;
+        assert_eq!(order.into_inner().unwrap(), ["1", "2", "3"], "{is_behind}");
     }
+}
+
+/// Counts the first messages of keys that have the hint, so that only a sweep would find them.
+const STRANDED: &str = "\
+SELECT count(*) FROM (SELECT DISTINCT ON (ordering_key) is_behind FROM inbox_pending WHERE state IN ('waiting', 'running')
+                      ORDER BY ordering_key, position) AS firsts WHERE is_behind";
+
+#[tokio::test]
+async fn parallel_takes_and_discards_leave_nothing_to_the_sweep() {
+    let database = Database::new(6).await;
+    let inbox = database.inbox().await;
+    // These keys keep the sweep away from the others.
+    let delayed = "INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token, available_at, ordering_key) \
+                   SELECT md5(n::text)::uuid, 'billing', 'waiting', 0, 0, now() + interval '1 day', 'delayed ' || n \
+                   FROM generate_series(1, 5000) AS n";
+    database.run(delayed).await;
+    let name = |n: u32| format!("m{n}");
+    let messages: Vec<_> = (0..600)
+        .map(|n| (message(&name(n), &format!("key {}", n % 12)), NOW))
+        .collect();
+    park(&inbox, &messages).await;
+    database
+        .run("UPDATE inbox_pending SET is_behind = false WHERE is_behind")
+        .await;
+    let stranded = STRANDED.replace("ORDER BY", "AND ordering_key LIKE 'key%' ORDER BY");
+    let work = async |limit, per_key| {
+        while !take_and_settle(&inbox, limit, per_key).await.is_empty() {
+            assert_eq!(database.number(&stranded).await, 0);
+        }
+    };
+    let discard = async {
+        for n in (0..600).step_by(7) {
+            inbox.discard(id(name(n))).await.unwrap();
+        }
+    };
+    tokio::join!(work(5, 1), work(8, 3), work(20, 2), discard);
+    work(100, 100).await;
+    let left = "SELECT count(*) FROM inbox_pending WHERE ordering_key LIKE 'key%' AND state <> 'discarded'";
+    assert_eq!(database.number(left).await, 0);
+}
+
+/// Each enqueue sees a backlog, which is gone when it commits.
+#[tokio::test]
+async fn message_that_commits_after_its_backlog_is_due_at_once() {
+    let database = Database::new(2).await;
+    let inbox = database.inbox().await;
+    for level in ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"] {
+        let name = |n: u32| format!("{level} {n}");
+        let new = |n| NewMessage::new(name(n), name(n)).unwrap().ordering_key("a");
+        let mut early = database.pool.begin().await.unwrap();
+        inbox.enqueue_batch(&mut early, [1, 2].map(new)).await.unwrap();
+        early.commit().await.unwrap();
+        let begin = sqlx::AssertSqlSafe(format!("BEGIN ISOLATION LEVEL {level}"));
+        let mut late = database.pool.begin_with(begin).await.unwrap();
+        inbox.enqueue(&mut late, new(3)).await.unwrap();
+        inbox.enqueue_batch(&mut late, [2, 4, 5].map(new)).await.unwrap();
+        assert_eq!(take_and_settle(&inbox, 10, 10).await, [1, 2].map(name));
+        late.commit().await.unwrap();
+        for n in 3..=5 {
+            assert_eq!(database.number(STRANDED).await, 0);
+            assert_eq!(take_and_settle(&inbox, 10, 1).await, [name(n)]);
+        }
+    }
+}
+
+/// Messages that are enqueued one by one have no hints.
+#[tokio::test]
+async fn take_looks_past_a_long_queue_and_then_no_longer_reads_it() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    let delay = |n| if n == 0 { HOUR } else { NOW };
+    let backlog: Vec<_> = (0..5_000).map(|n| (message(&n.to_string(), "a"), delay(n))).collect();
+    park(&inbox, &backlog).await;
+    database.run("UPDATE inbox_pending SET is_behind = false").await;
+    park(&inbox, &[(message("other", "b"), NOW)]).await;
+    assert_eq!(take_and_settle(&inbox, 10, 10).await, ["other"]);
+    let before = database.statistic(ROWS_READ).await;
+    assert!(take_and_settle(&inbox, 10, 10).await.is_empty());
+    let read = database.statistic(ROWS_READ).await - before;
+    assert!(read < 100, "{read} rows");
+    assert!(inbox.discard(id("0")).await.unwrap());
+    assert_eq!(take_and_settle(&inbox, 2, 2).await, ["1", "2"]);
 }
 
 #[tokio::test]
@@ -158,8 +253,6 @@ async fn assert_backlog_is_not_read(shape: fn(u32) -> (u32, Duration)) {
 }
 
 async fn assert_few_rows_are_read(history: &str, shape: fn(u32) -> (u32, Duration)) {
-    const ROWS_READ: &str = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables \
-                             WHERE relid = 'inbox_pending'::regclass";
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
     database
@@ -188,6 +281,8 @@ async fn assert_few_rows_are_read(history: &str, shape: fn(u32) -> (u32, Duratio
     for portion in backlog.collect::<Vec<_>>().chunks(500) {
         park(&inbox, portion).await;
     }
+    // A take passes over each message once.
+    work("first with the backlog").await;
     for statistics in ["-- outdated", "ANALYZE inbox_pending"] {
         database.run(statistics).await;
         let before = database.statistic(ROWS_READ).await;
