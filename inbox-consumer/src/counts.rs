@@ -1,6 +1,7 @@
 //! [`ConsumerCounts`], and [`LiveCounts`], which counts and logs what happens to messages.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
 use inbox_core::{ConsumerGroup, Error, InFlight, Outcome, Processed};
@@ -36,6 +37,8 @@ pub struct ConsumerCounts {
     pub reread: u64,
     /// Acknowledged positions of a log whose commits may be lost, and that could not be read again.
     pub unchecked: u64,
+    /// Times that a handler has [postponed](Error::postpone) a message.
+    pub postponed: u64,
 }
 
 /// Reads the counts of a [`Consumer`](crate::Consumer) while it runs.
@@ -48,9 +51,15 @@ impl LiveCounts {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn processed<T>(&self, job: &Job<T>) {
-        self.add(|counts| counts.processed += 1);
-        meter::message(&job.pending.group, Ok(&Outcome::Processed(())));
+    pub(crate) fn processed(&self, group: &ConsumerGroup, messages: u64) {
+        self.add(|counts| counts.processed += messages);
+        meter::processed(group, messages);
+    }
+
+    pub(crate) fn postponed<T>(&self, job: &Job<T>, delay: Duration) {
+        self.add(|counts| counts.postponed += 1);
+        meter::postponed(&job.pending.group);
+        tracing::info!(parent: &job.span, reason = job.pending.error, ?delay, "the handler has postponed the message");
     }
 
     pub(crate) fn duplicate<T>(&self, job: &Job<T>) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{Error, ErrorKind, RetryPolicy};
+use inbox_core::{Delay, Error, ErrorKind, RetryPolicy};
 
 use crate::job::{Job, Parking, Progress, Task};
 
@@ -56,6 +56,8 @@ pub(crate) enum Decision {
     Again(Again),
     /// The attempt failed. The next one is due after this time.
     Retry(Error, Duration),
+    /// The handler wants the message after this time, and this was no attempt.
+    Postpone(Error, Duration),
     /// The attempt failed, and the message becomes a dead letter.
     Dead(Error),
     /// Another consumer is processing it. The broker redelivers it after this time.
@@ -132,12 +134,16 @@ const fn split(context: &Context) -> Decision {
 
 fn fail<T>(job: &Job<T>, error: &Error, retry: RetryPolicy) -> Decision {
     let attempt = job.message().attempt;
-    if matches!(job.task, Task::Park(_)) || matches!(job.progress, Progress::Parked(_)) {
-        Decision::NotStored(error.clone())
-    } else if error.kind() == ErrorKind::Poison || error.may_have_effects() || attempt >= retry.attempts() {
-        Decision::Dead(error.clone())
-    } else {
-        Decision::Retry(error.clone(), retry.pause_after(attempt))
+    let error = error.clone();
+    match error.delay() {
+        _ if matches!(job.task, Task::Park(_)) || matches!(job.progress, Progress::Parked(_)) => {
+            Decision::NotStored(error)
+        }
+        _ if error.kind() == ErrorKind::Poison || error.may_have_effects() => Decision::Dead(error),
+        Some(Delay::Postpone(delay)) => Decision::Postpone(error, delay),
+        _ if attempt >= retry.attempts() => Decision::Dead(error),
+        Some(Delay::Retry(delay)) => Decision::Retry(error, delay),
+        _ => Decision::Retry(error, retry.pause_after(attempt)),
     }
 }
 
@@ -173,6 +179,7 @@ mod tests {
             Decision::Again(Again::After(_)) => "later".into(),
             Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
             Decision::Retry(..) => "retry".into(),
+            Decision::Postpone(..) => "postpone".into(),
             Decision::Dead(_) => "dead".into(),
             Decision::Return(_) => "nack".into(),
             Decision::NotStored(_) => "not-stored".into(),

@@ -66,6 +66,8 @@ pub(crate) enum Task {
 pub(crate) enum Parking {
     /// It failed, and is due again after this time.
     Retry(Duration),
+    /// Its handler wants it after this time, and the attempt does not count.
+    Postponed(Duration),
     Dead,
     /// It may crash its process, so the store has to count its attempts.
     Suspect,

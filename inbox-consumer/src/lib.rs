@@ -20,10 +20,12 @@
 //!
 //! | for | see |
 //! | --- | --- |
-//! | applications | [`Consumer`], [`ConsumerCounts`] |
-//! | handlers that run on all cores | [`Handler`], [`BatchHandler`] |
+//! | applications | [`Consumer`], [`ConsumerCounts`], [`Status`] |
+//! | one handler per type of message | [`Routes`], and `Json` with the feature `json` |
+//! | one start and stop for a whole program | `Service`, with the feature `service` |
+//! | handlers that run on all cores | [`handler_fn`], [`Handler`], [`BatchHandler`] |
 //! | sending messages in a transaction | [`Outbox`], [`Relay`] |
-//! | unit tests | [`MemoryBroker`] |
+//! | tests | [`TestKit`], [`MemoryBroker`] |
 //! | authors of broker crates | [`broker`], [`IdSource`], [`Publisher`] |
 
 // Messages move one way: `source` → the gate of `checkpoints` → `scheduler` → `worker` → `acks`. `run` connects
@@ -36,9 +38,7 @@ mod consumer;
 mod counts;
 mod decision;
 mod dispatch;
-mod due_times;
 mod handler;
-mod head_start;
 mod ids;
 mod job;
 mod leases;
@@ -48,23 +48,36 @@ mod options;
 mod outage;
 mod outbox;
 mod parts;
+mod pause;
 mod publisher;
 mod retention;
+mod routes;
 mod run;
 mod scheduler;
+#[cfg(feature = "service")]
+mod service;
 mod source;
 mod standby;
 mod start;
+mod status;
+mod test_kit;
 mod worker;
 
 #[doc(no_inline)]
 pub use broker::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
 pub use checkpoints::Checkpointing;
-pub use consumer::{Consumer, Prepared};
+pub use consumer::{Consumer, Prepared, Routed};
 pub use counts::{ConsumerCounts, LiveCounts};
-pub use handler::{BatchHandler, Handler};
+pub use handler::{BatchHandler, Handler, HandlerFn, handler_fn};
 pub use ids::IdSource;
 pub use memory_broker::{BrokerEvent, MemoryBroker};
 pub use no_broker::NoBroker;
 pub use outbox::{Outbox, Relay};
 pub use publisher::Publisher;
+#[cfg(feature = "json")]
+pub use routes::Json;
+pub use routes::{Next, Payload, Route, RouteFn, Routes, StepFn, WrapperFn};
+#[cfg(feature = "service")]
+pub use service::{Probes, Service, Stop};
+pub use status::{LiveStatus, Status};
+pub use test_kit::{Delivered, TestKit};

@@ -180,13 +180,18 @@ impl MemoryBroker {
                 "the message has no subject; set one before you send it",
             ));
         }
+        self.publish_message(message);
+        Ok(())
+    }
+
+    /// Publishes a message with its original id in the header.
+    pub(crate) fn publish_message(&self, message: &Message) {
         let others = message
             .headers
             .iter()
             .filter(|(name, _)| !name.eq_ignore_ascii_case(ID_HEADER));
         let headers = others.chain([(ID_HEADER, message.original_id.as_bytes())]).collect();
         self.publish_with_headers(&message.subject, headers, message.payload.clone());
-        Ok(())
     }
 }
 

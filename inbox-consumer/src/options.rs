@@ -14,12 +14,19 @@ pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 #[derive(Debug)]
 pub(crate) struct Options {
     pub(crate) sources: Sources,
+    pub(crate) group: GroupUse,
     pub(crate) batch: usize,
     pub(crate) concurrency: usize,
     pub(crate) prefetch: Option<usize>,
     pub(crate) prefetch_bytes: usize,
     /// The retry policy for failed messages.
     pub(crate) retry: RetryPolicy,
+    /// Shortens the pauses after failed attempts, also those that a handler names.
+    pub(crate) longest_retry_delay: Duration,
+    /// Whether a message that was interrupted may have crashed the process. It then runs alone, and uses up its attempts.
+    pub(crate) blames_crashes: bool,
+    /// Whether a dead letter holds back the later messages with its ordering key.
+    pub(crate) blocks_keys: bool,
     pub(crate) handler_timeout: Duration,
     pub(crate) shutdown_timeout: Duration,
     /// How often an idle consumer asks the store for due messages.
@@ -49,15 +56,13 @@ pub(crate) enum Step {
     Plain,
     /// A step that runs only under a lease.
     Leased,
-    /// A relay publishes the whole batch.
-    Publish,
 }
 
-impl Step {
-    /// Returns whether no code of the application runs.
-    const fn is_quick(self) -> bool {
-        matches!(self, Self::None | Self::Publish)
-    }
+/// What the messages of the group are for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GroupUse {
+    Handlers,
+    Outbox,
 }
 
 /// A function of the application that derives a value from a message.
@@ -74,11 +79,15 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             sources: Sources::BrokerAndStore,
+            group: GroupUse::Handlers,
             batch: 1,
             concurrency: 1,
             prefetch: None,
             prefetch_bytes: 64 << 20,
             retry: RetryPolicy::default().with_pauses(Duration::from_millis(500), Duration::from_secs(60)),
+            longest_retry_delay: YEAR,
+            blames_crashes: true,
+            blocks_keys: false,
             handler_timeout: Duration::from_secs(60),
             shutdown_timeout: Duration::from_secs(30),
             poll_interval: Duration::from_millis(500),
@@ -108,29 +117,34 @@ impl Options {
         if self.prefetch.is_some() { 0 } else { self.batch }
     }
 
-    /// Returns the batch size for messages from the store. A step can be slow, and must not delay other retries.
-    pub(crate) fn store_batch(&self) -> usize {
-        if self.step.is_quick() { self.batch } else { 1 }
+    /// Returns how many more messages may wait if workers are idle because all keys are busy. An explicit prefetch is exact.
+    pub(crate) const fn look_ahead(&self) -> usize {
+        const PER_WORKER: usize = 64;
+        match (&self.ordering_key, self.prefetch) {
+            (Some(_), None) if self.concurrency > 1 => self.concurrency.saturating_mul(PER_WORKER),
+            _ => 0,
+        }
     }
 
-    /// Returns the most messages in one request to the store.
+    /// Returns the batch size for messages from the store. A step can be slow, and must not delay other retries.
+    pub(crate) fn store_batch(&self) -> usize {
+        if self.step == Step::None { self.batch } else { 1 }
+    }
+
+    /// Returns the most messages in one request to the store, unless the workers turn out to be fast.
     pub(crate) fn take_size(&self) -> usize {
         self.batch.max(self.concurrency)
     }
 
-    /// Returns how many of these requests may be open. Taking is most of a relay's work. Other consumers must see each
-    /// answer first, because it may be a message that has to run alone.
-    pub(crate) fn parallel_takes(&self) -> usize {
-        if self.step == Step::Publish {
-            self.concurrency
-        } else {
-            1
-        }
+    /// Returns how many of these requests may be open. If an answer can be a message that has to run alone, the consumer must
+    /// see it before it asks again.
+    pub(crate) const fn parallel_takes(&self) -> usize {
+        if self.blames_crashes { 1 } else { self.concurrency }
     }
 
     /// Returns how many messages from the store may wait for a worker. Another consumer could start a slow step sooner.
     pub(crate) fn store_prefetch(&self) -> usize {
-        if self.step.is_quick() {
+        if self.step == Step::None {
             self.take_size().saturating_mul(self.parallel_takes())
         } else {
             0

@@ -16,6 +16,9 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// How often the cause of a store's outage is logged.
 const STORE_WARNINGS: Duration = Duration::from_secs(30);
 
+/// A transaction that the store refuses is tried again within this time.
+const RECENTLY: Duration = Duration::from_secs(2);
+
 /// A relay can fail with each batch, if one of its destinations is full.
 const BROKER_WARNINGS: Duration = Duration::from_millis(900);
 
@@ -57,6 +60,7 @@ pub(crate) struct StoreHealth {
     has_started: AtomicBool,
     /// The number of requests that wait for the end of an outage.
     waiting: AtomicUsize,
+    last_failure: Mutex<Option<Instant>>,
     warnings: Throttle,
     shutdown: CancellationToken,
 }
@@ -67,6 +71,7 @@ impl StoreHealth {
             group,
             has_started: AtomicBool::new(false),
             waiting: AtomicUsize::new(0),
+            last_failure: Mutex::new(None),
             warnings: Throttle::default(),
             shutdown,
         }
@@ -81,12 +86,18 @@ impl StoreHealth {
         self.has_started.load(Ordering::Relaxed) && self.waiting.load(Ordering::Relaxed) == 0
     }
 
+    /// Returns whether it is unavailable, or answers some requests but refuses others.
+    pub(crate) fn has_trouble(&self, now: Instant) -> bool {
+        !self.is_available() || self.last_failure.lock().is_some_and(|time| now < time + RECENTLY)
+    }
+
     pub(crate) fn ends_run(&self, error: &Error) -> bool {
         ends_run(error, self.has_started.load(Ordering::Relaxed))
     }
 
     /// Logs the cause of an outage, and raises its gauge until the result is dropped.
     pub(crate) fn report(&self, error: &Error) -> meter::Outage {
+        *self.last_failure.lock() = Some(Instant::now());
         if self.warnings.allows(STORE_WARNINGS) {
             tracing::warn!(
                 error = format!("{error:#}"),
@@ -172,7 +183,15 @@ impl BrokerHealth {
     }
 
     pub(crate) fn ends_run(&self, error: &Error) -> bool {
-        ends_run(error, self.has_worked.load(Ordering::Relaxed))
+        ends_run(error, self.has_worked())
+    }
+
+    pub(crate) fn has_worked(&self) -> bool {
+        self.has_worked.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        self.outage.lock().is_some()
     }
 
     pub(crate) fn worked(&self) {

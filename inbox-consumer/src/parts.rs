@@ -11,11 +11,11 @@ use crate::acks::Acknowledger;
 use crate::broker::Broker;
 use crate::commits::Commits;
 use crate::counts::LiveCounts;
-use crate::due_times::DueTimes;
-use crate::head_start::HeadStart;
 use crate::leases::Leases;
 use crate::options::Options;
 use crate::outage::{BrokerHealth, StoreHealth};
+use crate::pause::Pause;
+use crate::status::LiveStatus;
 
 pub(crate) struct Parts<B: Broker, S: Transactions> {
     pub(crate) options: Options,
@@ -23,11 +23,10 @@ pub(crate) struct Parts<B: Broker, S: Transactions> {
     pub(crate) acks: Arc<Acknowledger<B>>,
     /// At least one.
     pub(crate) shards: Vec<Shard<S>>,
-    pub(crate) head_start: HeadStart<S::Tx>,
-    pub(crate) commits: Commits,
-    pub(crate) due: DueTimes,
+    pub(crate) commits: Commits<S::Tx>,
     pub(crate) broker_health: Arc<BrokerHealth>,
     pub(crate) counts: LiveCounts,
+    pub(crate) status: LiveStatus,
     /// Cancelled when the shutdown begins.
     pub(crate) shutdown: CancellationToken,
 }
@@ -36,6 +35,7 @@ pub(crate) struct Shard<S> {
     pub(crate) inbox: Inbox<S>,
     pub(crate) leases: Arc<Leases<S>>,
     pub(crate) health: Arc<StoreHealth>,
+    pub(crate) pause: Arc<Pause>,
     start: watch::Sender<Option<Start>>,
 }
 
@@ -67,7 +67,13 @@ impl<S> Shard<S> {
 }
 
 impl<B: Broker, S: Transactions> Parts<B, S> {
-    pub(crate) fn new(broker: B, inboxes: Vec<Inbox<S>>, options: Options, counts: LiveCounts) -> Result<Self> {
+    pub(crate) fn new(
+        broker: B,
+        inboxes: Vec<Inbox<S>>,
+        options: Options,
+        counts: LiveCounts,
+        status: LiveStatus,
+    ) -> Result<Self> {
         let Some(group) = inboxes.first().map(|inbox| inbox.group().clone()) else {
             return Err(Error::new(
                 ErrorKind::InvalidInput,
@@ -79,19 +85,19 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
         let shard = |inbox: Inbox<S>| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
+            pause: Arc::default(),
             start: watch::Sender::new(None),
             inbox,
         };
         Ok(Self {
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: inboxes.into_iter().map(shard).collect(),
-            head_start: HeadStart::new(),
-            commits: Commits::default(),
-            due: DueTimes::default(),
+            commits: Commits::new(),
             broker_health: Arc::new(BrokerHealth::new(group)),
             options,
             broker,
             counts,
+            status,
             shutdown,
         })
     }

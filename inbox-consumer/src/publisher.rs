@@ -24,7 +24,8 @@ pub trait Publisher: Send + Sync + 'static {
     /// [`original_id`](Message::original_id) goes where the broker's consumer looks for an id by default, and replaces
     /// a header of that name.
     ///
-    /// Several calls can run at the same time. The order within and between them does not matter: the relay passes a
+    /// A relay makes one call per subject, and many at the same time. A subject whose destination is full or silent should
+    /// not delay the other calls. The order within and between them does not matter: the relay passes a
     /// message only after the previous one with its ordering key is confirmed. A call should return within 15 seconds,
     /// also if the broker is silent.
     ///

@@ -4,9 +4,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join, join_all};
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use inbox_core::for_consumers::meter;
 use inbox_core::{Result, Transactions};
 use tokio::runtime::Handle;
@@ -19,14 +19,16 @@ use crate::broker::{Broker, DeliveryOrder};
 use crate::checkpoints::Keepers;
 use crate::counts::ConsumerCounts;
 use crate::dispatch::Dispatcher;
-use crate::handler::BatchHandler;
-use crate::handler::application::{Application, Parallel};
-use crate::options::Step;
+use crate::handler::application::{Application, Parallel, Threaded};
+use crate::options::{Sources, Step};
 use crate::parts::Parts;
 use crate::retention::Retention;
-use crate::scheduler::{Batch, Finished};
+use crate::scheduler::Batch;
+use crate::source::broker::BrokerSource;
+use crate::source::store::keep_listening;
 use crate::standby::{Election, Role};
-use crate::{start, worker};
+use crate::start;
+use crate::worker::{self, Worked};
 
 /// A consumer that is about to run.
 pub(crate) struct Run<B: Broker, S: Transactions> {
@@ -47,10 +49,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
     }
 
     /// Runs each worker in a task of its own.
-    pub(crate) async fn in_parallel<H: BatchHandler<S::Tx>, const N: usize>(
-        self,
-        application: Parallel<H, N>,
-    ) -> Result<ConsumerCounts> {
+    pub(crate) async fn in_parallel<H: Threaded<S::Tx>>(self, application: Parallel<H>) -> Result<ConsumerCounts> {
         let shared = Arc::new((Arc::clone(&self.parts), application));
         let spawn = |batch| {
             let shared = Arc::clone(&shared);
@@ -65,13 +64,14 @@ impl<B: Broker, S: Transactions> Run<B, S> {
     /// Runs the consumer with a worker for each batch.
     pub(crate) async fn run<T, W>(self, start_worker: impl Fn(Batch<T>) -> W) -> Result<ConsumerCounts>
     where
-        W: Future<Output = Result<Finished<T>>>,
+        W: Future<Output = Result<Worked<T>>>,
     {
         let Self {
             parts,
             retention,
             until,
         } = self;
+        let _running = parts.status.run(parts.options.handler_timeout);
         let _reading = start::check(&parts)?;
         let mut background = Background::start(&parts, retention.as_ref())?;
         let mut keepers = Keepers::default();
@@ -87,7 +87,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         let work = async {
             // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
             // delivery counts.
-            let start = |shard| start::shard(shard, parts.options.step, retention.as_ref());
+            let start = |shard| start::shard(shard, parts.options.group, retention.as_ref());
             let mut starts: FuturesUnordered<_> = parts.shards.iter().map(start).collect();
             starts.next().await.transpose()?;
             let other_shards = async {
@@ -104,7 +104,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             // Let the tasks start, because other threads cannot take over the one that was spawned last.
             tokio::task::yield_now().await;
             let age_check = retention.as_ref().map(Retention::age_check).unwrap_or_default();
-            let dispatcher = Dispatcher::new(&parts, order, role, age_check, gate);
+            let dispatcher = Dispatcher::new(&parts, role, BrokerSource::new(&parts, order, age_check, gate));
             join(other_shards, dispatcher.run(start_worker, &stop)).await;
             parts.acks.flush().await;
             Ok(())
@@ -117,7 +117,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         };
         tokio::select! {
             result = work => result.unwrap_or_else(&stop),
-            () = parts.head_start.keep_offering(&parts.shards[0].inbox), if begins_early(&parts) => {}
+            () = parts.commits.head_start.keep_offering(&parts.shards[0].inbox), if begins_early(&parts) => {}
             () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
         }
 
@@ -160,6 +160,14 @@ impl Background {
         for shard in &parts.shards {
             if let Some(retention) = retention {
                 this.tasks.spawn(retention.purging(shard)?);
+            }
+            let (pause, started) = (Arc::clone(&shard.pause), shard.started());
+            let looking = pause.keep_looking(shard.inbox.clone());
+            this.tasks.spawn(started.then(|_| looking));
+            // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
+            if parts.options.sources == Sources::Store {
+                let listening = keep_listening(shard.inbox.clone());
+                this.tasks.spawn(shard.started().then(|_| listening));
             }
             let renewing = Arc::clone(&shard.leases).keep_renewing(this.stop.clone());
             this.lease_holders.push(tokio::spawn(renewing));

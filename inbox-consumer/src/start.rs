@@ -1,10 +1,10 @@
 //! What a consumer checks before its first message.
 
 use inbox_core::for_consumers::{self, Reading};
-use inbox_core::{Error, ErrorKind, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
 
 use crate::broker::Broker;
-use crate::options::{Sources, Step};
+use crate::options::{GroupUse, Sources};
 use crate::outbox::mark;
 use crate::parts::{Parts, Shard, Start};
 use crate::retention::Retention;
@@ -19,6 +19,11 @@ pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<O
     if needs_pending && !parts.keeps_pending() {
         let message = "enqueued messages, ordering keys, leases and comparing payloads require a store that keeps pending \
                        messages";
+        return Err(Error::new(ErrorKind::Unsupported, message));
+    }
+    let can_block = |shard: &Shard<S>| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
+    if options.blocks_keys && !parts.shards.iter().all(can_block) {
+        let message = "the dead letters of this store cannot block their key; remove `dead_letters_block_keys`";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let inbox = &parts.shards[0].inbox;
@@ -40,7 +45,7 @@ pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<O
 /// Waits until the store of a shard answers, and makes it available.
 pub(crate) async fn shard<S: Transactions>(
     shard: &Shard<S>,
-    step: Step,
+    group: GroupUse,
     retention: Option<&Retention<S>>,
 ) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
@@ -48,11 +53,11 @@ pub(crate) async fn shard<S: Transactions>(
     if let Some(retention) = retention {
         health.ask(|| retention.keep_records(inbox)).await?;
     }
-    if step == Step::Publish {
-        health.ask(|| mark::group(inbox)).await?;
-    } else {
-        health.ask(|| mark::refuse_group(inbox)).await?;
+    match group {
+        GroupUse::Outbox => health.ask(|| mark::group(inbox)).await?,
+        GroupUse::Handlers => health.ask(|| mark::refuse_group(inbox)).await?,
     }
+    shard.pause.look(inbox).await;
     let idle = match retention {
         Some(retention) => for_consumers::answer(inbox, retention.ages(inbox)).await.ok(),
         None => None,

@@ -1,7 +1,6 @@
 //! [`Gate`]: holds a delivery back if a checkpoint may cover it, or if lost messages have to come first.
 
 use std::collections::{HashMap, VecDeque};
-use std::mem;
 use std::sync::Arc;
 
 use inbox_core::operators::Anchor;
@@ -50,7 +49,7 @@ pub(crate) struct Gate<T> {
     /// `None` for a shard without a keeper.
     shards: Vec<Option<Queue<T>>>,
     news: mpsc::UnboundedReceiver<(usize, News)>,
-    /// How many deliveries are expected to be skipped next.
+    /// How many of the next deliveries are expected to be skipped.
     replay: usize,
 }
 
@@ -110,9 +109,14 @@ impl<T> Gate<T> {
         jobs.map(|(_, job)| Load::of(job)).sum()
     }
 
-    /// Returns how many messages the next fetch may get whatever the prefetch, because they will be skipped.
-    pub(crate) fn take_replay(&mut self) -> usize {
-        mem::take(&mut self.replay)
+    /// Returns how many messages the next fetch may get whatever the prefetch, because they will be skipped. It can run while
+    /// the keeper looks at the one before.
+    pub(crate) fn room_for_replay(&self, held: Load) -> usize {
+        if held.messages <= REPLAY_FETCH {
+            self.replay.min(REPLAY_FETCH)
+        } else {
+            0
+        }
     }
 
     /// Waits for news of a shard. Returns `None` if there are no keepers. Cancel safe.
@@ -127,6 +131,7 @@ impl<T> Gate<T> {
         mut pass: impl FnMut(Job<T>),
     ) {
         for (position, job) in deliveries {
+            self.replay = self.replay.saturating_sub(1);
             match (position, &mut self.shards[job.shard]) {
                 (Some(position), Some(queue)) => queue.waiting.push_back((position, job)),
                 _ => pass(job),
@@ -152,7 +157,8 @@ impl<T> Gate<T> {
             }
         }
         queue.move_on(&mut pass);
-        self.replay = usize::try_from(answers.following).map_or(REPLAY_FETCH, |count| count.min(REPLAY_FETCH));
+        let following = usize::try_from(answers.following).unwrap_or(usize::MAX);
+        self.replay = following.saturating_sub(self.held().messages).min(2 * REPLAY_FETCH);
         skipped
     }
 }

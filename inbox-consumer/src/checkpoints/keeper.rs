@@ -68,6 +68,7 @@ pub(super) struct Keeper {
     /// The gate waits for the answers to these.
     questions: Vec<Question>,
     notes_due: Instant,
+    noted_at: Instant,
     has_worked: bool,
     /// Since the last round that worked.
     has_warned: bool,
@@ -113,6 +114,7 @@ impl Keeper {
             partitions: HashMap::new(),
             questions: Vec::new(),
             notes_due: Instant::now(),
+            noted_at: Instant::now(),
             has_worked: false,
             has_warned: false,
             outage: None,
@@ -188,13 +190,16 @@ impl Keeper {
     /// Brings each checkpoint up to date, or one step closer to that. Answers the gate if no gap remains.
     async fn round(&mut self) -> Result<Next, Failure> {
         let setup = Arc::clone(&self.setup);
-        if Instant::now() >= self.notes_due {
+        // The notes also say whether the checkpoints can be trusted for a replay.
+        let are_stale = !self.questions.is_empty() && self.noted_at.elapsed() > LONGEST_INTERVAL;
+        if are_stale || Instant::now() >= self.notes_due {
             for _ in 0..NOTE_ATTEMPTS {
                 if notes::update(&setup, &mut setup.table().await?).await? {
                     break;
                 }
             }
-            self.notes_due = Instant::now() + notes::interval(setup.retention);
+            self.noted_at = Instant::now();
+            self.notes_due = self.noted_at + notes::interval(setup.retention);
         }
         self.has_worked = true;
         let Some(log) = &setup.log else {
@@ -268,11 +273,7 @@ impl Keeper {
                 continue;
             };
             answers.following = 0;
-            let Some(range) = checkpoint
-                .finished
-                .around(position)
-                .filter(|_| checkpoint.covers(position))
-            else {
+            let Some(range) = checkpoint.covered_around(position) else {
                 continue;
             };
             answers.following = range.end - position - 1;

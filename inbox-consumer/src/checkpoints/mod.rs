@@ -16,6 +16,7 @@ mod notes;
 mod partition;
 mod servers;
 mod track;
+mod witness;
 
 use std::sync::Arc;
 

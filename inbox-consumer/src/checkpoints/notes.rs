@@ -7,6 +7,7 @@ use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
 use inbox_core::{Delivery, MessageId, Result};
 
 use super::keeper::Setup;
+use super::witness;
 
 /// These limits keep the row small.
 const LONGEST_SOURCE: usize = 300;
@@ -27,6 +28,10 @@ pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Re
         notes.sources.insert(source, now);
     }
     if setup.log.is_some() {
+        if !witness::check(setup, table, &mut notes).await? {
+            return Ok(false);
+        }
+        notes.witness = witness::newest(setup, table).await?.or(notes.witness);
         bury_canaries(setup, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
         let spacing = interval(setup.retention).max(notes.canaries.first().map_or(Duration::ZERO, age) / 4);
@@ -47,9 +52,11 @@ pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Re
 /// Notes that this consumer stops. Others with the same source add it again.
 pub(super) async fn leave(setup: &Setup, table: &mut CheckpointTable<'_>) -> Result<()> {
     let mut notes = table.notes()?;
-    if source(setup).is_some_and(|source| notes.sources.remove(&source).is_some()) {
-        table.write_notes(&notes).await?;
+    if let Some(source) = source(setup) {
+        notes.sources.remove(&source);
     }
+    notes.witness = witness::newest(setup, table).await?.or(notes.witness);
+    table.write_notes(&notes).await?;
     remove_used_marks(setup, table).await
 }
 

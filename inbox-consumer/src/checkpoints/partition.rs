@@ -45,11 +45,7 @@ pub(super) struct Partition {
 impl Partition {
     pub(super) fn note_passed(&mut self, passed: Anchor) {
         self.passed_until = self.passed_until.max(passed.position + 1);
-        self.passed = self
-            .passed
-            .into_iter()
-            .chain([passed])
-            .max_by_key(|anchor| anchor.position);
+        self.passed = Anchor::highest(self.passed, Some(passed));
     }
 
     /// Notes that this consumer does not watch the database for a while.

@@ -1,11 +1,11 @@
 //! The store and the log as a keeper uses them: without type parameters, with time limits, and with failures that say whose
 //! they are.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::for_consumers::{self, answer};
@@ -51,6 +51,9 @@ pub(super) trait Records: Checkpoints {
     /// Returns the deliveries that have no committed record, an unfinished one, or one with another fingerprint.
     async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>>;
 
+    /// Returns the times of those messages that have a record with a time.
+    async fn times_of(&self, ids: &[MessageId]) -> Result<Vec<(MessageId, SystemTime)>>;
+
     /// Commits a record without any effect.
     async fn record(&self, id: MessageId) -> Result<()>;
 }
@@ -61,6 +64,18 @@ impl<S: Transactions> Store<S> {
     fn rows(&self) -> Result<&dyn Checkpoints> {
         let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
         self.0.store().checkpoints().ok_or_else(unsupported)
+    }
+
+    /// A claim that is rolled back is the one look at many records that every store has.
+    async fn look_up(&self, ids: BTreeSet<MessageId>) -> Result<BTreeMap<MessageId, Claim>> {
+        let sorted: Vec<Delivery> = ids.into_iter().map(Delivery::new).collect();
+        let mut claims = BTreeMap::new();
+        for chunk in sorted.chunks(CHUNK.messages) {
+            let (tx, answers) = self.claim(chunk).await?;
+            for_consumers::roll_back(&self.0, tx).await?;
+            claims.extend(chunk.iter().map(Delivery::id).zip(answers));
+        }
+        Ok(claims)
     }
 
     /// Not through the inbox, which would count the claims as messages.
@@ -94,15 +109,8 @@ impl<S: Transactions> Records for Store<S> {
     }
 
     async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>> {
-        // A claim that is rolled back is the one look at many records that every store has.
-        let mut claims: BTreeMap<MessageId, Option<Claim>> = deliveries.iter().map(|one| (one.id(), None)).collect();
-        let sorted: Vec<Delivery> = claims.keys().copied().map(Delivery::new).collect();
-        for chunk in sorted.chunks(CHUNK.messages) {
-            let (tx, answers) = self.claim(chunk).await?;
-            for_consumers::roll_back(&self.0, tx).await?;
-            claims.extend(chunk.iter().map(Delivery::id).zip(answers.into_iter().map(Some)));
-        }
-        let is_recorded = |delivery: &Delivery| match &claims[&delivery.id()] {
+        let claims = self.look_up(deliveries.iter().map(Delivery::id).collect()).await?;
+        let is_recorded = |delivery: &Delivery| match claims.get(&delivery.id()) {
             // Its dead letter may be among the lost commits.
             Some(Claim::Duplicate(record)) if record.is_unfinished => false,
             Some(Claim::Duplicate(record)) => record
@@ -112,6 +120,15 @@ impl<S: Transactions> Records for Store<S> {
             _ => false,
         };
         Ok(deliveries.iter().copied().filter(|one| !is_recorded(one)).collect())
+    }
+
+    async fn times_of(&self, ids: &[MessageId]) -> Result<Vec<(MessageId, SystemTime)>> {
+        let claims = self.look_up(ids.iter().copied().collect()).await?;
+        let time = |(id, claim)| match claim {
+            Claim::Duplicate(record) if !record.is_unfinished => Some((id, record.at?)),
+            _ => None,
+        };
+        Ok(claims.into_iter().filter_map(time).collect())
     }
 
     async fn record(&self, id: MessageId) -> Result<()> {

@@ -214,7 +214,6 @@ pub(super) fn last_anchor(excerpt: &Excerpt) -> Option<Anchor> {
 }
 
 fn raise_anchor(checkpoint: &mut Checkpoint, seen: Option<Anchor>) {
-    let both = seen.into_iter().chain(checkpoint.anchor);
-    checkpoint.anchor = both.max_by_key(|anchor| anchor.position);
+    checkpoint.anchor = Anchor::highest(seen, checkpoint.anchor);
     checkpoint.checked_anchor = checkpoint.checked_anchor.or(checkpoint.anchor);
 }

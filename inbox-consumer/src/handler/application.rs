@@ -1,7 +1,9 @@
 //! [`Application`]: the one form in which workers call closures and handlers.
 
+use futures_util::TryFutureExt;
 use inbox_core::{BoxError, Message, boxed};
 
+use super::plan::Stepped;
 use super::{BatchHandler, Handler};
 
 /// The application's code. Its futures are `Send` if those of the closures are.
@@ -72,29 +74,72 @@ where
     }
 }
 
-/// A handler whose futures are `Send`, and which gets at most `N` messages per call.
-pub(crate) struct Parallel<H, const N: usize>(pub(crate) H);
+/// Like [`Application`], but its futures are known to be `Send`.
+pub(crate) trait Threaded<Tx>: Send + Sync + 'static {
+    const MESSAGES_PER_CALL: usize;
 
-impl<Tx, H: BatchHandler<Tx>, const N: usize> Application<Tx> for Parallel<H, N> {
-    type Prepared = ();
-    const MESSAGES_PER_CALL: usize = N;
+    fn prepare(&self, message: &Message) -> impl Future<Output = Result<Stepped, BoxError>> + Send;
 
-    async fn prepare(&self, _: &Message) -> Result<(), BoxError> {
-        Ok(())
+    fn handle(
+        &self,
+        tx: &mut Tx,
+        messages: &[&Message],
+        prepared: &[&Stepped],
+    ) -> impl Future<Output = Result<(), BoxError>> + Send;
+}
+
+/// An application that can run in any task.
+pub(crate) struct Parallel<H>(pub(crate) H);
+
+impl<Tx, H: Threaded<Tx>> Application<Tx> for Parallel<H> {
+    type Prepared = Stepped;
+    const MESSAGES_PER_CALL: usize = H::MESSAGES_PER_CALL;
+
+    async fn prepare(&self, message: &Message) -> Result<Stepped, BoxError> {
+        self.0.prepare(message).await
     }
 
-    async fn handle(&self, tx: &mut Tx, messages: &[&Message], _: &[&()]) -> Result<(), BoxError> {
-        self.0.handle_batch(tx, messages).await.map_err(boxed)
+    async fn handle(&self, tx: &mut Tx, messages: &[&Message], prepared: &[&Stepped]) -> Result<(), BoxError> {
+        self.0.handle(tx, messages, prepared).await
     }
 }
 
-/// A [`Handler`] as a handler for batches of one message.
+/// A [`Handler`].
 pub(crate) struct Single<H>(pub(crate) H);
 
-impl<Tx, H: Handler<Tx>> BatchHandler<Tx> for Single<H> {
-    type Error = H::Error;
+impl<Tx, H: Handler<Tx>> Threaded<Tx> for Single<H> {
+    const MESSAGES_PER_CALL: usize = 1;
 
-    fn handle_batch(&self, tx: &mut Tx, messages: &[&Message]) -> impl Future<Output = Result<(), H::Error>> + Send {
-        self.0.handle(tx, messages[0])
+    fn prepare(&self, message: &Message) -> impl Future<Output = Result<Stepped, BoxError>> + Send {
+        self.0.route_step(message)
+    }
+
+    fn handle(
+        &self,
+        tx: &mut Tx,
+        messages: &[&Message],
+        prepared: &[&Stepped],
+    ) -> impl Future<Output = Result<(), BoxError>> + Send {
+        self.0.route_handle(tx, messages[0], prepared[0]).map_err(boxed)
+    }
+}
+
+/// A [`BatchHandler`].
+pub(crate) struct Batches<H>(pub(crate) H);
+
+impl<Tx, H: BatchHandler<Tx>> Threaded<Tx> for Batches<H> {
+    const MESSAGES_PER_CALL: usize = usize::MAX;
+
+    async fn prepare(&self, _: &Message) -> Result<Stepped, BoxError> {
+        Ok(Stepped::default())
+    }
+
+    fn handle(
+        &self,
+        tx: &mut Tx,
+        messages: &[&Message],
+        _: &[&Stepped],
+    ) -> impl Future<Output = Result<(), BoxError>> + Send {
+        self.0.handle_batch(tx, messages).map_err(boxed)
     }
 }

@@ -1,13 +1,21 @@
 //! [`Handler`] and [`BatchHandler`], for handlers that run on all cores.
 
 pub(crate) mod application;
+mod function;
 pub(crate) mod guard;
+pub(crate) mod plan;
+
+use std::future::ready;
 
 use inbox_core::{BoxError, Message};
 
+pub use self::function::{HandlerFn, handler_fn};
+use self::plan::{Plan, Stepped};
+
 /// A handler that can run on any thread. See [`Consumer::run_parallel`](crate::Consumer::run_parallel).
 ///
-/// This is a trait because Rust cannot require that the future of an async closure is `Send`.
+/// This is a trait because Rust cannot require that the future of an async closure is `Send`. [`Routes`](crate::Routes)
+/// implement it, and [`handler_fn`] turns an `async fn` into a handler.
 ///
 /// ```
 /// use inbox_consumer::{Consumer, Handler, MemoryBroker};
@@ -44,6 +52,29 @@ pub trait Handler<Tx>: Send + Sync + 'static {
     ///
     /// After an error, the consumer rolls back and retries the message later.
     fn handle(&self, tx: &mut Tx, message: &Message) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Returns what routes need of their consumer, or the mistake in them. Only they override this and the next two methods.
+    #[doc(hidden)]
+    fn route_plan(&self) -> inbox_core::Result<Plan> {
+        Ok(Plan::default())
+    }
+
+    /// Runs the route's step.
+    #[doc(hidden)]
+    fn route_step(&self, _: &Message) -> impl Future<Output = Result<Stepped, BoxError>> + Send {
+        ready(Ok(Stepped::default()))
+    }
+
+    /// Runs the route's handler after its step.
+    #[doc(hidden)]
+    fn route_handle(
+        &self,
+        tx: &mut Tx,
+        message: &Message,
+        _: &Stepped,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        self.handle(tx, message)
+    }
 }
 
 /// Like [`Handler`], for whole batches. See [`Consumer::run_batches_parallel`](crate::Consumer::run_batches_parallel).

@@ -2,9 +2,11 @@
 //!
 //! A message to send is a pending message, and the [`Relay`] is a consumer whose only source is the store.
 
+mod destinations;
 pub(crate) mod mark;
 mod publish;
 mod relay;
+mod settle;
 
 use std::fmt;
 use std::time::Duration;
@@ -160,6 +162,55 @@ impl<S: Transactions> Outbox<S> {
         self.inbox.enqueue_checked(tx, self.prepared(outgoing)?).await
     }
 
+    /// Like [`send`](Self::send) for many messages, but in few round trips. Returns one answer per message. Messages with the
+    /// same ordering key keep their order.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`send`](Self::send), and is as cancel safe. After an error, `tx` may contain some of the
+    /// messages, so roll it back.
+    pub async fn send_batch<T: Send>(&self, tx: &mut T, outgoing: impl Into<Vec<NewMessage>>) -> Result<Vec<Enqueued>>
+    where
+        S: EnqueueIn<T>,
+    {
+        let sent = self
+            .inbox
+            .enqueue_batch(tx, self.all_prepared(outgoing.into())?)
+            .await?;
+        let messages = sent.iter().filter(|sent| **sent == Enqueued::Duplicate).count();
+        if messages > 0 {
+            tracing::warn!(
+                group = %self.inbox.group(),
+                messages,
+                "not sending messages whose ids were sent before; if they are different ones, give each its own id"
+            );
+        }
+        Ok(sent)
+    }
+
+    /// Like [`send_batch`](Self::send_batch), but a message whose id belongs to a different one gets the error of
+    /// [`send_checked`](Self::send_checked) as its answer. The other messages are sent, and `tx` still works.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`send_batch`](Self::send_batch), and is as cancel safe.
+    pub async fn send_batch_checked<T: Send>(
+        &self,
+        tx: &mut T,
+        outgoing: impl Into<Vec<NewMessage>>,
+    ) -> Result<Vec<Result<Enqueued>>>
+    where
+        S: EnqueueIn<T>,
+    {
+        self.inbox
+            .enqueue_batch_checked(tx, self.all_prepared(outgoing.into())?)
+            .await
+    }
+
+    fn all_prepared(&self, outgoing: Vec<NewMessage>) -> Result<Vec<NewMessage>> {
+        outgoing.into_iter().map(|message| self.prepared(message)).collect()
+    }
+
     /// Returns a message as the relay needs it.
     fn prepared(&self, mut outgoing: NewMessage) -> Result<NewMessage> {
         let message = &mut outgoing.message;
@@ -193,18 +244,23 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// Returns errors of the store that are not [retryable](Error::is_retryable).
     pub async fn drained(&self) -> Result<PendingCounts> {
-        // Nothing can be sent through a store without pending messages.
-        let Some(store) = self.inbox.store().pending() else {
-            return Ok(PendingCounts::default());
-        };
-        loop {
-            let started = Instant::now();
-            match for_consumers::answer(&self.inbox, store.count_pending(self.inbox.group())).await {
-                Ok(counts) if counts.waiting + counts.running == 0 => return Ok(counts),
-                Err(error) if !error.is_retryable() => return Err(error),
-                // Counting a large backlog is slow, and should leave the store to the relay.
-                _ => sleep((10 * started.elapsed()).clamp(Duration::from_millis(20), Duration::from_secs(5))).await,
-            }
+        drained(&self.inbox).await
+    }
+}
+
+/// See [`Outbox::drained`].
+pub(crate) async fn drained<S: Transactions>(inbox: &Inbox<S>) -> Result<PendingCounts> {
+    // Nothing can be sent through a store without pending messages.
+    let Some(store) = inbox.store().pending() else {
+        return Ok(PendingCounts::default());
+    };
+    loop {
+        let started = Instant::now();
+        match for_consumers::answer(inbox, store.count_pending(inbox.group())).await {
+            Ok(counts) if counts.waiting + counts.running == 0 => return Ok(counts),
+            Err(error) if !error.is_retryable() => return Err(error),
+            // Counting a large backlog is slow, and should leave the store to the relay.
+            _ => sleep((10 * started.elapsed()).clamp(Duration::from_millis(20), Duration::from_secs(5))).await,
         }
     }
 }

@@ -1,133 +1,242 @@
-//! [`publish_and_settle`]: the path of a batch through a relay.
+//! [`Sender`]: the path of a batch through a relay.
+//!
+//! Each subject gets a call of its own. If that takes long, it continues without the worker, so no destination holds another
+//! one up. The leases in the store keep the order of keys meanwhile.
 
-use std::collections::{HashMap, HashSet};
-use std::time::Duration;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
-use inbox_core::for_consumers::{self, meter};
-use inbox_core::{BoxError, Error, ErrorKind, Lease, Message, PendingMessage, Result, Transactions};
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use inbox_core::for_consumers::meter;
+use inbox_core::{BoxError, Error, ErrorKind, Message, PendingMessage, Result, Transactions};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 use tracing::Span;
 
+use super::destinations::{Admission, Destinations};
 use super::mark;
-use crate::decision::{Decision, Done};
+use super::settle::Answers;
 use crate::handler::guard::guarded;
 use crate::job::Job;
 use crate::no_broker::NoBroker;
 use crate::parts::Parts;
 use crate::publisher::Publisher;
-use crate::scheduler::{Batch, Finished};
-use crate::source::store;
-use crate::worker::Results;
+use crate::scheduler::{Batch, Finished, Place};
+use crate::source::store::Outlook;
+use crate::worker::Worked;
 
-/// The pause after a batch for which the broker gave no answer grows between these limits.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// This many batches can have calls without a worker. That limits the memory.
+const LATE_BATCHES: usize = 4;
 
-/// The jobs of a batch, by what the broker said.
+pub(super) struct Sender<P, S: Transactions> {
+    parts: Arc<Parts<NoBroker, S>>,
+    publisher: P,
+    destinations: Mutex<Destinations>,
+    late_batches: Arc<Semaphore>,
+}
+
+/// The answer to one call.
+struct Reply {
+    subject: String,
+    results: Vec<(Job<()>, Result<()>)>,
+}
+
+/// What has become of the messages of a batch so far.
 #[derive(Default)]
-struct Answers {
-    confirmed: Vec<Job<()>>,
-    rejected: Vec<(Job<()>, Error)>,
-    /// These got no answer, or were not published.
-    open: Vec<Job<()>>,
-    /// The last reason for a missing answer.
-    outage: Option<Error>,
+struct Sending {
+    answers: Answers,
+    /// The calls that the worker does not wait for.
+    late: JoinSet<Reply>,
+    /// The first message of each key that has no confirmation. The later ones are not published.
+    unsettled: Vec<Place>,
+    stopped_keys: HashSet<String>,
 }
 
-/// Publishes outside any transaction. Then deletes what the broker has confirmed, makes dead letters of what it has
-/// rejected, and returns the rest to the store.
-pub(super) async fn publish_and_settle<S: Transactions>(
-    parts: &Parts<NoBroker, S>,
-    publisher: &impl Publisher,
-    Batch { jobs, turn }: Batch<()>,
-) -> Result<Finished<()>> {
-    let answers = publish_in_order(parts, publisher, jobs).await;
-    match &answers.outage {
-        // A batch that was not sent says nothing about the broker.
-        None if answers.confirmed.is_empty() && answers.rejected.is_empty() => {}
-        None => parts.broker_health.worked(),
-        Some(outage) => parts.broker_health.failed(outage),
+impl Sending {
+    fn stop_key_of(&mut self, job: &Job<()>) {
+        self.stop_key(Place::of(job));
     }
 
-    let shard = &parts.shards[turn.shard];
-    if !answers.confirmed.is_empty() {
-        let confirmed = leases(&answers.confirmed);
-        shard
-            .health
-            .ask(|| for_consumers::finish(&shard.inbox, &confirmed))
-            .await?;
-    } else if answers.outage.is_some() {
-        let pause = parts.broker_health.outage() / 2;
-        parts.due.pause(pause.clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
+    fn stop_key(&mut self, place: Option<Place>) {
+        self.unsettled
+            .extend(place.filter(|place| self.stopped_keys.insert(place.key().to_owned())));
     }
-    let mut results = Results::new(parts, shard);
-    for job in answers.confirmed {
-        results.apply(job, Decision::Done(Done::Processed)).await?;
+
+    fn receive(&mut self, reply: Reply) {
+        for (job, result) in reply.results {
+            let Err(error) = result else {
+                self.answers.confirmed.push(job);
+                continue;
+            };
+            self.stop_key_of(&job);
+            if is_rejection(&error) {
+                self.answers.rejected.push((job, error));
+            } else {
+                self.answers.postpone(job, &error.stored_text().into());
+                self.answers.outage = Some(error);
+            }
+        }
     }
-    for (job, error) in answers.rejected {
-        results.apply(job, Decision::Dead(error)).await?;
-    }
-    if !answers.open.is_empty() {
-        // Another relay may be able to reach the broker, and other messages may have another destination.
-        store::release(parts, turn.shard, leases(&answers.open)).await?;
-    }
-    let mut finished = Finished::new(turn, Duration::ZERO);
-    finished
-        .unsettled
-        .extend(results.unsettled.into_iter().chain(answers.open));
-    Ok(finished)
 }
 
-fn leases(jobs: &[Job<()>]) -> Vec<Lease> {
-    jobs.iter().map(|job| job.message().lease()).collect()
-}
+impl<P: Publisher, S: Transactions> Sender<P, S> {
+    pub(super) fn new(parts: Arc<Parts<NoBroker, S>>, publisher: P) -> Self {
+        Self {
+            parts,
+            publisher,
+            destinations: Mutex::new(Destinations::new(Instant::now())),
+            late_batches: Arc::new(Semaphore::new(LATE_BATCHES)),
+        }
+    }
 
-/// Publishes in rounds with one message per ordering key, so that none can overtake one that fails.
-async fn publish_in_order<S: Transactions>(
-    parts: &Parts<NoBroker, S>,
-    publisher: &impl Publisher,
-    jobs: Vec<Job<()>>,
-) -> Answers {
-    let mut answers = Answers::default();
-    let mut stopped_keys = HashSet::new();
-    for round in rounds(jobs) {
-        let mut sent = Vec::with_capacity(round.len());
-        let is_running = !parts.shutdown.is_cancelled();
+    /// Publishes outside any transaction, in rounds with one message per ordering key, so that none can overtake one that
+    /// fails. Then settles the batch.
+    pub(super) async fn send(self: Arc<Self>, Batch { jobs, turn }: Batch<()>) -> Result<Worked<()>> {
+        let (started, mut sending) = (Instant::now(), Sending::default());
+        for round in rounds(jobs) {
+            let subjects = self.by_subject(round, &mut sending);
+            self.publish_round(subjects, &mut sending).await;
+        }
+        let mut finished = Finished::new(turn, started.elapsed());
+        finished.unsettled = sending.unsettled;
+        let mut worked = Worked {
+            finished,
+            outlook: sending.answers.settle(&self.parts, &self.destinations).await?,
+            rest: None,
+        };
+        if !sending.late.is_empty() {
+            let permit = Arc::clone(&self.late_batches).try_acquire_owned();
+            let rest = self.settle_late(sending.late);
+            match permit {
+                Ok(permit) => worked.rest = Some(rest.inspect(|_| drop(permit)).boxed()),
+                Err(_) => worked.outlook.due.extend(rest.await?.due),
+            }
+        }
+        Ok(worked)
+    }
+
+    /// Returns the jobs that may be published, as the broker gets them.
+    fn by_subject(&self, round: Vec<Job<()>>, sending: &mut Sending) -> BTreeMap<String, Vec<Job<()>>> {
+        let mut subjects: BTreeMap<String, Vec<Job<()>>> = BTreeMap::new();
+        let is_running = !self.parts.shutdown.is_cancelled();
         for mut job in round {
             // After a lost lease, another relay may be publishing the same key.
-            let is_leased = parts.shards[job.shard].leases.ends(job.message().lease()).is_some();
-            if is_running && is_leased && job.key().is_none_or(|key| !stopped_keys.contains(key)) {
-                job.pending
-                    .message
-                    .headers
-                    .remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
-                mark::remove(&mut job.pending.message);
-                sent.push(job);
-            } else {
-                stopped_keys.extend(job.pending.ordering_key.clone());
-                answers.open.push(job);
+            let is_leased = self.parts.shards[0].leases.ends(job.message().lease()).is_some();
+            if !is_running || !is_leased || job.key().is_some_and(|key| sending.stopped_keys.contains(key)) {
+                sending.stop_key_of(&job);
+                sending.answers.unsent.push(job);
+                continue;
+            }
+            let message = &mut job.pending.message;
+            message.headers.remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
+            mark::remove(message);
+            match subjects.get_mut(&message.subject) {
+                Some(jobs) => jobs.push(job),
+                None => drop(subjects.insert(message.subject.clone(), vec![job])),
             }
         }
-        if sent.is_empty() {
-            continue;
-        }
-        let messages: Vec<&Message> = sent.iter().map(Job::message).collect();
-        let results = publish(parts, publisher, &messages).await;
-        for (job, result) in sent.into_iter().zip(results) {
-            match result {
-                Ok(()) => answers.confirmed.push(job),
-                Err(error) => {
-                    stopped_keys.extend(job.pending.ordering_key.clone());
-                    if error.kind() == ErrorKind::InvalidInput {
-                        answers.rejected.push((job, error));
-                    } else {
-                        answers.outage = Some(error);
-                        answers.open.push(job);
-                    }
-                }
+        subjects
+    }
+
+    async fn publish_round(self: &Arc<Self>, subjects: BTreeMap<String, Vec<Job<()>>>, sending: &mut Sending) {
+        let now = Instant::now();
+        let mut calls = FuturesUnordered::new();
+        let mut unanswered: HashMap<String, Vec<Place>> = HashMap::new();
+        for (subject, mut jobs) in subjects {
+            let admission = self.destinations.lock().admit(&subject, jobs.len(), now);
+            let Admission::Postpone { reason, probe } = admission else {
+                unanswered.insert(subject.clone(), jobs.iter().filter_map(Place::of).collect());
+                calls.push(self.call(subject, jobs));
+                continue;
+            };
+            for job in &jobs {
+                sending.stop_key_of(job);
             }
+            if let Some(probe) = probe {
+                sending.late.spawn(self.call(subject, vec![jobs.remove(probe)]));
+            }
+            for job in jobs {
+                sending.answers.postpone(job, &reason);
+            }
+        }
+
+        let deadline = now + self.destinations.lock().patience();
+        while let Ok(Some(reply)) = timeout_at(deadline, calls.next()).await {
+            unanswered.remove(&reply.subject);
+            sending.receive(reply);
+        }
+        for (subject, places) in unanswered {
+            self.destinations.lock().is_slow(&subject, now);
+            for place in places {
+                sending.stop_key(Some(place));
+            }
+        }
+        for call in calls {
+            sending.late.spawn(call);
         }
     }
-    answers
+
+    /// Publishes the messages of one subject, and notes how its destination has done.
+    fn call(self: &Arc<Self>, subject: String, jobs: Vec<Job<()>>) -> BoxFuture<'static, Reply> {
+        let this = Arc::clone(self);
+        Box::pin(async move {
+            let started = Instant::now();
+            let results = this.publish(&jobs.iter().map(Job::message).collect::<Vec<_>>()).await;
+            let failures = results
+                .iter()
+                .map(|result| result.as_ref().err().filter(|error| !is_rejection(error)));
+            match failures.collect::<Option<Vec<_>>>().as_deref() {
+                Some([first, ..]) => {
+                    this.destinations
+                        .lock()
+                        .failed(&subject, first.stored_text().into(), Instant::now());
+                }
+                _ => this.destinations.lock().worked(&subject, started.elapsed()),
+            }
+            let results = jobs.into_iter().zip(results).collect();
+            Reply { subject, results }
+        })
+    }
+
+    /// Returns one result per message, even if the publisher hangs, panics or miscounts.
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        let _time = meter::time(self.parts.shards[0].inbox.group(), "prepare");
+        let call = async { Ok(self.publisher.publish(messages).await) };
+        let cause: BoxError = match guarded(self.parts.options.handler_timeout, Span::none(), call).await {
+            Ok(results) if results.len() == messages.len() => return results,
+            Ok(results) => format!("it returned {} results for {} messages", results.len(), messages.len()).into(),
+            Err(error) => error,
+        };
+        vec![Err(Error::new(ErrorKind::Broker, "the publisher failed").with_source(cause)); messages.len()]
+    }
+
+    /// Settles the messages of late calls as their answers arrive.
+    async fn settle_late(self: Arc<Self>, mut late: JoinSet<Reply>) -> Result<Outlook> {
+        let mut outlook = Outlook::default();
+        while let Some(first) = late.join_next().await {
+            let mut sending = Sending::default();
+            // A call catches its panics, and only the end of the runtime cancels it.
+            for reply in [first]
+                .into_iter()
+                .chain(std::iter::from_fn(|| late.try_join_next()))
+                .flatten()
+            {
+                sending.receive(reply);
+            }
+            let settled = sending.answers.settle(&self.parts, &self.destinations).await?;
+            outlook.due.extend(settled.due);
+            outlook.quiet = settled.quiet;
+        }
+        Ok(outlook)
+    }
+}
+
+fn is_rejection(error: &Error) -> bool {
+    error.kind() == ErrorKind::InvalidInput
 }
 
 /// The first round has the first job of each key and those without a key, the next one the second jobs, and so on.
@@ -147,20 +256,4 @@ fn rounds(jobs: Vec<Job<()>>) -> Vec<Vec<Job<()>>> {
         rounds[round].push(job);
     }
     rounds
-}
-
-/// Returns one result per message, even if the publisher hangs, panics or miscounts.
-async fn publish<S: Transactions>(
-    parts: &Parts<NoBroker, S>,
-    publisher: &impl Publisher,
-    messages: &[&Message],
-) -> Vec<Result<()>> {
-    let _time = meter::time(parts.shards[0].inbox.group(), "prepare");
-    let call = async { Ok(publisher.publish(messages).await) };
-    let cause: BoxError = match guarded(parts.options.handler_timeout, Span::none(), call).await {
-        Ok(results) if results.len() == messages.len() => return results,
-        Ok(results) => format!("it returned {} results for {} messages", results.len(), messages.len()).into(),
-        Err(error) => error,
-    };
-    vec![Err(Error::new(ErrorKind::Broker, "the publisher failed").with_source(cause)); messages.len()]
 }

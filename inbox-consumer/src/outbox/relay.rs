@@ -7,19 +7,20 @@ use std::time::Duration;
 use inbox_core::for_consumers::meter;
 use inbox_core::{Inbox, Result, Transactions, Upkeep};
 
-use super::publish::publish_and_settle;
+use super::publish::Sender;
 use crate::consumer::Consumer;
 use crate::counts::{ConsumerCounts, LiveCounts};
 use crate::no_broker::NoBroker;
-use crate::options::{Step, YEAR};
+use crate::options::{GroupUse, YEAR};
 use crate::publisher::Publisher;
+use crate::status::LiveStatus;
 
 /// Publishes the messages of an [`Outbox`](crate::Outbox). Create it with [`Outbox::relay`](crate::Outbox::relay).
 ///
 /// | if | then |
 /// | --- | --- |
 /// | the broker confirms a message | the relay deletes it from the store, and counts it as [processed](ConsumerCounts::processed) |
-/// | the broker is unavailable or full | the message stays in the store for as long as that lasts. This is no attempt |
+/// | the broker is unavailable, or a subject's destination is full, missing or silent | the message stays in the store for as long as that lasts, and other subjects continue. This is no attempt |
 /// | the broker rejects it for good | it becomes a dead letter, and all other messages continue |
 /// | the relay crashes | another one publishes the message after the [lease](Self::lease), perhaps for the second time |
 ///
@@ -27,18 +28,19 @@ use crate::publisher::Publisher;
 #[must_use = "a relay does nothing until it runs"]
 pub struct Relay<P, S> {
     publisher: P,
-    consumer: Consumer<NoBroker, S>,
+    pub(crate) consumer: Consumer<NoBroker, S>,
 }
 
 impl<P: Publisher, S: Transactions> Relay<P, S> {
     pub(super) fn new(publisher: P, inbox: Inbox<S>) -> Self {
+        let mut consumer = Consumer::from_store(inbox)
+            .batch(250)
+            .concurrency(2)
+            .prefetch_bytes(16 << 20);
+        consumer.options.group = GroupUse::Outbox;
         // No handler runs, so a message is never to blame if the process crashes.
-        let mut consumer = Consumer::from_store(inbox).attempts(u32::MAX);
-        consumer.options.step = Step::Publish;
-        Self {
-            publisher,
-            consumer: consumer.batch(250).concurrency(2),
-        }
+        consumer.options.blames_crashes = false;
+        Self { publisher, consumer }
     }
 
     /// Stops the relay when `shutdown` completes. It waits for the messages that are on their way, and leaves the others
@@ -48,7 +50,7 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         self
     }
 
-    /// Publishes up to this many messages together. The default is 250; choose fewer if they are large.
+    /// Publishes up to this many messages together. The default is 250.
     pub fn batch(mut self, size: usize) -> Self {
         self.consumer = self.consumer.batch(size);
         self
@@ -60,6 +62,13 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         self
     }
 
+    /// Takes no more messages while the payloads of those that it has reach this many bytes. The default is 16 MiB. A larger
+    /// message is still published.
+    pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
+        self.consumer = self.consumer.prefetch_bytes(bytes);
+        self
+    }
+
     /// Sets how long other relays wait for the messages of this one if it crashes. The default is 30 s, and the minimum
     /// 1 s. The relay renews its leases while it runs.
     pub fn lease(mut self, lease: Duration) -> Self {
@@ -67,8 +76,7 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         self
     }
 
-    /// Sets how often an idle relay looks for delayed messages, and for those of other processes. The default is 500 ms.
-    /// Messages that are sent through its own outbox, or a clone, wake it.
+    /// Sets the longest time between two looks of an idle relay, like [`Consumer::poll_interval`]. The default is 500 ms.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.consumer = self.consumer.poll_interval(interval);
         self
@@ -95,6 +103,11 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         self.consumer.counts()
     }
 
+    /// Returns a handle that reads this relay's status while it runs.
+    pub fn status(&self) -> LiveStatus {
+        self.consumer.status()
+    }
+
     /// Runs the relay until its [shutdown](Self::until).
     ///
     /// # Cancel safety
@@ -106,9 +119,9 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
     /// Returns the errors of the store that [end a consumer](Consumer::run). No error of the broker ends a relay.
     pub async fn run(self) -> Result<ConsumerCounts> {
         let run = self.consumer.start()?;
-        let parts = Arc::clone(&run.parts);
-        let _running = meter::relay(parts.shards[0].inbox.group());
-        Box::pin(run.run(|batch| publish_and_settle(&parts, &self.publisher, batch))).await
+        let _running = meter::relay(run.parts.shards[0].inbox.group());
+        let sender = Arc::new(Sender::new(Arc::clone(&run.parts), self.publisher));
+        Box::pin(run.run(|batch| Arc::clone(&sender).send(batch))).await
     }
 }
 

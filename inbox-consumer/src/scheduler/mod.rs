@@ -7,7 +7,7 @@
 //! - a job that must run [alone](Company::Alone) does so;
 //! - the broker and the store share the workers evenly while both have jobs;
 //! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
-//! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room`].
+//! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room_with`].
 
 mod key_queue;
 mod load;
@@ -91,8 +91,28 @@ pub(crate) struct Finished<T> {
     pub(crate) took: Duration,
     /// Jobs that need another transaction.
     pub(crate) again: Vec<Job<T>>,
-    /// Jobs from the store that are back there unprocessed. Later jobs with their keys must follow them.
-    pub(crate) unsettled: Vec<Job<T>>,
+    /// Jobs from the store that are not processed. Later jobs with their keys must go back there.
+    pub(crate) unsettled: Vec<Place>,
+}
+
+/// Where a job was among those of its ordering key.
+pub(crate) struct Place {
+    key: Key,
+    arrival: u64,
+}
+
+impl Place {
+    pub(crate) fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns `None` for a job without a key.
+    pub(crate) fn of<T>(job: &Job<T>) -> Option<Self> {
+        job.key().map(|key| Self {
+            key: key.into(),
+            arrival: job.arrival,
+        })
+    }
 }
 
 impl<T> Finished<T> {
@@ -131,15 +151,10 @@ impl<T> Scheduler<T> {
         }
     }
 
-    /// Returns how much a source may add.
-    pub(crate) fn room(&self, source: Source) -> Load {
-        self.room_without(source, 0)
-    }
-
-    /// Returns how much a source may add if this many of its messages are about to leave. Their bytes still count.
-    pub(crate) fn room_without(&self, source: Source, leaving: usize) -> Load {
+    /// Returns how much a source may add, if it may have this many messages `more` than usual. The limit of bytes stays.
+    pub(crate) fn room_with(&self, source: Source, more: usize) -> Load {
         let mut room = self.capacity[source];
-        room.messages = room.messages.saturating_add(leaving);
+        room.messages = room.messages.saturating_add(more);
         if source == Source::Broker {
             let loads = self.delayed.values().map(|entry| match entry {
                 Entry::Job(_) => Load::default(),
@@ -158,6 +173,15 @@ impl<T> Scheduler<T> {
     /// Returns the jobs of a source that wait or run.
     pub(crate) fn held(&self, source: Source) -> Load {
         self.held[source]
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.held[Source::Broker].messages + self.held[Source::Store].messages == 0
+    }
+
+    /// Returns whether jobs of a source wait for a worker, or for their shard.
+    pub(crate) fn has_ready_jobs_of(&self, source: Source) -> bool {
+        !self.ready[source].is_empty()
     }
 
     /// Returns the number of workers without a batch.
@@ -249,9 +273,9 @@ impl<T> Scheduler<T> {
             self.insert(job);
         }
         let mut followers = Vec::new();
-        for job in &finished.unsettled {
-            if let Some(queue) = job.key().and_then(|key| self.keys.get_mut(key)) {
-                followers.extend(queue.remove_after(job.arrival));
+        for place in &finished.unsettled {
+            if let Some(queue) = self.keys.get_mut(&place.key) {
+                followers.extend(queue.remove_after(place.arrival));
             }
         }
         self.held[Source::Store] -= followers.iter().map(Load::of).sum();

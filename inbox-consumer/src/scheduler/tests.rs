@@ -72,7 +72,7 @@ struct Model {
 
 impl Model {
     fn add(&mut self, source: Source, key: Option<usize>, bytes: usize) {
-        let room = self.scheduler.room(source);
+        let room = self.scheduler.room_with(source, 0);
         if room.messages == 0 || room.bytes == 0 {
             return;
         }
@@ -148,7 +148,7 @@ impl Model {
                 let failed = jobs.remove(chosen);
                 left.push(failed.arrival);
                 blocked = failed.pending.ordering_key.clone().zip(Some(failed.arrival));
-                finished.unsettled.push(failed);
+                finished.unsettled.extend(Place::of(&failed));
             }
         }
         finished.again = jobs;
@@ -241,7 +241,7 @@ fn jobs_behind_a_delayed_one_are_limited() {
     delayed.not_before = Some(Instant::now() + Duration::from_secs(1));
     scheduler.add(delayed);
     for _ in 0..2 * DELAYED_ALLOWANCE.messages {
-        if scheduler.room(Source::Broker).messages > 0 {
+        if scheduler.room_with(Source::Broker, 0).messages > 0 {
             scheduler.add(job(Source::Broker, Some(0), 0, 1));
         }
     }

@@ -1,16 +1,22 @@
-//! Fetches deliveries from the broker, and turns them into jobs.
+//! [`BrokerSource`]: fetches deliveries from the broker, and turns them into jobs.
 
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use inbox_core::{Error, PendingMessage, PendingState, Result, Transactions};
 use tokio::time::{Instant, sleep_until};
 
 use super::shard_of;
+use crate::acks::Reply;
 use crate::broker::{Broker, DeliveryOrder, FetchLimit, Fetched};
-use crate::checkpoints::Gate;
+use crate::checkpoints::{Gate, News};
 use crate::handler::guard::without_panic;
 use crate::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
+use crate::options::Sources;
 use crate::parts::Parts;
+use crate::retention::AgeCheck;
 use crate::scheduler::{Scheduler, Source};
 
 /// A message with more deliveries than this may have crashed its process each time.
@@ -22,33 +28,149 @@ const IDLE_PAUSE: Duration = Duration::from_millis(50);
 /// The time between two fetches if the broker is unavailable.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Returns how much to fetch now, or `None` if a request is not worth its round trip yet.
-pub(crate) fn limit<B: Broker, S: Transactions, T>(
-    parts: &Parts<B, S>,
-    scheduler: &Scheduler<T>,
-    gate: &mut Gate<T>,
-) -> Option<FetchLimit> {
-    let options = &parts.options;
-    let mut room = scheduler.room_without(Source::Broker, parts.commits.messages().min(options.early_fetch()));
-    room -= gate.held();
-    let enough = match scheduler.idle_workers() {
-        0 => options.batch.max(options.prefetch() / 2).min(options.prefetch()).max(1),
-        _ => 1,
-    };
-    let is_wanted = room.messages >= enough && room.bytes > options.prefetch_bytes / 8;
-    let available = || (0..parts.shards.len()).filter(|shard| parts.shards[*shard].health.is_available());
-    let has_store = available().next().is_some() && available().all(|shard| gate.is_ready(shard));
-    (is_wanted && has_store && parts.acks.has_room()).then(|| {
-        let messages = room.messages.min(options.batch.max(options.prefetch()));
-        FetchLimit::new(messages.max(gate.take_replay()), room.bytes)
-    })
+/// A look ahead is filled in about this many requests.
+const LOOK_AHEAD_FETCHES: usize = 16;
+
+type Deliveries<B> = Vec<Fetched<<B as Broker>::Receipt>>;
+
+pub(crate) struct BrokerSource<'p, B: Broker, S: Transactions, T> {
+    parts: &'p Parts<B, S>,
+    order: DeliveryOrder,
+    age_check: AgeCheck,
+    gate: Gate<T>,
+    /// At most one.
+    fetch: FuturesUnordered<BoxFuture<'p, Result<Deliveries<B>>>>,
+}
+
+pub(crate) enum Event<B: Broker> {
+    Fetched(Deliveries<B>),
+    /// From the checkpoints of a shard.
+    News(usize, News),
+    /// There may be room for another fetch.
+    Room,
+}
+
+impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
+    pub(crate) fn new(parts: &'p Parts<B, S>, order: DeliveryOrder, age_check: AgeCheck, gate: Gate<T>) -> Self {
+        Self {
+            parts,
+            order,
+            age_check,
+            gate,
+            fetch: FuturesUnordered::new(),
+        }
+    }
+
+    /// Asks the broker for messages if there is room.
+    pub(crate) fn ask(&mut self, scheduler: &Scheduler<T>) {
+        if self.parts.options.sources == Sources::Store || !self.fetch.is_empty() {
+            return;
+        }
+        if let Some(limit) = self.limit(scheduler) {
+            self.fetch.push(Box::pin(fetch(self.parts, limit)));
+        }
+    }
+
+    /// Waits for the next event. After the shutdown has begun, that is only the answer to an open fetch. Cancel safe.
+    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event<B>>> {
+        tokio::select! {
+            biased;
+            Some(fetched) = self.fetch.next() => Some(fetched.map(Event::Fetched)),
+            Some((shard, news)) = self.gate.news(), if is_running => Some(Ok(Event::News(shard, news))),
+            () = self.parts.acks.drained(), if is_running => Some(Ok(Event::Room)),
+            () = self.parts.commits.begun(), if is_running => Some(Ok(Event::Room)),
+            else => None,
+        }
+    }
+
+    /// Gives new jobs to the scheduler. An error stops the consumer.
+    pub(crate) fn receive(&mut self, event: Event<B>, scheduler: &mut Scheduler<T>) -> Result<()> {
+        match event {
+            Event::Fetched(deliveries) => self.admit(deliveries, scheduler),
+            Event::News(shard, News::Ready) => self.gate.set_ready(shard),
+            Event::News(shard, News::Answers(answers)) => {
+                let skipped = self.gate.answer(shard, &answers, |job| scheduler.add(job));
+                self.skip(skipped);
+            }
+            Event::News(_, News::Lost(messages)) => {
+                let parts = self.parts;
+                for (mut fetched, acked) in messages {
+                    fetched.is_out_of_order &= parts.options.ordering_key.is_some();
+                    scheduler.add(job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked)));
+                }
+            }
+            Event::News(_, News::Stop(error)) => return Err(error),
+            Event::Room => {}
+        }
+        Ok(())
+    }
+
+    fn admit(&mut self, deliveries: Deliveries<B>, scheduler: &mut Scheduler<T>) {
+        let (parts, has_checkpoints) = (self.parts, self.gate.has_checkpoints());
+        let jobs = deliveries.into_iter().map(|mut fetched| {
+            let position = fetched.position.take();
+            if position.is_none() || !has_checkpoints {
+                self.age_check.look_at(&fetched.message);
+            }
+            (
+                position,
+                job(parts, &self.order, fetched, |receipt| parts.acks.open(receipt)),
+            )
+        });
+        self.gate.admit(jobs, |job| scheduler.add(job));
+    }
+
+    /// Acknowledges the messages of a replay.
+    fn skip(&self, jobs: Vec<Job<T>>) {
+        let acks = jobs.into_iter().filter_map(|job| {
+            self.parts.counts.skipped(&job);
+            let Origin::Broker(delivery) = job.origin else {
+                return None;
+            };
+            Some((delivery, Reply::Ack, job.span))
+        });
+        self.parts.acks.reply(acks.collect());
+    }
+
+    /// Returns how much to fetch now, or `None` if a request is not worth its round trip yet.
+    fn limit(&self, scheduler: &Scheduler<T>) -> Option<FetchLimit> {
+        let Parts {
+            options,
+            shards,
+            commits,
+            acks,
+            ..
+        } = self.parts;
+        let held = self.gate.held();
+        let room_with = |more| {
+            let mut room = scheduler.room_with(Source::Broker, more);
+            room -= held;
+            room
+        };
+        let room = room_with(commits.messages().min(options.early_fetch()));
+        let (enough, look_ahead) = match scheduler.idle_workers() {
+            0 => (
+                options.batch.max(options.prefetch() / 2).min(options.prefetch()).max(1),
+                0,
+            ),
+            _ => (1, options.look_ahead()),
+        };
+        let wanted = if room.messages >= enough {
+            room.messages.min(options.batch.max(options.prefetch()))
+        } else {
+            // Only messages with other keys can give the idle workers something to do.
+            room_with(look_ahead).messages.min(look_ahead / LOOK_AHEAD_FETCHES)
+        };
+        let messages = wanted.max(self.gate.room_for_replay(held));
+        let available = || (0..shards.len()).filter(|shard| shards[*shard].health.is_available());
+        let has_store = || available().next().is_some() && available().all(|shard| self.gate.is_ready(shard));
+        let is_wanted = messages > 0 && room.bytes > options.prefetch_bytes / 8;
+        (is_wanted && has_store() && acks.has_room()).then(|| FetchLimit::new(messages, room.bytes))
+    }
 }
 
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
-pub(crate) async fn fetch<B: Broker, S: Transactions>(
-    parts: &Parts<B, S>,
-    limit: FetchLimit,
-) -> Result<Vec<Fetched<B::Receipt>>> {
+async fn fetch<B: Broker, S: Transactions>(parts: &Parts<B, S>, limit: FetchLimit) -> Result<Deliveries<B>> {
     let started = Instant::now();
     let result = parts.broker.fetch_within(limit).await;
     if result.is_ok() {
@@ -67,7 +189,7 @@ pub(crate) async fn fetch<B: Broker, S: Transactions>(
 }
 
 /// Turns a message into a job. `open` gives its receipt to the acknowledger.
-pub(crate) fn job<B: Broker, S: Transactions, T, R>(
+fn job<B: Broker, S: Transactions, T, R>(
     parts: &Parts<B, S>,
     order: &DeliveryOrder,
     fetched: Fetched<R>,

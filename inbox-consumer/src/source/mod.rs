@@ -1,7 +1,6 @@
 //! The two sources of jobs: the broker and the store.
 
 pub(crate) mod broker;
-pub(crate) mod polling;
 pub(crate) mod store;
 
 use inbox_core::{Error, ErrorKind, Message, Result};

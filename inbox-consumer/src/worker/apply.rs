@@ -1,37 +1,62 @@
 //! Carries out the [`Decision`] for each message of a batch.
 
+use std::mem;
 use std::time::Duration;
 
-use inbox_core::for_consumers::answer;
+use inbox_core::for_consumers::{self, answer};
 use inbox_core::{Error, Result, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::early_end;
+use super::{Worked, early_end};
 use crate::acks::Reply;
 use crate::broker::Broker;
 use crate::decision::{Again, Decision, Done};
 use crate::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
 use crate::options::YEAR;
 use crate::parts::{Parts, Shard};
+use crate::scheduler::{Finished, Place, Turn};
+use crate::source::store::Outlook;
 
 /// Collects what the broker and the scheduler learn about a batch.
 pub(crate) struct Results<'p, B: Broker, S: Transactions, T> {
     parts: &'p Parts<B, S>,
     shard: &'p Shard<S>,
-    pub(crate) replies: Vec<(DeliveryNumber, Reply, Span)>,
-    pub(crate) again: Vec<Job<T>>,
-    pub(crate) unsettled: Vec<Job<T>>,
+    replies: Vec<(DeliveryNumber, Reply, Span)>,
+    processed: u64,
+    again: Vec<Job<T>>,
+    unsettled: Vec<Place>,
+    outlook: Outlook,
 }
 
 impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
-    pub(crate) const fn new(parts: &'p Parts<B, S>, shard: &'p Shard<S>) -> Self {
+    pub(crate) fn new(parts: &'p Parts<B, S>, shard: &'p Shard<S>) -> Self {
         Self {
             parts,
             shard,
             replies: Vec::new(),
+            processed: 0,
             again: Vec::new(),
             unsettled: Vec::new(),
+            outlook: Outlook::default(),
+        }
+    }
+
+    /// Counts the processed messages, and queues the replies to the broker.
+    pub(crate) fn report(&mut self) {
+        self.parts
+            .counts
+            .processed(self.shard.inbox.group(), mem::take(&mut self.processed));
+        self.parts.acks.reply(mem::take(&mut self.replies));
+    }
+
+    pub(super) fn into_worked(self, turn: Turn, took: Duration) -> Worked<T> {
+        let mut finished = Finished::new(turn, took);
+        (finished.again, finished.unsettled) = (self.again, self.unsettled);
+        Worked {
+            finished,
+            outlook: self.outlook,
+            rest: None,
         }
     }
 
@@ -40,7 +65,11 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         match decision {
             Decision::Done(done) => self.done(job, done),
             Decision::Again(again) => self.run_again(job, again),
-            Decision::Retry(error, delay) => Box::pin(self.fail(job, &error, Some(delay))).await?,
+            Decision::Retry(error, delay) => {
+                let delay = delay.min(self.parts.options.longest_retry_delay);
+                Box::pin(self.fail(job, &error, Some(delay))).await?;
+            }
+            Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
             Decision::NotStored(error) => self.not_stored(job, &error),
@@ -65,7 +94,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
             Origin::Store => {
                 self.shard.leases.forget(job.message().lease());
                 if !matches!(reply, Reply::Ack) {
-                    self.unsettled.push(job);
+                    self.unsettled.extend(Place::of(&job));
                 }
             }
         }
@@ -73,11 +102,11 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
 
     fn done(&mut self, job: Job<T>, done: Done) {
         match done {
-            Done::Processed => self.parts.counts.processed(&job),
+            Done::Processed => self.processed += 1,
             Done::Duplicate => self.parts.counts.duplicate(&job),
             Done::Parked(Parking::Dead) => self.parts.counts.dead(&job),
-            Done::Parked(Parking::Retry(delay)) => self.parts.due.add(delay),
-            Done::Parked(Parking::Suspect | Parking::Unattempted) => self.parts.due.add(Duration::ZERO),
+            Done::Parked(Parking::Retry(delay) | Parking::Postponed(delay)) => self.outlook.due.push(delay),
+            Done::Parked(Parking::Suspect | Parking::Unattempted) => self.outlook.due.push(Duration::ZERO),
         }
         self.leave(job, Reply::Ack);
     }
@@ -109,27 +138,26 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         let inbox = &self.shard.inbox;
         self.parts.counts.failed(&job, error);
         job.pending.error = error.stored_text();
+        job.pending.blocks_key = retry_after.is_none() && self.blocks_key(&job);
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
-                let pause = self.parts.options.retry.pause_after(job.message().attempt);
+                let pause = || self.parts.options.retry.pause_after(job.message().attempt);
+                let pause = retry_after.unwrap_or_else(pause);
                 self.leave(job, Reply::Nack(pause));
             }
-            (Some(_), Origin::Broker(_)) => {
-                job.task = Task::Park(retry_after.map_or(Parking::Dead, Parking::Retry));
-                job.prepared = None;
-                job.interruptions = 0;
-                self.run_again(job, Again::Unchanged);
-            }
+            (Some(_), Origin::Broker(_)) => self.park(job, retry_after.map_or(Parking::Dead, Parking::Retry)),
             (Some(store), Origin::Store) => {
-                let key = job.pending.key();
+                let (key, token, error) = (job.pending.key(), job.message().token, &job.pending.error);
                 let fail = || {
-                    answer(
-                        inbox,
-                        store.fail(&key, job.message().token, &job.pending.error, retry_after),
-                    )
+                    let request = if job.pending.blocks_key {
+                        store.block(&key, token, error)
+                    } else {
+                        store.fail(&key, token, error, retry_after)
+                    };
+                    answer(inbox, request)
                 };
                 match (self.shard.health.ask(fail).await?, retry_after) {
-                    (true, Some(delay)) => self.parts.due.add(delay),
+                    (true, Some(delay)) => self.outlook.due.push(delay),
                     (true, None) => self.parts.counts.dead(&job),
                     (false, _) => self.parts.counts.lost_lease(&job),
                 }
@@ -137,6 +165,37 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
             }
         }
         Ok(())
+    }
+
+    /// Ends a run that does not count as an attempt.
+    async fn postpone(&mut self, mut job: Job<T>, reason: &Error, delay: Duration) -> Result<()> {
+        let inbox = &self.shard.inbox;
+        job.pending.error = reason.stored_text();
+        self.parts.counts.postponed(&job, delay);
+        match (inbox.store().pending(), job.origin) {
+            (None, _) => self.leave(job, Reply::Nack(delay)),
+            (Some(_), Origin::Broker(_)) => self.park(job, Parking::Postponed(delay)),
+            (Some(_), Origin::Store) => {
+                let lease = [job.message().lease()];
+                let postpone = || for_consumers::postpone(inbox, &lease, &job.pending.error, delay);
+                match self.shard.health.ask(postpone).await? {
+                    0 => self.parts.counts.lost_lease(&job),
+                    _ => self.outlook.due.push(delay),
+                }
+                self.leave(job, Reply::None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the job's next transaction take it over from the broker.
+    fn park(&mut self, mut job: Job<T>, why: Parking) {
+        (job.task, job.prepared, job.interruptions) = (Task::Park(why), None, 0);
+        self.run_again(job, Again::Unchanged);
+    }
+
+    fn blocks_key(&self, job: &Job<T>) -> bool {
+        self.parts.options.blocks_keys && job.key().is_some()
     }
 
     /// Retries a message without the store. If it has an ordering key, it stays in the consumer and blocks that key.
@@ -160,6 +219,10 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
                 job.span = job.message().span(&job.pending.group);
                 delay
             }
+            Task::Park(Parking::Postponed(delay)) => {
+                job.task = Task::Handle;
+                delay
+            }
             _ => longest_pause,
         };
         self.run_again(job, Again::After(delay));
@@ -169,6 +232,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         let Some(store) = self.shard.inbox.store().pending() else {
             return self.fail(job, &error, None).await;
         };
+        job.pending.blocks_key = self.blocks_key(&job);
         let parking = early_end::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
         self.done(job, Done::Parked(parking));
         Ok(())

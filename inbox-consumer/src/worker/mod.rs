@@ -5,6 +5,7 @@ mod early_end;
 mod ending;
 mod steps;
 
+use futures_util::future::BoxFuture;
 use inbox_core::{Result, Transactions};
 use tokio::time::Instant;
 
@@ -15,13 +16,22 @@ use crate::handler::application::Application;
 use crate::job::Progress;
 use crate::parts::Parts;
 use crate::scheduler::{Batch, Finished, Source};
+use crate::source::store::Outlook;
+
+/// What a worker returns to the consumer's loop.
+pub(crate) struct Worked<T> {
+    pub(crate) finished: Finished<T>,
+    pub(crate) outlook: Outlook,
+    /// Work on unsettled messages that continues without a worker.
+    pub(crate) rest: Option<BoxFuture<'static, Result<Outlook>>>,
+}
 
 /// Runs one transaction for a batch, and carries out the decision for each message. An error stops the consumer.
 pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
     parts: &Parts<B, S>,
     application: &A,
     batch: Batch<T>,
-) -> Result<Finished<T>> {
+) -> Result<Worked<T>> {
     let started = Instant::now();
     let Batch { mut jobs, turn } = batch;
     let shard = &parts.shards[turn.shard];
@@ -29,15 +39,14 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
 
     let transaction = async {
         steps::prepare(parts, shard, application, &mut jobs).await?;
-        let mut tx = steps::begin_and_claim(inbox, &parts.options, &parts.head_start, &mut jobs).await?;
+        let mut tx = steps::begin_and_claim(inbox, &parts.options, &parts.commits.head_start, &mut jobs).await?;
         let work = async {
             // All statements of the inbox come before the handlers, which may change the connection's settings.
             steps::park(inbox, &mut tx, &mut jobs).await?;
-            steps::handle(inbox, application, &parts.options, &mut tx, &mut jobs).await
+            steps::handle(parts, inbox, application, &mut tx, &mut jobs).await
         };
         match work.await {
             Ok(()) => {
-                parts.head_start.committing();
                 let fetched = if turn.source == Source::Broker { jobs.len() } else { 0 };
                 parts.commits.run(fetched, steps::commit(inbox, tx, &jobs)).await
             }
@@ -57,18 +66,12 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
         retry: parts.options.retry,
     };
     let mut results = Results::new(parts, shard);
-    results.replies.reserve(jobs.len());
     let mut applied = Ok(());
     for job in jobs {
         let decision = decide(&job, &context);
         // Continue after an error, because later messages may have a record and need a pending message.
         applied = applied.and(results.apply(job, decision).await);
     }
-    parts.acks.reply(results.replies);
-    applied.map(|()| Finished {
-        turn,
-        took: started.elapsed(),
-        again: results.again,
-        unsettled: results.unsettled,
-    })
+    results.report();
+    applied.map(|()| results.into_worked(turn, started.elapsed()))
 }

@@ -11,9 +11,9 @@ use inbox_core::{
 };
 
 use crate::broker::Broker;
+use crate::commits::HeadStart;
 use crate::handler::application::Application;
 use crate::handler::guard::{classify, guarded};
-use crate::head_start::HeadStart;
 use crate::job::{Job, Origin, Parking, Progress, Task};
 use crate::options::{Options, Step};
 use crate::parts::{Parts, Shard};
@@ -53,7 +53,7 @@ pub(super) async fn prepare<B: Broker, S: Transactions, T, A: Application<S::Tx,
                 job.prepared = application.prepare(job.message()).await.ok();
             }
             (Task::Handle, _) if job.prepared.is_none() => {
-                steps.push(run_step(shard, application, &parts.options, job));
+                steps.push(run_step(parts, shard, application, job));
             }
             _ => {}
         }
@@ -67,10 +67,10 @@ pub(super) async fn prepare<B: Broker, S: Transactions, T, A: Application<S::Tx,
 }
 
 /// Runs the step for one message. For a message from the store, it runs only as long as the lease is valid.
-async fn run_step<S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+async fn run_step<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+    parts: &Parts<B, S>,
     shard: &Shard<S>,
     application: &A,
-    options: &Options,
     job: &mut Job<T>,
 ) {
     let lease = job.message().lease();
@@ -79,10 +79,10 @@ async fn run_step<S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
         job.progress = Progress::LeaseLost;
         return;
     }
-    let _time = meter::time(shard.inbox.group(), "prepare");
+    let (_time, _call) = (meter::time(shard.inbox.group(), "prepare"), parts.status.call());
     tokio::select! {
         biased;
-        result = guarded(options.handler_timeout, job.span.clone(), application.prepare(job.message())) => match result {
+        result = guarded(parts.options.handler_timeout, job.span.clone(), application.prepare(job.message())) => match result {
             Ok(prepared) => job.prepared = Some(prepared),
             Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
         },
@@ -111,6 +111,7 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
             // Its record is unfinished, so this transaction makes it a dead letter.
             Err(error) if error.may_have_effects() => {
                 (job.task, job.pending.error) = (Task::Park(Parking::Dead), error.stored_text());
+                job.pending.blocks_key = options.blocks_keys && job.key().is_some();
                 Progress::Claimed
             }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
@@ -197,6 +198,7 @@ fn row(message: &PendingMessage, why: Parking) -> (PendingMessage, Duration) {
     let attempts = message.message.attempt;
     let (state, attempts, delay) = match why {
         Parking::Retry(delay) => (PendingState::Waiting, attempts, delay),
+        Parking::Postponed(delay) => (PendingState::Waiting, attempts.saturating_sub(1), delay),
         Parking::Dead => (PendingState::Dead, attempts, Duration::ZERO),
         Parking::Suspect => (PendingState::Running, 0, Duration::ZERO),
         Parking::Unattempted => (PendingState::Waiting, 0, Duration::ZERO),
@@ -208,10 +210,10 @@ fn row(message: &PendingMessage, why: Parking) -> (PendingMessage, Duration) {
 }
 
 /// Runs the handler for the claimed messages, and stops at its first error.
-pub(super) async fn handle<S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+pub(super) async fn handle<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+    Parts { options, status, .. }: &Parts<B, S>,
     inbox: &Inbox<S>,
     application: &A,
-    options: &Options,
     tx: &mut S::Tx,
     jobs: &mut [Job<T>],
 ) -> Result<(), Abort> {
@@ -224,7 +226,7 @@ pub(super) async fn handle<S: Transactions, T, A: Application<S::Tx, Prepared = 
         let messages: Vec<&Message> = call.iter().map(|job| job.message()).collect();
         let prepared: Vec<&T> = call.iter().filter_map(|job| job.prepared.as_ref()).collect();
         inbox.store().limit_statements(tx, options.handler_timeout);
-        let _time = meter::time(inbox.group(), "handle");
+        let (_time, _call) = (meter::time(inbox.group(), "handle"), status.call());
         let ids = messages.iter().map(|message| message.id).collect();
         let handler = for_consumers::handling(inbox.group(), ids, application.handle(tx, &messages, &prepared));
         if let Err(error) = guarded(options.handler_timeout, span, handler).await {

@@ -6,6 +6,8 @@ mod batches;
 mod brokers;
 mod chaos;
 mod checkpoints;
+mod delays;
+mod destinations;
 mod early_ends;
 mod enqueued;
 mod failures;
@@ -19,12 +21,19 @@ mod metrics;
 mod order;
 mod outages;
 mod outbox;
+mod pause;
 mod retention;
 mod reused_ids;
+#[cfg(feature = "json")]
+mod routes;
+#[cfg(feature = "service")]
+mod service;
 mod shards;
 mod shutdown;
 mod start;
 mod store;
+mod takes;
+mod test_kit;
 mod troubles;
 mod workers;
 mod wrapped_errors;

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::store::{Commit, Setup, Store, handle};
 
 #[derive(Clone, Copy, PartialEq)]
-enum Answer {
+pub(crate) enum Answer {
     Confirms,
     Rejects,
     IsDown,
@@ -29,14 +29,14 @@ enum Answer {
 type Script = dyn Fn(&Message, usize) -> Answer + Send + Sync;
 
 #[derive(Clone)]
-struct Scripted {
+pub(crate) struct Scripted {
     script: Arc<Script>,
-    answers: Arc<AtomicUsize>,
+    pub(crate) answers: Arc<AtomicUsize>,
     stored: Arc<Mutex<Vec<Message>>>,
 }
 
 impl Scripted {
-    fn new(script: impl Fn(&Message, usize) -> Answer + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(script: impl Fn(&Message, usize) -> Answer + Send + Sync + 'static) -> Self {
         Self {
             script: Arc::new(script),
             answers: Arc::default(),
@@ -44,11 +44,11 @@ impl Scripted {
         }
     }
 
-    fn stored(&self) -> Vec<Message> {
+    pub(crate) fn stored(&self) -> Vec<Message> {
         self.stored.lock().unwrap().clone()
     }
 
-    fn ids(&self) -> Vec<String> {
+    pub(crate) fn ids(&self) -> Vec<String> {
         self.stored().into_iter().map(|message| message.original_id).collect()
     }
 }
@@ -76,13 +76,13 @@ impl Publisher for Scripted {
 }
 
 /// Creates a message. If its id is `KEY-NUMBER`, it has an ordering key.
-fn event(id: impl AsRef<str>) -> NewMessage {
+pub(crate) fn event(id: impl AsRef<str>) -> NewMessage {
     let mut message = NewMessage::new(&id, "").unwrap().subject("invoices");
     message.ordering_key = id.as_ref().split_once('-').map(|(key, _)| key.to_owned());
     message
 }
 
-async fn outbox_with(messages: impl IntoIterator<Item = NewMessage>) -> Outbox<Store> {
+pub(crate) async fn outbox_with(messages: impl IntoIterator<Item = NewMessage>) -> Outbox<Store> {
     let setup = Setup::new();
     let outbox = Outbox::new(&setup.inbox).unwrap();
     let mut tx = setup.store().begin().await.unwrap();
@@ -93,7 +93,7 @@ async fn outbox_with(messages: impl IntoIterator<Item = NewMessage>) -> Outbox<S
     outbox
 }
 
-async fn drain(outbox: &Outbox<Store>, broker: &Scripted) -> ConsumerCounts {
+pub(crate) async fn drain(outbox: &Outbox<Store>, broker: &Scripted) -> ConsumerCounts {
     let observed = outbox.clone();
     let relay = outbox.relay(broker.clone()).batch(8).until(async move {
         observed.drained().await.unwrap();

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use inbox_consumer::{BrokerEvent, Consumer, MemoryBroker};
 use inbox_core::{
-    Acquired, BoxError, Claim, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, Inbox, InboxStore, Key,
+    Acquired, BoxError, Claim, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, Inbox, InboxStore, Key, Lease,
     MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
     Transactions, async_trait,
 };
+use tokio::sync::Notify;
 
 /// The payloads of the messages whose effects are committed, in order.
 pub(crate) type Effects = Vec<String>;
@@ -30,6 +31,11 @@ pub(crate) struct Store {
     /// The results of the next commits. Later commits succeed.
     commits: Arc<Mutex<VecDeque<Commit>>>,
     keeps_pending: bool,
+    pub(crate) can_block_keys: bool,
+    /// Stands for the commits of other processes.
+    pub(crate) notifications: Arc<Notify>,
+    /// The number of messages in each answer to a take.
+    pub(crate) takes: Arc<Mutex<Vec<usize>>>,
     /// If set, beginning and committing take this long each, and transactions can begin early.
     pub(crate) latency: Option<Duration>,
     /// The number of transactions that were neither committed nor rolled back.
@@ -60,6 +66,9 @@ impl Store {
             ended: Arc::default(),
             commits: Arc::default(),
             keeps_pending: true,
+            can_block_keys: true,
+            notifications: Arc::default(),
+            takes: Arc::default(),
             latency: None,
             open: Arc::default(),
             denies_leases: Arc::default(),
@@ -213,7 +222,9 @@ impl Pending for Store {
     }
 
     async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        self.up()?.take_batch(group, take).await
+        let taken = self.up()?.take_batch(group, take).await?;
+        self.takes.lock().unwrap().push(taken.len());
+        Ok(taken)
     }
 
     async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
@@ -230,6 +241,32 @@ impl Pending for Store {
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {
         self.up()?.release(key, token).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.up()?.postpone_batch(group, leases, reason, delay).await
+    }
+
+    fn can_block_keys(&self) -> bool {
+        self.can_block_keys
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.up()?.block(key, token, error).await
+    }
+
+    async fn listen(&self, _: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        loop {
+            self.notifications.notified().await;
+            self.up()?;
+            wake();
+        }
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {

@@ -121,6 +121,15 @@ pub async fn finish<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Resu
     answer(inbox, inbox.store().finish_batch(inbox.group(), &leases)).await
 }
 
+/// Returns whether an operator has [paused](Inbox::pause) the inbox's group.
+///
+/// # Errors
+///
+/// Returns the same errors as [`Inbox::pause`], also if the table is missing.
+pub async fn is_paused<S: Transactions>(inbox: &Inbox<S>) -> Result<bool> {
+    Ok(!answer(inbox, inbox.read_pause()).await?.1.rows.is_empty())
+}
+
 /// Subscribes to hints that this process has enqueued messages for the inbox's group.
 pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
     inbox.wakeups.subscribe(inbox.group())

@@ -83,7 +83,7 @@ impl<S: InboxStore> Inbox<S> {
         ))
     }
 
-    async fn read_pause(&self) -> Result<(&dyn Checkpoints, CheckpointRows)> {
+    pub(super) async fn read_pause(&self) -> Result<(&dyn Checkpoints, CheckpointRows)> {
         let Some(store) = self.store.checkpoints() else {
             let text = "this store cannot pause a group, because it keeps no checkpoints; stop the consumers instead";
             return Err(Error::new(ErrorKind::Unsupported, text));

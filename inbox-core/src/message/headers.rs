@@ -32,11 +32,16 @@ impl Headers {
 
     /// Appends a header.
     pub fn push(&mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) {
+        self.append(&name.into(), &value.into());
+    }
+
+    /// Like [`push`](Self::push), but without a copy in between.
+    pub fn append(&mut self, name: &str, value: &[u8]) {
         if self.is_empty() {
             // Room for an id and a key.
             self.0.reserve(112);
         }
-        for field in [name.into().as_bytes(), &value.into()] {
+        for field in [name.as_bytes(), value] {
             self.0.extend_from_slice(&field.len().to_ne_bytes());
             self.0.extend_from_slice(field);
         }

@@ -359,8 +359,8 @@ pub trait Transactions: InboxStore {
 
     /// [Enqueues](Self::enqueue) distinct messages of one group, each with its delay. Returns one answer per message.
     ///
-    /// Messages with the same ordering key get their positions in this order, but lock the ids in ascending order, so that
-    /// overlapping batches cannot deadlock. A batch can be empty, or larger than one statement of the database.
+    /// Messages with the same ordering key get their positions in this order. A store should lock the ids in ascending order,
+    /// so that overlapping batches cannot deadlock. A batch can be empty, or larger than one statement of the database.
     ///
     /// The default implementation enqueues one message at a time.
     ///

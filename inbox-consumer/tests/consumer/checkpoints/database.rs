@@ -82,7 +82,8 @@ impl InboxStore for Database {
 
     async fn try_claim(&self, tx: &mut Tx, _: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         if tx.claimed.contains(&delivery.id()) || self.server.lock().data.records.contains_key(&delivery.id()) {
-            let mut record = Processed::new(None, None);
+            let at = self.server.lock().data.records.get(&delivery.id()).copied();
+            let mut record = Processed::new(at.map(|at| SystemTime::UNIX_EPOCH + (at - self.created)), None);
             record.is_unfinished = self.server.lock().data.unfinished == Some(delivery.id());
             return Ok(Claim::Duplicate(record));
         }

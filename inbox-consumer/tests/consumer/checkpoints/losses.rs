@@ -217,3 +217,25 @@ async fn short_job_purges_but_spares_a_record_whose_ack_was_lost_before_a_long_p
         assert!(world.database().backup().records.len() < 10);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn restore_that_leaves_newer_checkpoints_is_reported_and_a_rewind_repairs_it() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill(10).await;
+        let mut backup = world.database().backup();
+        sleep(300 * SECOND).await;
+        world.bill(20).await;
+        backup.rows = world.database().backup().rows;
+        world.database().restore(&backup);
+        world.broker.lock().move_to(0);
+        let test = async { assert_eq!(world.run().await.skipped, 0) };
+        assert_eq!(
+            events(Level::ERROR, "restored without its checkpoints", test)
+                .await
+                .len(),
+            1
+        );
+        assert_eq!(world.tally(), [0, 30, 0]);
+    }
+}

@@ -123,7 +123,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             let message = PendingMessage {
                 created_at: now,
                 available_at: (message.state != PendingState::Dead).then(|| later(now, delay)),
-                blocks_key: message.blocks_key && message.state == PendingState::Dead,
+                blocks_key: message.blocks_key && message.state == PendingState::Dead && message.ordering_key.is_some(),
                 ..message.clone()
             };
             let row = Row {
@@ -215,7 +215,8 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
         let change = |message: &mut PendingMessage, _| {
             error.clone_into(&mut message.error);
-            (message.state, message.available_at, message.blocks_key) = (PendingState::Dead, None, true);
+            (message.state, message.available_at) = (PendingState::Dead, None);
+            message.blocks_key = message.ordering_key.is_some();
         };
         self.wait_for(NO_TX, |state| state.end(key, token, change)).await
     }

@@ -310,7 +310,8 @@ pub trait Pending: InboxStore {
     /// Like [`fail`](Self::fail) without a retry, but the dead letter keeps its place among the messages with its ordering
     /// key, and holds the later ones back until it is retried or discarded.
     ///
-    /// In every other way, it is a dead letter. It is read with [`blocks_key`](PendingMessage::blocks_key), and counts in
+    /// Without a key, and in every other way, it is an ordinary dead letter.
+    /// It is read with [`blocks_key`](PendingMessage::blocks_key), and counts in
     /// [`queues`](Self::queues). A store can keep it as a waiting message that is never due.
     ///
     /// # Errors

@@ -26,7 +26,7 @@ pub(crate) struct HeadStart<Tx> {
 }
 
 impl<Tx> HeadStart<Tx> {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             is_wanted: AtomicBool::new(false),
             commits: Notify::new(),
@@ -40,7 +40,7 @@ impl<Tx> HeadStart<Tx> {
     }
 
     /// Says that a worker is about to commit.
-    pub(crate) fn committing(&self) {
+    pub(super) fn committing(&self) {
         if self.is_wanted.load(Ordering::Relaxed) {
             self.commits.notify_waiters();
         }

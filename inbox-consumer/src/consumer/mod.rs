@@ -1,5 +1,7 @@
 //! [`Consumer`] and its options.
 
+mod prepared;
+
 use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -8,16 +10,19 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use inbox_core::{BoxError, Error, Inbox, Message, Result, Transactions, Upkeep};
 
+pub use self::prepared::{Prepared, Routed};
 use crate::broker::Broker;
 use crate::checkpoints::Checkpointing;
 use crate::counts::{ConsumerCounts, LiveCounts};
-use crate::handler::application::{AnyError, BatchClosure, Closures, Parallel, Single};
+use crate::handler::application::{AnyError, BatchClosure, Batches, Parallel, Single};
 use crate::handler::{BatchHandler, Handler};
 use crate::no_broker::NoBroker;
 use crate::options::{Options, Selector, Sources, Step, YEAR};
 use crate::parts::Parts;
 use crate::retention::Retention;
+use crate::routes::Routes;
 use crate::run::Run;
+use crate::status::LiveStatus;
 
 /// Fetches messages from a [`Broker`], processes each in a transaction of the store, and acknowledges it after the
 /// commit.
@@ -54,6 +59,7 @@ use crate::run::Run;
 /// | another consumer is processing it | the broker redelivers it after a moment |
 /// | the transaction conflicts with another one | it runs again immediately. Only the third conflict in a row counts as an attempt |
 /// | the handler fails, panics, or takes too long | the store takes the message over from the broker, and a consumer retries it after a [pause](Self::backoff) |
+/// | the handler returns [`Error::retry_after`](inbox_core::Error::retry_after) or [`Error::postpone`](inbox_core::Error::postpone) | the same, but after the time that it names. Postponing is no attempt |
 /// | it has no [attempts](Self::attempts) left, or the handler returns [`Error::poison`](inbox_core::Error::poison) | it becomes a dead letter: see [`Inbox::list_pending`], [`Inbox::retry_checked`] and [`Inbox::discard`] |
 /// | the broker has delivered it more than twice | it may have crashed its process. The store takes it over and counts its attempts, and it runs alone |
 /// | the store is unavailable | the consumer waits and fetches nothing. This counts as an attempt only if it interrupts the same message five times |
@@ -76,11 +82,12 @@ use crate::run::Run;
 pub struct Consumer<B, S> {
     broker: B,
     /// One per shard.
-    inboxes: Vec<Inbox<S>>,
+    pub(crate) inboxes: Vec<Inbox<S>>,
     pub(crate) options: Options,
-    shutdown: BoxFuture<'static, ()>,
+    pub(crate) shutdown: BoxFuture<'static, ()>,
     retention: Option<Retention<S>>,
     counts: LiveCounts,
+    status: LiveStatus,
 }
 
 impl<S: Transactions> Consumer<NoBroker, S> {
@@ -108,6 +115,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
             shutdown: Box::pin(std::future::pending()),
             retention: None,
             counts: LiveCounts::default(),
+            status: LiveStatus::default(),
         }
     }
 
@@ -139,7 +147,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     }
 
     /// Fetches up to this many messages more than the workers can process at the same time. The default is one
-    /// [batch](Self::batch), and a commit already fetches the next.
+    /// [batch](Self::batch), and a commit already fetches the next. While workers are idle because all
+    /// [ordering keys](Self::in_order_of) are busy, the default grows to 64 messages per worker.
     ///
     /// A larger prefetch needs fewer requests, and lets other [ordering keys](Self::in_order_of) pass a busy one. But
     /// other consumers cannot process these messages, and a crash raises the delivery count of each.
@@ -151,7 +160,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Fetches nothing while the payloads and headers of the unfinished messages have this many bytes. The default is
     /// 64 MiB. A larger message is still processed.
     ///
-    /// Retries have a separate limit of the same size, which one request to the store can exceed.
+    /// Messages from the store have a separate limit of the same size.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(1);
         self
@@ -211,6 +220,15 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
+    /// Lets a dead letter hold back the later messages with its ordering key, until an operator retries or discards it. Use
+    /// this if no message may be left out, as in a ledger. By default, they continue without it.
+    ///
+    /// This requires a store that [can block keys](inbox_core::Pending::can_block_keys), as all included ones can.
+    pub fn dead_letters_block_keys(mut self) -> Self {
+        self.options.blocks_keys = true;
+        self
+    }
+
     /// Makes a dead letter of a delivery whose id was processed with another payload. By default, it is a duplicate.
     ///
     /// Records then have a [fingerprint](inbox_core::Fingerprint); those without one are not compared. The dead letter keeps
@@ -223,8 +241,11 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Sets how often an idle consumer asks the store for due messages, such as those that another process has enqueued.
-    /// The default is 500 ms, and the minimum 1 ms.
+    /// Sets the longest time between two looks of an idle consumer for due messages in the store. The default is 500 ms, and
+    /// the minimum 1 ms.
+    ///
+    /// Messages that this process enqueues wake the consumer. Without a broker, so do those of other processes, if the store
+    /// can [listen](inbox_core::Pending::listen). While only its polls find messages, it polls more often.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.options.poll_interval = interval.clamp(Duration::from_millis(1), YEAR);
         self
@@ -286,6 +307,17 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Returns a handle that reads this consumer's counts while it runs.
     pub fn counts(&self) -> LiveCounts {
         self.counts.clone()
+    }
+
+    /// Returns a handle that reads this consumer's [status](crate::Status) while it runs, for readiness and liveness probes.
+    pub fn status(&self) -> LiveStatus {
+        self.status.clone()
+    }
+
+    /// Sets the routes, to run them in the consumer's own task. To use all cores, pass them to
+    /// [`run_parallel`](Self::run_parallel) instead.
+    pub fn routes<State>(self, routes: Routes<S::Tx, State>) -> Routed<B, S, State> {
+        Routed { consumer: self, routes }
     }
 
     /// Adds a step that runs before the transaction. Use it for slow work, such as computations or calls to other
@@ -395,13 +427,15 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     }
 
     /// Runs the consumer like [`run`](Self::run), but each [transaction](Self::concurrency) in a task of its own. On a
-    /// multi-threaded runtime, handlers then use all processor cores. See [`Handler`] for an example.
+    /// multi-threaded runtime, handlers then use all processor cores. The handler can be [`Routes`], the result of
+    /// [`handler_fn`](crate::handler_fn), or a [`Handler`] of your own.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
+    /// Returns the same errors as [`run`](Self::run), and is as cancel safe. A mistake in [`Routes`] is
+    /// [`InvalidInput`](inbox_core::ErrorKind::InvalidInput).
     pub async fn run_parallel(self, handler: impl Handler<S::Tx>) -> Result<ConsumerCounts> {
-        self.start()?.in_parallel(Parallel::<_, 1>(Single(handler))).await
+        self.start_for(&handler)?.in_parallel(Parallel(Single(handler))).await
     }
 
     /// Combines [`run_batches`](Self::run_batches) and [`run_parallel`](Self::run_parallel).
@@ -410,12 +444,23 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
     pub async fn run_batches_parallel(self, handler: impl BatchHandler<S::Tx>) -> Result<ConsumerCounts> {
-        self.start()?.in_parallel(Parallel::<_, { usize::MAX }>(handler)).await
+        self.start()?.in_parallel(Parallel(Batches(handler))).await
+    }
+
+    pub(crate) fn start_for(mut self, handler: &impl Handler<S::Tx>) -> Result<Run<B, S>> {
+        handler.route_plan()?.apply_to(&mut self.options);
+        self.start()
     }
 
     pub(crate) fn start(self) -> Result<Run<B, S>> {
         Ok(Run {
-            parts: Arc::new(Parts::new(self.broker, self.inboxes, self.options, self.counts)?),
+            parts: Arc::new(Parts::new(
+                self.broker,
+                self.inboxes,
+                self.options,
+                self.counts,
+                self.status,
+            )?),
             retention: self.retention,
             until: self.shutdown,
         })
@@ -429,56 +474,5 @@ impl<B, S> fmt::Debug for Consumer<B, S> {
             .field("inboxes", &self.inboxes)
             .field("options", &self.options)
             .finish_non_exhaustive()
-    }
-}
-
-/// A [`Consumer`] with a step before the transaction.
-#[derive(Debug)]
-#[must_use = "a consumer does nothing until it runs"]
-pub struct Prepared<B, S, P> {
-    consumer: Consumer<B, S>,
-    step: P,
-}
-
-impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
-    /// Runs the step under a lease, so that only one consumer at a time runs it for a message. Use this for effects
-    /// outside the database, such as payments.
-    ///
-    /// The consumer renews the lease while the step runs. If the process is frozen or the store is unavailable for
-    /// longer than `lease`, the lease is lost, and the step is cancelled. If a process crashes, other consumers can
-    /// process its messages after `lease`.
-    ///
-    /// The store first takes each message over from the broker. The consumers of the group then take the messages from
-    /// the store.
-    ///
-    /// The step can still run **more than once** if the process crashes before the commit. So pass the message's
-    /// [`id`](Message::id) to the payment service as an idempotency key. If the service can reject calls from consumers
-    /// that have lost their lease, also pass the fencing [`token`](Message::token).
-    ///
-    /// This requires a store that keeps [pending messages](inbox_core::Pending).
-    pub fn leased(mut self, lease: Duration) -> Self {
-        self.consumer.options.step = Step::Leased;
-        self.consumer.options.lease = lease.min(YEAR);
-        self
-    }
-
-    /// Runs the consumer like [`Consumer::run`], with a handler `async |tx, message, prepared| { .. }`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Consumer::run`].
-    pub async fn run<H, T, E, F>(self, handler: H) -> Result<ConsumerCounts>
-    where
-        P: AsyncFnOnce(&Message) -> Result<T, F> + Clone,
-        H: AsyncFnOnce(&mut S::Tx, &Message, &T) -> Result<(), E> + Clone,
-        E: Into<BoxError> + 'static,
-        F: Into<BoxError> + 'static,
-    {
-        let Self { consumer, step } = self;
-        let step = async |message: &Message| step.clone()(message).await.map_err(AnyError::new);
-        let handler = async |tx: &mut S::Tx, message: &Message, prepared: &T| {
-            handler.clone()(tx, message, prepared).await.map_err(AnyError::new)
-        };
-        consumer.start()?.in_this_task(Closures { step, handler }).await
     }
 }

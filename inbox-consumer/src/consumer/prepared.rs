@@ -1,0 +1,92 @@
+//! [`Prepared`] and [`Routed`]: consumers that only wait for their `run`.
+
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::{BoxError, Message, Result, Transactions};
+
+use super::Consumer;
+use crate::broker::Broker;
+use crate::counts::ConsumerCounts;
+use crate::handler::application::{AnyError, Closures, Parallel, Single};
+use crate::options::{Step, YEAR};
+use crate::routes::Routes;
+
+/// A [`Consumer`] with a step before the transaction.
+#[derive(Debug)]
+#[must_use = "a consumer does nothing until it runs"]
+pub struct Prepared<B, S, P> {
+    pub(super) consumer: Consumer<B, S>,
+    pub(super) step: P,
+}
+
+impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
+    /// Runs the step under a lease, so that only one consumer at a time runs it for a message. Use this for effects
+    /// outside the database, such as payments.
+    ///
+    /// The consumer renews the lease while the step runs. If the process is frozen or the store is unavailable for
+    /// longer than `lease`, the lease is lost, and the step is cancelled. If a process crashes, other consumers can
+    /// process its messages after `lease`.
+    ///
+    /// The store first takes each message over from the broker. The consumers of the group then take the messages from
+    /// the store.
+    ///
+    /// The step can still run **more than once** if the process crashes before the commit. So pass the message's
+    /// [`id`](Message::id) to the payment service as an idempotency key. If the service can reject calls from consumers
+    /// that have lost their lease, also pass the fencing [`token`](Message::token).
+    ///
+    /// This requires a store that keeps [pending messages](inbox_core::Pending).
+    pub fn leased(mut self, lease: Duration) -> Self {
+        self.consumer.options.step = Step::Leased;
+        self.consumer.options.lease = lease.min(YEAR);
+        self
+    }
+
+    /// Runs the consumer like [`Consumer::run`], with a handler `async |tx, message, prepared| { .. }`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::run`].
+    pub async fn run<H, T, E, F>(self, handler: H) -> Result<ConsumerCounts>
+    where
+        P: AsyncFnOnce(&Message) -> Result<T, F> + Clone,
+        H: AsyncFnOnce(&mut S::Tx, &Message, &T) -> Result<(), E> + Clone,
+        E: Into<BoxError> + 'static,
+        F: Into<BoxError> + 'static,
+    {
+        let Self { consumer, step } = self;
+        let step = async |message: &Message| step.clone()(message).await.map_err(AnyError::new);
+        let handler = async |tx: &mut S::Tx, message: &Message, prepared: &T| {
+            handler.clone()(tx, message, prepared).await.map_err(AnyError::new)
+        };
+        consumer.start()?.in_this_task(Closures { step, handler }).await
+    }
+}
+
+/// A [`Consumer`] with its [routes](Consumer::routes).
+#[must_use = "a consumer does nothing until it runs"]
+pub struct Routed<B, S: Transactions, State> {
+    pub(super) consumer: Consumer<B, S>,
+    pub(super) routes: Routes<S::Tx, State>,
+}
+
+impl<B: Broker, S: Transactions, State: Send + Sync + 'static> Routed<B, S, State> {
+    /// Runs the consumer like [`Consumer::run`], with all handlers in its task.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::run_parallel`].
+    pub async fn run(self) -> Result<ConsumerCounts> {
+        let run = self.consumer.start_for(&self.routes)?;
+        run.in_this_task(Parallel(Single(self.routes))).await
+    }
+}
+
+impl<B, S: Transactions, State> fmt::Debug for Routed<B, S, State> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Routed")
+            .field("consumer", &self.consumer)
+            .field("routes", &self.routes)
+            .finish()
+    }
+}

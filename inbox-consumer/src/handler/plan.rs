@@ -1,0 +1,47 @@
+//! What a [`Handler`](super::Handler) that consists of routes tells its consumer.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use inbox_core::Message;
+
+use crate::options::{Options, Selector, Step};
+
+/// What routes need of their consumer.
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub(crate) has_steps: bool,
+    /// Set if a route has its own ordering key, or none.
+    pub(crate) order: Option<Selector<Order>>,
+    pub(crate) has_keys: bool,
+}
+
+/// The ordering key of a message, as its route sees it.
+#[derive(Clone)]
+pub(crate) enum Order {
+    OfTheConsumer,
+    None,
+    Key(String),
+}
+
+/// The result of a route's step, if it has one.
+#[derive(Debug, Default)]
+pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
+
+impl Plan {
+    pub(crate) fn apply_to(self, options: &mut Options) {
+        if self.has_steps {
+            options.step = Step::Plain;
+        }
+        let Some(order) = self.order.filter(|_| self.has_keys || options.ordering_key.is_some()) else {
+            return;
+        };
+        let usual = options.ordering_key.take();
+        let key = move |message: &Message| match order.0(message) {
+            Order::OfTheConsumer => usual.as_ref().and_then(|usual| usual.0(message)),
+            Order::None => None,
+            Order::Key(key) => Some(key),
+        };
+        options.ordering_key = Some(Selector(Arc::new(key)));
+    }
+}

@@ -1,0 +1,121 @@
+//! [`Destinations`]: the relay's backoff, for each subject that fails or is slow. It does no I/O and reads no clock.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The pause between two probes grows between these limits.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
+/// A worker waits at least this long for the broker, and otherwise a few times as long as its confirmations take.
+const SHORTEST_PATIENCE: Duration = Duration::from_millis(500);
+
+const SHORTEST_DELAY: Duration = Duration::from_millis(200);
+
+/// Postponed messages come back this far apart, so that a backlog of any size leaves the store to the other messages.
+const SPACING: Duration = Duration::from_micros(500);
+
+/// A destination is forgotten if it had no probe for this long.
+const MEMORY: Duration = Duration::from_secs(60);
+
+/// What happens to the messages for one destination.
+#[derive(Debug)]
+pub(super) enum Admission {
+    All,
+    /// They are postponed for this reason, except the one at the place of the probe.
+    Postpone {
+        reason: Arc<str>,
+        probe: Option<usize>,
+    },
+}
+
+pub(super) struct Destinations {
+    failing: HashMap<String, Failing>,
+    patience: Duration,
+    /// When the last postponed message is due.
+    horizon: Instant,
+    forgotten_at: Instant,
+}
+
+struct Failing {
+    since: Instant,
+    /// `None` while a call is on its way.
+    next_probe: Option<Instant>,
+    probes: usize,
+    reason: Arc<str>,
+}
+
+impl Destinations {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            failing: HashMap::new(),
+            patience: SHORTEST_PATIENCE,
+            horizon: now,
+            forgotten_at: now,
+        }
+    }
+
+    /// Returns how long a worker waits for a call.
+    pub(super) const fn patience(&self) -> Duration {
+        self.patience
+    }
+
+    /// Decides about at least one message. The caller must report the answer to what it publishes.
+    pub(super) fn admit(&mut self, subject: &str, messages: usize, now: Instant) -> Admission {
+        let Some(failing) = self.failing.get_mut(subject) else {
+            return Admission::All;
+        };
+        // The probes take turns, in case the cause is one message.
+        let probe = failing
+            .next_probe
+            .take_if(|time| *time <= now)
+            .map(|_| failing.probes % messages);
+        Admission::Postpone {
+            reason: Arc::clone(&failing.reason),
+            probe,
+        }
+    }
+
+    /// Notes that the broker has confirmed or rejected a message.
+    pub(super) fn worked(&mut self, subject: &str, took: Duration) {
+        self.failing.remove(subject);
+        self.patience = SHORTEST_PATIENCE.max(3 * took).max(self.patience / 10 * 9);
+    }
+
+    /// Notes that all messages of a call have failed.
+    pub(super) fn failed(&mut self, subject: &str, reason: Arc<str>, now: Instant) {
+        let failing = self.entry(subject, now);
+        let pause = ((now - failing.since) / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+        (failing.next_probe, failing.probes, failing.reason) = (Some(now + pause), failing.probes + 1, reason);
+    }
+
+    /// Notes that a call has no answer yet.
+    pub(super) fn is_slow(&mut self, subject: &str, now: Instant) {
+        self.entry(subject, now).next_probe = None;
+    }
+
+    /// Returns the delay for this many postponed messages.
+    pub(super) fn delay(&mut self, messages: usize, now: Instant) -> Duration {
+        let first = self.horizon.max(now + SHORTEST_DELAY);
+        self.horizon = first + SPACING.saturating_mul(u32::try_from(messages).unwrap_or(u32::MAX));
+        first - now
+    }
+
+    fn entry(&mut self, subject: &str, now: Instant) -> &mut Failing {
+        // Subjects can be as many as messages.
+        if now > self.forgotten_at + MEMORY {
+            self.forgotten_at = now;
+            self.failing
+                .retain(|_, failing| failing.next_probe.is_none_or(|time| now < time + MEMORY));
+        }
+        self.failing.entry(subject.to_owned()).or_insert_with(|| Failing {
+            since: now,
+            next_probe: None,
+            probes: 0,
+            reason: "the broker is slow to confirm messages with this subject".into(),
+        })
+    }
+}

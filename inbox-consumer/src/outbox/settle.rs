@@ -1,0 +1,102 @@
+//! [`Answers`]: what the broker has said about the messages of a batch, and what follows from that in the store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Error, Lease, Result, Transactions, for_consumers};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::destinations::Destinations;
+use crate::decision::{Decision, Done};
+use crate::job::Job;
+use crate::no_broker::NoBroker;
+use crate::parts::Parts;
+use crate::source::store::{self, Outlook};
+use crate::worker::Results;
+
+/// A relay that has published nothing leaves postponed messages to the others for this long, which is enough for one of
+/// their polls. They may be able to reach the broker.
+const QUIET: Duration = Duration::from_millis(750);
+
+/// Each reason for postponing costs a request to the store. Further messages get a general one.
+const MOST_REASONS: usize = 4;
+
+#[derive(Default)]
+pub(super) struct Answers {
+    pub(super) confirmed: Vec<Job<()>>,
+    pub(super) rejected: Vec<(Job<()>, Error)>,
+    /// These were not published, because an earlier message was not, or because the relay stops.
+    pub(super) unsent: Vec<Job<()>>,
+    /// These have no confirmation, or their destination is failing.
+    postponed: Vec<(Arc<str>, Vec<Job<()>>)>,
+    /// The last reason for a missing confirmation.
+    pub(super) outage: Option<Error>,
+}
+
+impl Answers {
+    pub(super) fn postpone(&mut self, job: Job<()>, reason: &Arc<str>) {
+        if let Some((_, jobs)) = self.postponed.iter_mut().find(|(known, _)| known == reason) {
+            jobs.push(job);
+        } else if let Some((_, jobs)) = self.postponed.get_mut(MOST_REASONS) {
+            jobs.push(job);
+        } else if self.postponed.len() == MOST_REASONS {
+            self.postponed
+                .push(("the broker has not stored the message".into(), vec![job]));
+        } else {
+            self.postponed.push((Arc::clone(reason), vec![job]));
+        }
+    }
+
+    /// Deletes what the broker has confirmed, makes dead letters of what it has rejected, and returns the rest to the store.
+    pub(super) async fn settle<S: Transactions>(
+        self,
+        parts: &Parts<NoBroker, S>,
+        destinations: &Mutex<Destinations>,
+    ) -> Result<Outlook> {
+        let (shard, mut outlook) = (&parts.shards[0], Outlook::now());
+        let has_answer = !self.confirmed.is_empty() || !self.rejected.is_empty();
+        match &self.outage {
+            Some(outage) => parts.broker_health.failed(outage),
+            None if has_answer => parts.broker_health.worked(),
+            // A batch that was not sent says nothing about the broker.
+            None => {}
+        }
+        if has_answer || !self.postponed.is_empty() {
+            outlook.quiet = Some(if has_answer { Duration::ZERO } else { QUIET });
+        }
+
+        if !self.confirmed.is_empty() {
+            let confirmed = leases(&self.confirmed);
+            shard
+                .health
+                .ask(|| for_consumers::finish(&shard.inbox, &confirmed))
+                .await?;
+        }
+        let mut results = Results::new(parts, shard);
+        for job in self.confirmed {
+            results.apply(job, Decision::Done(Done::Processed)).await?;
+        }
+        results.report();
+        for (job, error) in self.rejected {
+            results.apply(job, Decision::Dead(error)).await?;
+        }
+        for (reason, jobs) in self.postponed {
+            let (leases, delay) = (leases(&jobs), destinations.lock().delay(jobs.len(), Instant::now()));
+            let postpone = || for_consumers::postpone(&shard.inbox, &leases, &reason, delay);
+            shard.health.ask(postpone).await?;
+            for lease in leases {
+                shard.leases.forget(lease);
+            }
+            outlook.due.push(delay);
+        }
+        if !self.unsent.is_empty() {
+            store::release(shard, leases(&self.unsent)).await?;
+        }
+        Ok(outlook)
+    }
+}
+
+fn leases(jobs: &[Job<()>]) -> Vec<Lease> {
+    jobs.iter().map(|job| job.message().lease()).collect()
+}

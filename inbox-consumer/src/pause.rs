@@ -1,0 +1,51 @@
+//! [`Pause`]: follows an operator's [pause](Inbox::pause) of the group in one shard.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use inbox_core::for_consumers::{self, meter};
+use inbox_core::{Inbox, Transactions};
+use tokio::time::sleep;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Without the table or the privilege, each look leaves an error in the server's log.
+const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(crate) struct Pause {
+    is_on: AtomicBool,
+}
+
+impl Pause {
+    pub(crate) fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::Relaxed)
+    }
+
+    /// Asks the store, and returns when to do so again. Without an answer, everything stays as it is.
+    pub(crate) async fn look<S: Transactions>(&self, inbox: &Inbox<S>) -> Duration {
+        let is_on = match for_consumers::is_paused(inbox).await {
+            Ok(is_on) => is_on,
+            Err(error) if error.is_retryable() => return INTERVAL,
+            Err(_) => return INTERVAL_AFTER_REFUSAL,
+        };
+        let group = inbox.group();
+        match (self.is_on.swap(is_on, Ordering::Relaxed), is_on) {
+            (false, true) => tracing::warn!(%group, "an operator has paused the group; `inbox resume` continues it"),
+            (true, false) => tracing::info!(%group, "an operator has resumed the group"),
+            _ => {}
+        }
+        INTERVAL
+    }
+
+    /// Looks regularly, in an endless loop.
+    pub(crate) async fn keep_looking<S: Transactions>(self: Arc<Self>, inbox: Inbox<S>) {
+        let mut interval = INTERVAL;
+        loop {
+            let _gauge = self.is_on().then(|| meter::paused(inbox.group()));
+            sleep(interval).await;
+            interval = self.look(&inbox).await;
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! [`Routes`]: one handler for each type of message.
+
+mod endpoint;
+mod functions;
+mod payload;
+mod route;
+
+use std::fmt;
+use std::sync::Arc;
+
+use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
+
+pub use self::endpoint::Next;
+use self::endpoint::{Direct, Endpoint, WithStep};
+pub use self::functions::{RouteFn, StepFn, WrapperFn};
+#[cfg(feature = "json")]
+pub use self::payload::Json;
+pub use self::payload::Payload;
+pub use self::route::Route;
+use crate::handler::Handler;
+use crate::handler::plan::{Order, Plan, Stepped};
+use crate::options::Selector;
+
+/// A route without an endpoint ignores its messages.
+type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
+
+/// One `async fn` for each type of message. Run them with [`Consumer::run_parallel`](crate::Consumer::run_parallel), or in
+/// one task with [`Consumer::routes`](crate::Consumer::routes).
+///
+/// A handler takes the transaction and the decoded [payload](Payload). It can also take the shared state, and after that the
+/// whole message:
+///
+/// ```
+/// use inbox_consumer::{Consumer, MemoryBroker, Routes};
+/// use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message};
+///
+/// type Tx = MemoryTx<Vec<String>>;
+/// struct Shop { name: String }
+///
+/// async fn created(tx: &mut Tx, item: String, shop: &Shop) -> Result<(), BoxError> {
+///     let line = format!("{} sells {item}", shop.name);
+///     tx.apply(|lines| lines.push(line));
+///     Ok(())
+/// }
+///
+/// async fn cancelled(tx: &mut Tx, (): (), _: &Shop, message: &Message) -> Result<(), BoxError> {
+///     let line = format!("{} is cancelled", message.original_id);
+///     tx.apply(|lines| lines.push(line));
+///     Ok(())
+/// }
+///
+/// # #[tokio::main] async fn main() -> inbox_core::Result<()> {
+/// # let (broker, inbox) = (MemoryBroker::new(), Inbox::new(MemoryInbox::with_state(Vec::new()), "billing")?);
+/// # broker.publish("orders.created", "order-17", "a pen");
+/// # let drained = broker.clone();
+/// let routes = Routes::new(Shop { name: "Ink & Co".into() })
+///     .on("orders.created", created)
+///     .on("orders.*.cancelled", cancelled)
+///     .ignore("orders.viewed");
+/// Consumer::new(broker, inbox.clone())
+/// #   .until(async move { drained.drained().await })
+///     .run_parallel(routes)
+///     .await?;
+/// # assert_eq!(inbox.store().state(Clone::clone), ["Ink & Co sells a pen"]);
+/// # Ok(()) }
+/// ```
+///
+/// The first route that [matches](Route) gets the message. A message becomes a dead letter at once if there is no such route,
+/// or if its payload cannot be decoded. A consumer refuses to start with a route that can never match.
+#[must_use = "routes do nothing until a consumer runs them"]
+pub struct Routes<Tx, State = ()> {
+    state: Arc<State>,
+    table: Vec<Entry<Tx>>,
+    wrappers: Vec<Box<dyn for<'a> WrapperFn<'a, Tx>>>,
+    ignores_unknown: bool,
+    has_steps: bool,
+}
+
+impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
+    /// Creates routes whose handlers share `state`. Pass `()` if they need none.
+    pub fn new(state: State) -> Self {
+        Self {
+            state: Arc::new(state),
+            table: Vec::new(),
+            wrappers: Vec::new(),
+            ignores_unknown: false,
+            has_steps: false,
+        }
+    }
+
+    /// Adds the handler for a [`Route`], such as the subject `"orders.created"`.
+    pub fn on<P: Payload, Shape: 'static>(
+        mut self,
+        route: impl Into<Route>,
+        handler: impl for<'a> RouteFn<'a, Tx, P, State, Shape>,
+    ) -> Self {
+        let endpoint = Direct::new(handler, Arc::clone(&self.state));
+        self.table.push((route.into(), Some(Box::new(endpoint))));
+        self
+    }
+
+    /// Adds a handler with a step that runs **before** its transaction. Use it for slow work, such as a call to another
+    /// service. The step takes the payload, and the handler takes the step's result in its place.
+    ///
+    /// As with [`Consumer::prepare`](crate::Consumer::prepare), the step runs again in each attempt, and also for duplicates.
+    ///
+    /// ```
+    /// # use inbox_consumer::Routes;
+    /// # use inbox_core::{BoxError, MemoryTx};
+    /// async fn price(item: String) -> Result<u64, BoxError> {
+    ///     Ok(250) // asks another service
+    /// }
+    ///
+    /// async fn bill(tx: &mut MemoryTx<u64>, cents: u64) -> Result<(), BoxError> {
+    ///     tx.apply(move |total| *total += cents);
+    ///     Ok(())
+    /// }
+    ///
+    /// let routes = Routes::new(()).on_prepared("orders.created", price, bill);
+    /// ```
+    pub fn on_prepared<P: Payload, T: Clone + Send + Sync + 'static, StepShape: 'static, Shape: 'static>(
+        mut self,
+        route: impl Into<Route>,
+        step: impl for<'a> StepFn<'a, P, State, T, StepShape>,
+        handler: impl for<'a> RouteFn<'a, Tx, T, State, Shape>,
+    ) -> Self {
+        let endpoint = WithStep::new(step, handler, Arc::clone(&self.state));
+        self.table.push((route.into(), Some(Box::new(endpoint))));
+        self.has_steps = true;
+        self
+    }
+
+    /// Lets the messages of a route count as processed, without an effect.
+    pub fn ignore(mut self, route: impl Into<Route>) -> Self {
+        self.table.push((route.into(), None));
+        self
+    }
+
+    /// [Ignores](Self::ignore) all messages that match no route. A route that you add later does not get them again.
+    pub const fn ignore_unknown(mut self) -> Self {
+        self.ignores_unknown = true;
+        self
+    }
+
+    /// Runs a wrapper around all handlers, inside their transaction. Of several wrappers, the first is the outermost.
+    ///
+    /// ```
+    /// # use inbox_consumer::{Next, Routes};
+    /// # use inbox_core::{BoxError, Error, MemoryTx, Message};
+    /// # type Tx = MemoryTx<String>;
+    /// async fn as_tenant(tx: &mut Tx, message: &Message, next: Next<'_, Tx>) -> Result<(), BoxError> {
+    ///     let tenant = message.headers.get("Tenant").ok_or_else(|| Error::poison("no tenant"))?.to_owned();
+    ///     tx.apply(|current| *current = tenant);
+    ///     next.run(tx).await
+    /// }
+    ///
+    /// let routes = Routes::new(()).around(as_tenant);
+    /// ```
+    pub fn around(mut self, wrapper: impl for<'a> WrapperFn<'a, Tx>) -> Self {
+        self.wrappers.push(Box::new(wrapper));
+        self
+    }
+
+    /// Returns `None` for a message that is ignored.
+    fn endpoint(&self, message: &Message) -> Result<Option<&dyn Endpoint<Tx>>> {
+        match self.table.iter().find(|(route, _)| route.matches(message)) {
+            Some((_, endpoint)) => Ok(endpoint.as_deref()),
+            None if self.ignores_unknown => Ok(None),
+            None => Err(Error::poison(format!(
+                "no route matches this message with the subject {:?}; add one and retry it, or ignore its type",
+                message.subject
+            ))),
+        }
+    }
+
+    fn mistake(&self) -> Option<String> {
+        if self.table.iter().all(|(_, endpoint)| endpoint.is_none()) {
+            return Some("there is no route with a handler; add one with `on`".into());
+        }
+        self.table.iter().enumerate().find_map(|(place, (route, _))| {
+            let earlier = self.table[..place].iter().find(|(earlier, _)| earlier.covers(route));
+            let hidden = earlier.map(|(earlier, _)| {
+                format!("the route {route} can never match, because {earlier} comes first; remove it, or move it up")
+            });
+            route.mistake().or(hidden)
+        })
+    }
+}
+
+impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx, State> {
+    type Error = BoxError;
+
+    /// For tests. A consumer runs the step before the transaction, but this method runs it inside.
+    async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
+        let stepped = self.route_step(message).await?;
+        self.route_handle(tx, message, &stepped).await
+    }
+
+    fn route_plan(&self) -> Result<Plan> {
+        if let Some(mistake) = self.mistake() {
+            return Err(Error::new(ErrorKind::InvalidInput, mistake));
+        }
+        let routes: Vec<Route> = self.table.iter().map(|(route, _)| route.clone()).collect();
+        let (has_keys, has_order) = (routes.iter().any(Route::has_key), routes.iter().any(Route::has_order));
+        let order = move |message: &Message| {
+            let route = routes.iter().find(|route| route.matches(message));
+            route.map_or(Order::OfTheConsumer, |route| route.order_of(message))
+        };
+        Ok(Plan {
+            has_steps: self.has_steps,
+            order: has_order.then(|| Selector(Arc::new(order))),
+            has_keys,
+        })
+    }
+
+    async fn route_step(&self, message: &Message) -> Result<Stepped, BoxError> {
+        // The handler reports an unknown message, so that its duplicates fail nothing.
+        let endpoint = self.has_steps.then(|| self.endpoint(message).ok()).flatten().flatten();
+        match endpoint.and_then(|endpoint| endpoint.step(message)) {
+            Some(step) => step.await,
+            None => Ok(Stepped::default()),
+        }
+    }
+
+    async fn route_handle(&self, tx: &mut Tx, message: &Message, stepped: &Stepped) -> Result<(), BoxError> {
+        let Some(endpoint) = self.endpoint(message)? else {
+            return Ok(());
+        };
+        let next = Next {
+            wrappers: &self.wrappers,
+            endpoint,
+            message,
+            stepped,
+        };
+        next.run(tx).await
+    }
+}
+
+impl<Tx, State> fmt::Debug for Routes<Tx, State> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list()
+            .entries(self.table.iter().map(|(route, _)| route))
+            .finish()
+    }
+}

@@ -1,0 +1,257 @@
+//! [`StoreSource`]: takes due messages from the store, and turns them into jobs.
+
+mod appetite;
+mod requests;
+mod schedule;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll};
+use futures_util::{StreamExt, TryFutureExt};
+use inbox_core::for_consumers::{self, Wakeup};
+use inbox_core::{Error, ErrorKind, Lease, PendingMessage, PendingState, Result, Take, Transactions};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::appetite::Appetite;
+use self::requests::Taken;
+pub(crate) use self::requests::{keep_listening, release};
+pub(crate) use self::schedule::Outlook;
+use self::schedule::{Cause, Schedule};
+use super::shard_of;
+use crate::broker::Broker;
+use crate::job::{Company, Job, Origin, Task};
+use crate::options::Sources;
+use crate::parts::Parts;
+use crate::scheduler::{Draining, Load, Scheduler, Source};
+use crate::worker::Worked;
+
+/// One take gets at most this share of the bytes, so that the next can run while its messages do.
+const TAKES_PER_BYTE_LIMIT: usize = 4;
+
+pub(crate) struct StoreSource<'p, B: Broker, S: Transactions> {
+    parts: &'p Parts<B, S>,
+    schedule: Schedule,
+    appetite: Appetite,
+    requests: FuturesUnordered<BoxFuture<'p, Result<Event>>>,
+    wakeups: SelectAll<BoxStream<'static, Wakeup>>,
+    /// The takes that have no answer yet, and the most that they return.
+    open_takes: usize,
+    promised: Load,
+    /// The shard that the next take asks first.
+    next_shard: usize,
+    /// The shards that have failed a take, which waits for them while the others continue.
+    stalled: BTreeSet<usize>,
+}
+
+pub(crate) enum Event {
+    Taken(Take, Cause, Taken, Draining),
+    /// A stalled shard has answered.
+    Recovered(Taken),
+    /// Messages are back in the store.
+    Returned(Outlook),
+    Woken(Wakeup),
+}
+
+impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
+    pub(crate) fn new(parts: &'p Parts<B, S>) -> Self {
+        let next = |mut shard: watch::Receiver<Wakeup>| async {
+            shard.changed().await.ok()?;
+            let wakeup = *shard.borrow_and_update();
+            Some((wakeup, shard))
+        };
+        let wakeups = parts.shards.iter().map(|shard| for_consumers::wakeups(&shard.inbox));
+        Self {
+            parts,
+            schedule: Schedule::new(parts.options.poll_interval),
+            appetite: Appetite::new(&parts.options),
+            requests: FuturesUnordered::new(),
+            wakeups: wakeups.map(|shard| stream::unfold(shard, next).boxed()).collect(),
+            open_takes: 0,
+            promised: Load::default(),
+            next_shard: 0,
+            stalled: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether the store had no due message, and none is known to have become due since.
+    pub(crate) fn is_drained(&self, now: Instant) -> bool {
+        self.requests.is_empty() && self.schedule.only_polls(now)
+    }
+
+    /// Asks the store for messages if there is room. If it is too early for that, returns the right time.
+    pub(crate) fn ask<T>(&mut self, scheduler: &mut Scheduler<T>, is_active: bool, now: Instant) -> Option<Instant> {
+        let most_takes = if self.schedule.has_backlog() {
+            self.parts.options.parallel_takes()
+        } else {
+            1
+        };
+        if self.open_takes >= most_takes {
+            return None;
+        }
+        let draining = scheduler.draining();
+        let next = self.schedule.next_take(scheduler.held(Source::Store).messages > 0, now);
+        match self.limit(scheduler).filter(|_| is_active).zip(next) {
+            Some((take, (time, cause))) if time <= now => {
+                self.schedule.taking(now);
+                self.take(take, cause, draining);
+                None
+            }
+            later => {
+                scheduler.resume(draining);
+                later.map(|(_, (time, _))| time)
+            }
+        }
+    }
+
+    /// Waits for the next event. After the shutdown has begun, that is only the end of an open request. Cancel safe.
+    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event>> {
+        tokio::select! {
+            biased;
+            Some(event) = self.requests.next() => Some(event),
+            Some(wakeup) = self.wakeups.next(), if is_running => Some(Ok(Event::Woken(wakeup))),
+            else => None,
+        }
+    }
+
+    /// Gives new jobs to the scheduler.
+    pub(crate) fn receive<T>(&mut self, event: Event, scheduler: &mut Scheduler<T>) {
+        let (parts, now) = (self.parts, Instant::now());
+        match event {
+            Event::Taken(take, cause, mut taken, draining) => {
+                self.open_takes -= 1;
+                self.promised -= most_of(take);
+                for shard in taken.failed.drain(..).filter(|shard| self.stalled.insert(*shard)) {
+                    let request = requests::take_after_outage(parts, shard, take);
+                    self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
+                }
+                self.schedule
+                    .answered(cause, taken.messages.len(), parts.options.take_size(), now);
+                self.next_shard = taken.shard + 1;
+                self.add(taken, scheduler);
+                scheduler.resume(draining);
+            }
+            Event::Recovered(taken) => {
+                self.stalled.remove(&taken.shard);
+                self.schedule.learn(Outlook::now(), now);
+                self.add(taken, scheduler);
+            }
+            Event::Returned(outlook) => self.schedule.learn(outlook, now),
+            Event::Woken(wakeup) => self.schedule.wake(wakeup, now),
+        }
+    }
+
+    /// Ends a batch of either source, because any can leave messages in the store.
+    pub(crate) fn finish<T>(&mut self, worked: Worked<T>, scheduler: &mut Scheduler<T>) {
+        let Worked {
+            finished,
+            mut outlook,
+            rest,
+        } = worked;
+        if finished.turn.source == Source::Store {
+            // The next messages of its keys are due now.
+            outlook.due.push(Duration::ZERO);
+            self.appetite.learn(finished.took);
+        }
+        self.schedule.learn(outlook, Instant::now());
+        if let Some(rest) = rest {
+            self.requests.push(Box::pin(rest.map_ok(Event::Returned)));
+        }
+        let mut followers: BTreeMap<usize, Vec<Lease>> = BTreeMap::new();
+        for job in scheduler.finish(finished) {
+            followers.entry(job.shard).or_default().push(job.message().lease());
+        }
+        for (shard, leases) in followers {
+            let released = release(&self.parts.shards[shard], leases);
+            self.requests
+                .push(Box::pin(released.map_ok(|()| Event::Returned(Outlook::now()))));
+        }
+    }
+
+    /// Returns how much to take now, or `None` if a request is not worth its round trips yet.
+    fn limit<T>(&self, scheduler: &Scheduler<T>) -> Option<Take> {
+        let options = &self.parts.options;
+        let more = self.appetite.more();
+        let mut room = scheduler.room_with(Source::Store, 2 * more);
+        room -= self.promised;
+        let size = options.take_size().saturating_add(more);
+        let enough = if scheduler.has_ready_jobs_of(Source::Store) {
+            size.div_ceil(2)
+        } else {
+            1
+        };
+        let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
+        let take = Take::new(count(room.messages.min(size)), options.lease)
+            .per_key(count(options.store_batch()))
+            .bytes(room.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT))
+            .isolates_interrupted(options.blames_crashes);
+        (room.messages >= enough && room.bytes > 0).then_some(take)
+    }
+
+    fn take(&mut self, take: Take, cause: Cause, draining: Draining) {
+        let parts = self.parts;
+        self.open_takes += 1;
+        self.promised += most_of(take);
+        let count = parts.shards.len();
+        let shards = (0..count).map(|turn| (self.next_shard + turn) % count);
+        let works = |shard: &usize| parts.shards[*shard].health.is_available() && !self.stalled.contains(shard);
+        let request = requests::take(parts, shards.filter(works).collect(), take);
+        self.requests.push(Box::pin(
+            request.map_ok(move |taken| Event::Taken(take, cause, taken, draining)),
+        ));
+    }
+
+    fn add<T>(&mut self, taken: Taken, scheduler: &mut Scheduler<T>) {
+        for pending in taken.messages {
+            let job = job(self.parts, taken.shard, pending);
+            if job.company == Company::Alone {
+                self.schedule.wait_for_suspect();
+            }
+            scheduler.add(job);
+        }
+    }
+}
+
+const fn most_of(take: Take) -> Load {
+    Load {
+        messages: take.limit as usize,
+        bytes: take.bytes,
+    }
+}
+
+fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, pending: PendingMessage) -> Job<T> {
+    let options = &parts.options;
+    let mut job = Job::new(pending, Origin::Store, options.store_batch());
+    job.shard = shard;
+    let mut attempts = options.retry.attempts();
+    if job.pending.state == PendingState::Running && options.blames_crashes {
+        job.company = Company::Alone;
+        if !options.is_leased() {
+            // It may only have waited for its turn when another message crashed the process.
+            attempts = attempts.max(2);
+        }
+    }
+    if job.message().attempt > attempts && options.blames_crashes {
+        let text = format!(
+            "the last attempt did not finish; the process may have crashed. {}",
+            job.pending.error
+        );
+        job.task = Task::Fail(Error::new(ErrorKind::Handler, text));
+    }
+    // An enqueued message belongs to the shard of its transaction.
+    if options.sources == Sources::Store {
+        return job;
+    }
+    // In the wrong shard, a redelivery would not find the message's record.
+    match shard_of(parts.options.shard.as_ref(), parts.shards.len(), job.message()) {
+        Ok(right) if right == shard => {}
+        Ok(right) => {
+            let text = format!("it is stored in shard {shard} but belongs to shard {right}; publish it again");
+            job.task = Task::Fail(Error::poison(text));
+        }
+        Err(error) => job.task = Task::Fail(Error::poison(error)),
+    }
+    job
+}

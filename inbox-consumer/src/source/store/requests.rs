@@ -1,0 +1,124 @@
+//! The requests of a [`StoreSource`](super::StoreSource).
+
+use std::time::Duration;
+
+use inbox_core::{Inbox, Lease, PendingMessage, Result, Take, Transactions, for_consumers};
+use tokio::time::{Instant, sleep};
+
+use crate::broker::Broker;
+use crate::options::GroupUse;
+use crate::outbox::mark;
+use crate::parts::{Parts, Shard};
+
+/// The pause before listening again grows between these limits.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(500);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// Due messages of one shard.
+#[derive(Default)]
+pub(crate) struct Taken {
+    pub(super) shard: usize,
+    pub(super) messages: Vec<PendingMessage>,
+    /// The shards that have failed. Nobody waits for them yet.
+    pub(super) failed: Vec<usize>,
+}
+
+/// Asks one shard after another until one has due messages.
+pub(super) async fn take<B: Broker, S: Transactions>(
+    parts: &Parts<B, S>,
+    shards: Vec<usize>,
+    take: Take,
+) -> Result<Taken> {
+    let mut taken = Taken::default();
+    for shard in shards {
+        match request(&parts.shards[shard], take).await {
+            Ok(messages) if messages.is_empty() => {}
+            Ok(messages) => {
+                (taken.shard, taken.messages) = (shard, hold(parts, shard, messages)?);
+                break;
+            }
+            Err(_) => taken.failed.push(shard),
+        }
+    }
+    Ok(taken)
+}
+
+/// Asks one shard until it answers.
+pub(super) async fn take_after_outage<B: Broker, S: Transactions>(
+    parts: &Parts<B, S>,
+    shard: usize,
+    take: Take,
+) -> Result<Taken> {
+    let store = &parts.shards[shard];
+    // A pause can begin during the outage.
+    let request = || async move {
+        if store.pause.is_on() {
+            Ok(Vec::new())
+        } else {
+            request(store, take).await
+        }
+    };
+    let messages = store.health.ask(request).await?;
+    Ok(Taken {
+        shard,
+        messages: hold(parts, shard, messages)?,
+        failed: Vec::new(),
+    })
+}
+
+async fn request<S: Transactions>(Shard { inbox, leases, .. }: &Shard<S>, take: Take) -> Result<Vec<PendingMessage>> {
+    let Some(store) = inbox.store().pending() else {
+        return Ok(Vec::new());
+    };
+    let request = async {
+        leases.renew_if_expired().await?;
+        store.take_batch(inbox.group(), take).await
+    };
+    for_consumers::answer(inbox, request).await
+}
+
+/// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.
+fn hold<B: Broker, S: Transactions>(
+    parts: &Parts<B, S>,
+    shard: usize,
+    messages: Vec<PendingMessage>,
+) -> Result<Vec<PendingMessage>> {
+    for pending in &messages {
+        parts.shards[shard].leases.hold(pending.message.lease());
+    }
+    if parts.options.group == GroupUse::Handlers {
+        messages.iter().try_for_each(mark::refuse)?;
+    }
+    Ok(messages)
+}
+
+/// Returns messages to the store without counting their attempts.
+pub(crate) async fn release<S: Transactions>(shard: &Shard<S>, leases: Vec<Lease>) -> Result<()> {
+    shard
+        .health
+        .ask(|| for_consumers::release(&shard.inbox, &leases))
+        .await?;
+    for lease in leases {
+        shard.leases.forget(lease);
+    }
+    Ok(())
+}
+
+/// Turns the store's hints of other processes' messages into wake-ups, for as long as it can listen.
+pub(crate) async fn keep_listening<S: Transactions>(inbox: Inbox<S>) {
+    let Some(store) = inbox.store().pending() else { return };
+    let mut pause = SHORTEST_PAUSE;
+    loop {
+        let began = Instant::now();
+        let Err(error) = store.listen(inbox.group(), &|| inbox.wake_consumers()).await else {
+            return;
+        };
+        tracing::debug!(%error, "cannot listen for new messages; polling meanwhile");
+        pause = if began.elapsed() > LONGEST_PAUSE {
+            SHORTEST_PAUSE
+        } else {
+            LONGEST_PAUSE.min(2 * pause)
+        };
+        sleep(pause).await;
+    }
+}

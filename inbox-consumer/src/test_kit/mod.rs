@@ -1,0 +1,231 @@
+//! [`TestKit`]: runs a handler in a test as a real consumer would, but without waiting.
+
+mod hostile;
+mod timeline;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use inbox_core::{Error, ErrorKind, Inbox, Message, NewMessage, PendingMessage, PendingState, Result, Transactions};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use self::hostile::{Hostile, Runs};
+use self::timeline::{Timeline, scan};
+use crate::consumer::Consumer;
+use crate::counts::ConsumerCounts;
+use crate::handler::Handler;
+use crate::handler::application::Parallel;
+use crate::memory_broker::MemoryBroker;
+use crate::outbox::Outbox;
+use crate::publisher::Publisher;
+use crate::status::{LiveStatus, Status};
+
+/// A delivery ends with an error after this many skipped delays, or runs of one message.
+const LIMIT: usize = 1_000;
+
+type Configure<S> = dyn Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, S> + Send + Sync;
+
+/// Tests a handler on any store, with the real consumer and relay. One call returns when all work is over.
+///
+/// ```
+/// use inbox_consumer::{Routes, TestKit};
+/// use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, NewMessage};
+///
+/// async fn bill(tx: &mut MemoryTx<u64>, cents: String) -> Result<(), BoxError> {
+///     let cents: u64 = cents.parse()?;
+///     tx.apply(move |total| *total += cents);
+///     Ok(())
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+/// let inbox = Inbox::new(MemoryInbox::with_state(0), "billing")?;
+/// let kit = TestKit::new(&inbox, Routes::new(()).on("orders", bill));
+/// let order = |id, cents| NewMessage::new(id, cents).map(|order| order.subject("orders"));
+/// let delivered = kit.deliver([order("order-1", "250")?, order("order-2", "a lot")?]).await?;
+///
+/// assert_eq!(inbox.store().state(|total| *total), 250);
+/// assert_eq!(delivered.dead_letters[0].message.original_id, "order-2");
+/// # Ok(()) }
+/// ```
+///
+/// **The kit is hostile**, as production is. It delivers each message twice, and rolls back the first transaction in which its
+/// handler succeeds. So an effect that is not written through the transaction happens twice, and your assertion fails.
+///
+/// Give each test a group or a database of its own, because the kit works off all pending messages of the group and its outbox.
+#[must_use = "a kit does nothing until it delivers"]
+pub struct TestKit<S, H> {
+    inbox: Inbox<S>,
+    handler: Arc<H>,
+    configure: Box<Configure<S>>,
+    is_hostile: bool,
+}
+
+/// The result of [`TestKit::deliver`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Delivered {
+    /// How many messages were processed, including those that handlers have enqueued.
+    pub processed: u64,
+    /// How many attempts have failed. The kit's own rollbacks and second deliveries do not count.
+    pub failed: u64,
+    /// All dead letters of the group, with their errors, in the order in which the store took them over.
+    pub dead_letters: Vec<PendingMessage>,
+    /// What the inbox's [`Outbox`] has published, in order.
+    pub sent: Vec<Message>,
+    /// About how long the delays and postponements would have taken, without the pauses between attempts.
+    pub skipped: Duration,
+}
+
+impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
+    /// Creates a kit for [`Routes`](crate::Routes) or another [`Handler`]. The inbox must be set up.
+    pub fn new(inbox: &Inbox<S>, handler: H) -> Self {
+        Self {
+            inbox: inbox.clone(),
+            handler: Arc::new(handler),
+            configure: Box::new(|consumer| consumer),
+            is_hostile: true,
+        }
+    }
+
+    /// Sets the consumer's options, such as `|consumer| consumer.attempts(3).in_order_of_keys()`. It still processes one message
+    /// at a time, and does not pause between attempts.
+    pub fn consumer(
+        mut self,
+        configure: impl Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, S> + Send + Sync + 'static,
+    ) -> Self {
+        self.configure = Box::new(configure);
+        self
+    }
+
+    /// Delivers each message once, and rolls nothing back.
+    pub const fn friendly(mut self) -> Self {
+        self.is_hostile = false;
+        self
+    }
+
+    /// Delivers messages in this order, and returns when each is processed or a dead letter, as is all that their handlers have
+    /// enqueued or sent. Whenever nothing else is left, time skips to the next delayed message.
+    ///
+    /// A message's [ordering key](NewMessage::ordering_key()) arrives as its [key](Message::key). If you drop the future,
+    /// messages may remain pending.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Consumer::run_parallel`]. Returns [`ErrorKind::InvalidInput`] if a message has a delay, if the
+    /// group is paused, or if the work does not end: after 1,000 skipped delays, or 1,000 runs of one message.
+    pub async fn deliver(&self, messages: impl IntoIterator<Item = NewMessage>) -> Result<Delivered> {
+        let messages: Vec<NewMessage> = messages.into_iter().collect();
+        if messages.iter().any(|message| !message.delay.is_zero()) {
+            return Err(invalid(
+                "a broker's message has no delay; enqueue it in the inbox, and deliver no message",
+            ));
+        }
+        let (runs, outbox) = (Arc::new(Runs::new(self.is_hostile)), Outbox::new(&self.inbox)?);
+        let (mut delivered, mut timeline) = (Delivered::default(), Timeline::default());
+        let mut arriving = &messages[..];
+        loop {
+            let counts = self.consume(arriving, &runs).await?;
+            delivered.processed += counts.processed;
+            delivered.failed += counts.failed;
+            delivered.sent.extend(relay(&outbox).await?);
+            arriving = &[];
+            if !timeline.skip(&[&self.inbox, outbox.inbox()]).await? {
+                break;
+            }
+        }
+        if self.is_hostile {
+            self.consume(&messages, &runs).await?;
+        }
+        delivered.skipped = timeline.now();
+        for dead in scan(&self.inbox, PendingState::Dead).await? {
+            if let Some(store) = self.inbox.store().pending() {
+                delivered
+                    .dead_letters
+                    .extend(store.find_pending(&dead.pending.key()).await?);
+            }
+        }
+        Ok(delivered)
+    }
+
+    /// Runs a consumer until nothing is due.
+    async fn consume(&self, messages: &[NewMessage], runs: &Arc<Runs>) -> Result<ConsumerCounts> {
+        let broker = MemoryBroker::new();
+        for NewMessage {
+            message, ordering_key, ..
+        } in messages
+        {
+            let mut message = message.clone();
+            if let Some(key) = ordering_key {
+                message.headers.remove(Message::KEY_HEADER);
+                message.headers.push(Message::KEY_HEADER, key.as_str());
+            }
+            broker.publish_message(&message);
+        }
+        let mut consumer = (self.configure)(Consumer::new(broker.clone(), self.inbox.clone()));
+        consumer = consumer.batch(1).concurrency(1).backoff(Duration::ZERO, Duration::ZERO);
+        consumer.options.longest_retry_delay = Duration::ZERO;
+        let (status, observed) = (consumer.status(), Arc::clone(runs));
+        let is_over = move || observed.never_end() || (broker.unacknowledged() == 0 && status.is_idle());
+        let until = until(consumer.status(), is_over);
+        let run = consumer.until(until).start_for(&*self.handler)?;
+        let pause = Arc::clone(&run.parts.shards[0].pause);
+        let counts = run
+            .in_parallel(Parallel(Hostile(Arc::clone(&self.handler), Arc::clone(runs))))
+            .await?;
+        if pause.is_on() {
+            return Err(invalid("the group is paused; resume it first"));
+        }
+        if runs.never_end() {
+            return Err(invalid(
+                "a message has run 1,000 times; give the consumer fewer attempts, or let the handler succeed",
+            ));
+        }
+        Ok(counts)
+    }
+}
+
+impl<S, H> fmt::Debug for TestKit<S, H> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestKit")
+            .field("inbox", &self.inbox)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Runs a relay until nothing is due, and returns what it has published.
+async fn relay<S: Transactions>(outbox: &Outbox<S>) -> Result<Vec<Message>> {
+    if scan(outbox.inbox(), PendingState::Waiting).await?.is_empty() {
+        return Ok(Vec::new());
+    }
+    let recorder = Arc::new(Recorder::default());
+    // One at a time, so that the order is that of the store.
+    let relay = outbox.relay(Arc::clone(&recorder)).batch(1).concurrency(1);
+    let status = relay.status();
+    let until = until(relay.status(), move || status.is_idle());
+    relay.until(until).run().await?;
+    Ok(std::mem::take(&mut recorder.0.lock()))
+}
+
+async fn until(status: LiveStatus, is_over: impl Fn() -> bool) {
+    while !is_over() && status.get() != Status::Paused {
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[derive(Default)]
+struct Recorder(Mutex<Vec<Message>>);
+
+#[async_trait]
+impl Publisher for Recorder {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        self.0.lock().extend(messages.iter().copied().cloned());
+        vec![Ok(()); messages.len()]
+    }
+}
+
+fn invalid(text: &'static str) -> Error {
+    Error::new(ErrorKind::InvalidInput, text)
+}

@@ -1,0 +1,131 @@
+//! When a consumer asks for messages, and for how many. The clock is simulated.
+
+use std::time::Duration;
+
+use inbox_consumer::Consumer;
+use inbox_core::{BoxError, Inbox, Message, NewMessage, Pending, Transactions};
+use tokio::time::{Instant, sleep};
+
+use crate::outbox::{Answer, Scripted, drain, event, outbox_with};
+use crate::store::{Setup, Store, Tx, handle};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Enqueues through an unrelated inbox, as another process does.
+async fn enqueue_elsewhere(store: &Store, id: &str) {
+    let (inbox, mut tx) = (
+        Inbox::new(store.clone(), "billing").unwrap(),
+        store.begin().await.unwrap(),
+    );
+    inbox.enqueue(&mut tx, NewMessage::new(id, id).unwrap()).await.unwrap();
+    store.commit(tx).await.unwrap();
+}
+
+fn largest_take(store: &Store) -> usize {
+    store.takes.lock().unwrap().iter().copied().max().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn notification_wakes_the_consumer_also_after_an_outage() {
+    let setup = Setup::new();
+    let consumer = tokio::spawn(
+        Consumer::from_store(setup.inbox.clone())
+            .poll_interval(9_999 * SECOND)
+            .run(handle),
+    );
+    sleep(SECOND).await;
+    setup.store().set_down(true);
+    setup.store().notifications.notify_waiters();
+    sleep(SECOND / 10).await;
+    setup.store().set_down(false);
+    sleep(60 * SECOND).await;
+
+    enqueue_elsewhere(setup.store(), "a").await;
+    setup.store().notifications.notify_waiters();
+    sleep(SECOND / 1_000).await;
+    assert_eq!(setup.store().effects(), ["a"]);
+    consumer.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn poll_follows_the_traffic() {
+    let setup = Setup::new();
+    let consumer = tokio::spawn(Consumer::from_store(setup.inbox.clone()).run(handle));
+    for number in 1..=30 {
+        enqueue_elsewhere(setup.store(), &number.to_string()).await;
+        sleep(SECOND / 20).await;
+        assert!(number < 10 || setup.store().effects().len() == number, "{number}");
+        sleep(SECOND / 5).await;
+    }
+    sleep(60 * SECOND).await;
+    setup.store().takes.lock().unwrap().clear();
+    sleep(10 * SECOND).await;
+    assert!((19..=21).contains(&setup.store().takes.lock().unwrap().len()));
+    consumer.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_takes_the_messages_of_a_dead_one_together() {
+    let outbox = outbox_with((0..80).map(|n| event(n.to_string()))).await;
+    let store = outbox.inbox().store();
+    assert_eq!(store.take(outbox.inbox().group(), 80, SECOND).await.unwrap().len(), 80);
+    sleep(2 * SECOND).await;
+    drain(&outbox, &Scripted::new(|_, _| Answer::Confirms)).await;
+    assert!(store.takes.lock().unwrap().iter().filter(|taken| **taken > 0).count() <= 11);
+}
+
+#[tokio::test(start_paused = true)]
+async fn takes_are_limited_in_bytes() {
+    let large = |n: usize| {
+        NewMessage::new(n.to_string(), vec![0; 500_000])
+            .unwrap()
+            .subject("large")
+    };
+    let (outbox, broker) = (
+        outbox_with((0..60).map(large)).await,
+        Scripted::new(|_, _| Answer::Confirms),
+    );
+    outbox.relay(broker.clone()).until(sleep(SECOND)).run().await.unwrap();
+    assert_eq!((broker.ids().len(), largest_take(outbox.inbox().store())), (60, 9));
+}
+
+async fn work(tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
+    sleep(
+        SECOND
+            / if message.payload.starts_with(b"fast") {
+                1_000
+            } else {
+                20
+            },
+    )
+    .await;
+    handle(tx, message).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_fast_workers_get_large_takes() {
+    for (speed, sizes) in [("fast", 64..129), ("slow", 1..5)] {
+        let setup = Setup::new();
+        for number in 0..300 {
+            enqueue_elsewhere(setup.store(), &format!("{speed} {number}")).await;
+        }
+        setup.consumer().concurrency(4).run(work).await.unwrap();
+        assert!(sizes.contains(&largest_take(setup.store())), "{speed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn runs_of_one_key_leave_no_worker_idle() {
+    let setup = Setup::new();
+    setup.publish((0..640).map(|n| format!("{} {n}", n / 20)));
+    let started = Instant::now();
+    setup
+        .consumer()
+        .in_order_of(crate::order::key)
+        .concurrency(16)
+        .run(work)
+        .await
+        .unwrap();
+    // 16 busy workers need 2 s, and two need 16 s.
+    assert!(started.elapsed() < 5 * SECOND / 2, "{:?}", started.elapsed());
+}

@@ -1,0 +1,119 @@
+//! The test kit. The clock is real, as in the tests of users.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use inbox_consumer::{Outbox, Routes, TestKit};
+use inbox_core::{BoxError, Error, ErrorKind, Inbox, Message, NewMessage};
+
+use crate::store::{Setup, Store, Tx, handle};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+struct App {
+    inbox: Inbox<Store>,
+    outside: Arc<AtomicU32>,
+}
+
+/// Does what the payload says.
+async fn act(tx: &mut Tx, action: String, app: &App, message: &Message) -> Result<(), BoxError> {
+    let later = |id: &str, days| NewMessage::new(id, id).map(|message| message.subject("later").delay(days * DAY));
+    match &*action {
+        "outside" => drop(app.outside.fetch_add(1, Ordering::Relaxed)),
+        "flaky" if message.attempt < 3 => return Err(Error::retry_after(DAY, "429").into()),
+        "poison" => return Err(Error::poison("no amount").into()),
+        "plan" => drop(
+            app.inbox
+                .enqueue_batch(tx, [later("day 14", 14)?, later("day 10", 10)?])
+                .await?,
+        ),
+        "day 10" => drop(app.inbox.enqueue(tx, later("day 15", 5)?).await?),
+        "day 14" => drop(Outbox::new(&app.inbox)?.send(tx, later("mail", 3)?).await?),
+        "after day 14" if !app.inbox.store().effects().contains(&"day 14".into()) => {
+            return Err(Error::postpone(8 * DAY, "too early").into());
+        }
+        "never" => return Err(Error::postpone(Duration::ZERO, "never").into()),
+        _ => {}
+    }
+    handle(tx, message).await
+}
+
+fn kit(store: Store) -> (TestKit<Store, Routes<Tx, App>>, Store, Arc<AtomicU32>) {
+    let (inbox, outside) = (Setup::with(store.clone()).inbox, Arc::default());
+    let app = App {
+        inbox: inbox.clone(),
+        outside: Arc::clone(&outside),
+    };
+    (TestKit::new(&inbox, Routes::new(app).on(">", act)), store, outside)
+}
+
+fn message(action: &str) -> NewMessage {
+    NewMessage::new(action, action).unwrap().subject("orders")
+}
+
+#[tokio::test]
+async fn write_outside_the_transaction_happens_twice_unless_the_kit_is_friendly() {
+    let (hostile, store, outside) = kit(Store::new());
+    let delivered = hostile.deliver([message("outside")]).await.unwrap();
+    assert_eq!((outside.load(Ordering::Relaxed), store.effects().len()), (2, 1));
+    assert_eq!((delivered.processed, delivered.failed), (1, 0));
+
+    let (friendly, _, outside) = kit(Store::without_pending());
+    friendly
+        .friendly()
+        .deliver([message("outside"), message("flaky")])
+        .await
+        .unwrap();
+    assert_eq!(outside.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retries_and_dead_letters_are_the_same_each_time() {
+    for _ in 0..50 {
+        let (kit, store, _) = kit(Store::new());
+        let kit = kit.consumer(|consumer| consumer.attempts(4).in_order_of_keys());
+        let messages = ["flaky", "poison", "bad", "last"].map(|action| message(action).ordering_key("k"));
+        let delivered = kit.deliver(messages).await.unwrap();
+        assert_eq!(
+            (store.effects(), delivered.failed),
+            (vec!["flaky".into(), "last".into()], 2 + 1 + 4)
+        );
+        let dead: Vec<_> = delivered
+            .dead_letters
+            .iter()
+            .map(|dead| &dead.message.payload[..])
+            .collect();
+        assert_eq!(dead, [b"poison".as_slice(), b"bad"]);
+    }
+}
+
+#[tokio::test]
+async fn time_skips_from_one_delay_to_the_next() {
+    let (kit, store, _) = kit(Store::new());
+    let delivered = kit.deliver([message("plan"), message("after day 14")]).await.unwrap();
+    assert_eq!(store.effects(), ["plan", "day 10", "day 14", "day 15", "after day 14"]);
+    assert_eq!((&*delivered.sent[0].original_id, delivered.sent.len()), ("mail", 1));
+    assert!(
+        (16 * DAY + DAY / 2..=17 * DAY).contains(&delivered.skipped),
+        "{:?}",
+        delivered.skipped
+    );
+}
+
+#[tokio::test]
+async fn key_behind_a_blocking_dead_letter_is_left_and_endless_work_is_an_error() {
+    let (kit, store, _) = kit(Store::new());
+    let kit = kit.consumer(|consumer| consumer.in_order_of_keys().dead_letters_block_keys());
+    let delivered = kit
+        .deliver(["poison", "next"].map(|action| message(action).ordering_key("k")))
+        .await
+        .unwrap();
+    assert!(delivered.dead_letters[0].blocks_key && store.effects().is_empty());
+    for mistake in [message("delayed").delay(DAY), message("never")] {
+        assert_eq!(
+            kit.deliver([mistake]).await.unwrap_err().kind(),
+            ErrorKind::InvalidInput
+        );
+    }
+}
