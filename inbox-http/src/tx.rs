@@ -22,7 +22,8 @@ use crate::shared::Shared;
 ///
 /// Dereferences to the store's transaction. In PostgreSQL, run statements on `&mut **tx`.
 ///
-/// `Inbox::enqueue` and `Outbox::send` take it as `&mut *tx`.
+/// `Inbox::enqueue` and `Outbox::send` take it as `&mut tx`. The stores for PostgreSQL and MySQL need their feature `http`
+/// for this, which `inbox-pattern` enables. Without it, write `&mut *tx`.
 ///
 /// The transaction holds locks and a connection while the handler runs, so do not wait for other services in it.
 pub struct Tx<S: InboxStore> {

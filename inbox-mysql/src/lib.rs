@@ -68,6 +68,8 @@ mod claim;
 mod connections;
 mod end;
 mod error;
+#[cfg(feature = "http")]
+mod http;
 mod pending;
 mod purge;
 mod random;

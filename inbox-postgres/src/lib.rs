@@ -143,6 +143,8 @@ mod connection;
 pub mod driver;
 mod error;
 mod guard;
+#[cfg(feature = "http")]
+mod http;
 mod identity;
 mod interrupt;
 mod locate;

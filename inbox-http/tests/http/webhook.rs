@@ -116,3 +116,10 @@ async fn messages_are_sent_and_enqueued_with_the_extractor_itself() {
         assert_eq!(group.count_pending().await.unwrap().waiting, waiting);
     }
 }
+
+// Rust does not dereference the extractor for these stores, because they also enqueue in their drivers' transactions.
+const _: () = {
+    const fn takes_the_extractor<S: inbox_core::EnqueueIn<Tx<S>>>() {}
+    takes_the_extractor::<inbox_mysql::MySqlInbox>();
+    takes_the_extractor::<inbox_postgres::PostgresInbox>();
+};
