@@ -2,6 +2,7 @@
 //! this file. Their module `database` defines the types.
 
 mod enqueue;
+mod handover;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
