@@ -144,6 +144,8 @@ pub(crate) enum Fault {
     Freeze,
     /// Shuts consumer processes down, and starts new ones some seconds later.
     Rejoin,
+    /// Pauses the groups of a service for some seconds, as an operator does. Processes may be killed meanwhile.
+    Pause,
     /// Cuts connections to the broker, and loses the data on its way.
     CutBroker,
     /// Holds back the data to and from the broker for some seconds.

@@ -128,10 +128,9 @@ impl<S: Ledger> Member<S> {
             });
         }
         if self.handler.group.is_ordered() {
-            // Later messages may overtake a dead letter, so there must be none.
             consumer = consumer
                 .in_order_of(|message| key_of(message).to_string())
-                .attempts(u32::MAX);
+                .dead_letters_block_keys();
         }
         consumer
             .run(async |tx, message| self.handler.handle(tx, message).await)

@@ -18,6 +18,12 @@ use crate::topology::Topology;
 use crate::wait::{PATIENCE, happens_within, insist};
 use crate::workload::{Group, PROCESSES};
 
+/// Consumers look for a pause this often.
+const NOTICE_OF_PAUSE: Duration = Duration::from_secs(2);
+
+/// Pauses or resumes the groups of a service, and blocks until the store has done that.
+pub(crate) type SetPaused = Box<dyn Fn(usize, bool) -> Result<(), BoxError> + Send>;
+
 /// Everything that can fail.
 pub(crate) struct System {
     pub(crate) processes: Vec<Process>,
@@ -29,6 +35,7 @@ pub(crate) struct System {
     pub(crate) broker_kind: Broker,
     pub(crate) groups: [Group; 2],
     pub(crate) losses: Losses,
+    pub(crate) set_paused: SetPaused,
 }
 
 impl System {
@@ -87,6 +94,14 @@ impl System {
                 victims.iter_mut().try_for_each(Process::leave)?;
                 sleep(duration);
                 victims.iter_mut().try_for_each(Process::rejoin)?;
+            }
+            Fault::Pause => {
+                (self.set_paused)(one / PROCESSES, true)?;
+                if crash {
+                    victims.iter_mut().try_for_each(Process::kill_and_restart)?;
+                }
+                sleep(NOTICE_OF_PAUSE + duration / 2);
+                (self.set_paused)(one / PROCESSES, false)?;
             }
             Fault::CutBroker => cut(&to_broker),
             Fault::SilenceBroker => in_silence(&to_broker, || sleep(duration)),

@@ -64,9 +64,12 @@ impl<S: Ledger> Handler<S> {
         if let Some(early_end) = early_end.filter(|end| !end.is_before_effect) {
             end::<S>(tx, early_end).await?;
         }
+        // Sometimes also when it comes from the store, which takes another path.
+        let is_unlucky = is_from_broker || fastrand::u8(..4) == 0;
         match behaviour {
             Behaviour::FailsOnce if message.attempt <= 1 => Err("the first attempt fails".into()),
-            Behaviour::Dies if is_from_broker => Err(Error::poison("this needs an operator").into()),
+            Behaviour::Dies if is_unlucky => Err(Error::poison("this needs an operator").into()),
+            Behaviour::Postpones if is_unlucky => Err(Error::postpone(Duration::from_millis(300), "not yet").into()),
             Behaviour::Deadlocks => self.deadlock(tx, event).await,
             _ => Ok(()),
         }

@@ -8,10 +8,11 @@ use std::time::Instant;
 use clap::ValueEnum;
 use fastrand::Rng;
 use inbox::{BoxError, MessageId};
+use tokio::runtime::Handle;
 
 use crate::arguments::{Arguments, Broker, Fault, name};
 use crate::check::{Violation, check, check_chain};
-use crate::faults::System;
+use crate::faults::{SetPaused, System};
 use crate::ledger::{Ledger, Settings, inboxes};
 use crate::losses::Losses;
 use crate::process::Process;
@@ -105,9 +106,28 @@ async fn start<S: Ledger>(
         broker_kind: arguments.broker,
         groups,
         losses: Losses::default(),
+        set_paused: pausing(groups, databases.clone()),
     };
     let traffic = Traffic::new(arguments, databases, client, &system.losses);
     Ok((system, traffic))
+}
+
+fn pausing<S: Ledger>(groups: [Group; 2], databases: Vec<Vec<S>>) -> SetPaused {
+    Box::new(move |service, is_paused| {
+        for group in groups.into_iter().filter(|group| group.service() == service) {
+            for inbox in inboxes(&databases[service], group)? {
+                let set = async || {
+                    if is_paused {
+                        inbox.pause().await
+                    } else {
+                        inbox.resume().await
+                    }
+                };
+                Handle::current().block_on(insist(set))?;
+            }
+        }
+        Ok(())
+    })
 }
 
 /// Injects faults while it publishes, and checks the result. Returns the number of violations.

@@ -59,7 +59,7 @@ impl Group {
         !matches!(self, Self::Racing | Self::Unordered)
     }
 
-    /// Returns whether its handlers may end the transaction. That leaves dead letters, which would break an order.
+    /// Returns whether its handlers may end the transaction. That leaves dead letters, which would block a key for good.
     pub(crate) fn may_end_early(self) -> bool {
         !self.is_ordered()
     }
@@ -112,8 +112,9 @@ pub(crate) type Effect = (i64, i64);
 pub(crate) enum Behaviour {
     Succeeds,
     FailsOnce,
-    /// Becomes a dead letter, and succeeds when the operator retries it.
+    /// Becomes a dead letter, which blocks its ordering key. After the operator's retry, it usually succeeds.
     Dies,
+    Postpones,
     /// Locks two counters. The message next to it locks them in the opposite order.
     Deadlocks,
     /// Sends `COMMIT` or `ROLLBACK`, if the store has such statements.
@@ -135,8 +136,8 @@ impl Event {
     pub(crate) fn behaviour(self, group: Group) -> Behaviour {
         match (self.luck, group) {
             (0..5, _) => Behaviour::FailsOnce,
-            // Not in the ordered group, because later messages may overtake a dead letter.
-            (5..7, Group::Racing | Group::Unordered) => Behaviour::Dies,
+            (5..7, _) => Behaviour::Dies,
+            (13..15, _) => Behaviour::Postpones,
             (_, Group::Racing | Group::Unordered) if self.number % 30 < 2 => Behaviour::Deadlocks,
             (7..13, _) if group.may_end_early() => Behaviour::EndsEarly,
             _ => Behaviour::Succeeds,
