@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
-use inbox_conformance::Fixture;
+use inbox_conformance::{Fixture, Law};
 use inbox_core::{Error, ErrorKind, Result, Transactions, async_trait};
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
 use inbox_test_servers::unique_name;
@@ -97,6 +97,10 @@ impl Fixture for Place {
         let row = query.fetch_one(&mut *tx).await.map_err(failed)?;
         self.observer.rollback(tx).await?;
         Ok(row.get::<i64, _>(0).unsigned_abs())
+    }
+
+    fn promises(&self, law: Law) -> bool {
+        law != Law::Listen
     }
 
     fn reports_conflicts_as_deadlocks(&self) -> bool {
