@@ -17,6 +17,9 @@ pub(crate) type DieselAsync = diesel_async::pooled_connection::deadpool::Pool<di
 /// A driver under test.
 #[async_trait]
 pub(crate) trait Driver: Pool {
+    /// Whether the pool can open a connection that receives notifications.
+    const CAN_LISTEN: bool = true;
+
     /// Opens a pool. The options are server settings in the form `name=value`.
     async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError>;
 
@@ -51,6 +54,8 @@ mod with_tokio_postgres {
 
     #[async_trait]
     impl Driver for TokioPostgres {
+        const CAN_LISTEN: bool = false;
+
         async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError> {
             let mut config: Config = url.parse()?;
             if !options.is_empty() {

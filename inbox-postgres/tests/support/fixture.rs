@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 use std::str::FromStr;
 use std::time::Duration;
 
-use inbox_conformance::Fixture;
+use inbox_conformance::{Fixture, Law};
 use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions, WaitPolicy, async_trait};
 use inbox_postgres::{PostgresInbox, PostgresTx, sqlx};
 use inbox_test_servers::{PgBouncer, unique_name};
@@ -121,6 +121,14 @@ impl<D: Driver> Fixture for Schema<D> {
         let query = sqlx::query("SELECT count(*) FROM effects WHERE name = $1").bind(name);
         let row = query.fetch_one(&self.plain).await.map_err(failed)?;
         Ok(row.get::<i64, _>(0).unsigned_abs())
+    }
+
+    fn promises(&self, law: Law) -> bool {
+        match law {
+            Law::Listen => D::CAN_LISTEN && self.pooler.is_none(),
+            Law::EnqueueRunning => self.setting.isolation != Some("serializable"),
+            _ => true,
+        }
     }
 
     async fn sever(&self, _store: &PostgresInbox<D>, mut tx: PostgresTx<D>) -> Result<()> {
