@@ -93,6 +93,7 @@ impl Topology {
             | Fault::CrashInHandler
             | Fault::Freeze
             | Fault::Rejoin
+            | Fault::Pause
             | Fault::CutBroker
             | Fault::SilenceBroker
             | Fault::RestartBroker
