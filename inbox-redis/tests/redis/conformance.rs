@@ -34,6 +34,10 @@ impl Fixture for Database {
         Some(reason.into())
     }
 
+    fn promises(&self, _law: Law) -> bool {
+        true
+    }
+
     async fn sever(&self, _store: &RedisInbox, mut tx: RedisTx) -> Result<()> {
         let connection: u64 = tx.query(cmd("CLIENT").arg("ID")).await?;
         self.run_words(&format!("CLIENT KILL ID {connection}")).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use inbox_conformance::Fixture;
+use inbox_conformance::{Fixture, Law};
 use inbox_core::{Error, ErrorKind, Result, async_trait};
 use inbox_sqlite::rusqlite::functions::FunctionFlags;
 use inbox_sqlite::rusqlite::{self, Connection};
@@ -59,6 +59,11 @@ impl Fixture for SqliteFixture {
 
     async fn count_effects(&self, name: &str) -> Result<u64> {
         Ok(self.database.effects(name).into())
+    }
+
+    /// SQLite has no notifications, and a transaction waits for the write lock before it can enqueue.
+    fn promises(&self, law: Law) -> bool {
+        !matches!(law, Law::Listen | Law::EnqueueRunning)
     }
 
     async fn end_in_handler(&self, _store: &SqliteInbox, tx: &mut SqliteTx) -> Result<bool> {
