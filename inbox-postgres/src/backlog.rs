@@ -10,7 +10,7 @@ use inbox_core::ConsumerGroup;
 #[derive(Default)]
 pub(crate) struct Backlog {
     size_class: AtomicU32,
-    sweeps: Mutex<HashMap<ConsumerGroup, Sweep>>,
+    groups: Mutex<HashMap<ConsumerGroup, Group>>,
 }
 
 impl Backlog {
@@ -24,23 +24,49 @@ impl Backlog {
         self.size_class.store((bytes / SMALL).max(1).ilog(8), Ordering::Relaxed);
     }
 
+    /// Returns whether the last takes have found nothing.
+    pub(crate) fn is_idle(&self, group: &ConsumerGroup) -> bool {
+        self.with(group, |group| group.empty_takes >= 2)
+    }
+
+    pub(crate) fn count_take(&self, group: &ConsumerGroup, messages: usize) {
+        self.with(group, |group| {
+            group.empty_takes = if messages == 0 {
+                group.empty_takes.saturating_add(1)
+            } else {
+                0
+            };
+        });
+    }
+
     /// Returns the key to start with, if it is time for a sweep.
     pub(crate) fn start_sweep(&self, group: &ConsumerGroup) -> Option<String> {
-        let mut sweeps = self.sweeps.lock().unwrap_or_else(PoisonError::into_inner);
-        let sweep = sweeps.entry(group.clone()).or_default();
-        if sweep.rests_since.is_some_and(|start| start.elapsed() < Sweep::PAUSE) {
-            return None;
-        }
-        sweep.rests_since = Some(Instant::now());
-        Some(sweep.next_key.clone())
+        self.with(group, |Group { sweep, .. }| {
+            if sweep.rests_since.is_some_and(|start| start.elapsed() < Sweep::PAUSE) {
+                return None;
+            }
+            sweep.rests_since = Some(Instant::now());
+            Some(sweep.next_key.clone())
+        })
     }
 
     /// A sweep that has repaired something continues with the next take.
     pub(crate) fn end_sweep(&self, group: &ConsumerGroup, next_key: String, has_repaired: bool) {
         let rests_since = (!has_repaired).then(Instant::now);
-        let mut sweeps = self.sweeps.lock().unwrap_or_else(PoisonError::into_inner);
-        sweeps.insert(group.clone(), Sweep { next_key, rests_since });
+        self.with(group, |group| group.sweep = Sweep { next_key, rests_since });
     }
+
+    fn with<T>(&self, group: &ConsumerGroup, action: impl FnOnce(&mut Group) -> T) -> T {
+        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        action(groups.entry(group.clone()).or_default())
+    }
+}
+
+#[derive(Default)]
+struct Group {
+    /// How many takes in a row have found nothing.
+    empty_takes: u8,
+    sweep: Sweep,
 }
 
 /// The position of the sweep, which visits the ordering keys of a group in a circle to repair the hints of older versions.

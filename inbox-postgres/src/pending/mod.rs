@@ -20,6 +20,7 @@ use inbox_core::{
 
 use self::row::{attempt, read, state, stored_key, text, ticks, time};
 use crate::driver::{Pool, Query, Row};
+use crate::identity::Identity;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -81,11 +82,14 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn settle(&self, tx: &mut PostgresTx<P>, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        Ok(self
-            .settle_batch(tx, key.group(), &only(key, token))
-            .await?
-            .pop()
-            .flatten())
+        let settle = self.on_message(&self.sql.pending.settle_one, key).bind(token);
+        let Some(mut row) = tx.rows(settle).await?.pop() else {
+            return Ok(None);
+        };
+        Identity::remember(tx.parts().1, &mut row)?;
+        let previous = state(&mut row, 3)?;
+        tx.add_messages((previous == PendingState::Running).into()).await?;
+        Ok(Some(previous))
     }
 
     async fn settle_batch(
@@ -94,6 +98,11 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         group: &ConsumerGroup,
         leases: &[Lease],
     ) -> Result<Vec<Option<PendingState>>> {
+        if let [lease] = leases {
+            return Ok(vec![
+                self.settle(tx, &Key::new(group.clone(), lease.id), lease.token).await?,
+            ]);
+        }
         let mut row = tx
             .row_with_identity(self.on_leases(&self.sql.pending.settle, group, leases))
             .await?;

@@ -105,8 +105,19 @@ impl<P: Pool> PostgresInbox<P> {
     async fn commit_leases(&self, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
         let mut tx = self.begin_with(&self.shared.with_indexes).await?;
         self.remember_session(&mut tx).await?;
-        let mut round = self.lease_due(&mut tx, group, search).await?;
-        if let Some(first_key) = self.shared.backlog.start_sweep(group) {
+        let backlog = &self.shared.backlog;
+        let (mut may_be_due, mut may_have_keys) = (true, true);
+        // The statement that takes is expensive to plan, and a connection that many stores share cannot keep all plans.
+        if backlog.is_idle(group) {
+            let mut row = one(tx.rows(self.on_pending(&self.sql.take.glance, group)).await?)?;
+            (may_be_due, may_have_keys) = (row.take(0)?, row.take(1)?);
+        }
+        let mut round = Round::default();
+        if may_be_due {
+            round = self.lease_due(&mut tx, group, search).await?;
+            backlog.count_take(group, round.taken.len());
+        }
+        if may_have_keys && let Some(first_key) = backlog.start_sweep(group) {
             round.may_have_missed |= self.sweep(&mut tx, group, first_key).await?;
         }
         self.commit(tx).await?;

@@ -11,6 +11,9 @@ pub(super) const LEASES: &str = "\
 (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) \
 AS lease (event_id, token)";
 
+/// The lease with the id `$2` and the token `$3`.
+const LEASE: &str = "(SELECT $2, $3) AS lease (event_id, token)";
+
 /// Lets a new pending message replace the row `p`, unless someone else holds a lease on it.
 pub(super) const REPLACE_UNLESS_LEASED: &str = "\
 ON CONFLICT (event_id, consumer_group) DO UPDATE SET
@@ -30,6 +33,8 @@ pub(crate) struct PendingSql {
     pub(crate) remaining: String,
     /// Returns the transaction's identity, and the bytes of the ids that were running and of those that were leased.
     pub(crate) settle: String,
+    /// Takes one id and token. Returns the transaction's identity and the previous state, unless the lease is lost.
+    pub(crate) settle_one: String,
     pub(crate) finish: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
@@ -50,12 +55,25 @@ impl PendingSql {
             "p.event_id = lease.event_id AND {IN_GROUP} \
              AND (p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE"
         );
+        // A running message has a record since it was parked. Its time becomes that of this attempt. Unlike an UPDATE,
+        // ON CONFLICT always finds it by the primary key.
+        let settle = |leases: &str, order: &str| {
+            format!(
+                "WITH settled AS (
+                     DELETE FROM {pending} p USING {leases} WHERE {is_leased} RETURNING p.event_id, p.state
+                 ), processed AS (
+                     INSERT INTO {table} (consumer_group, event_id)
+                     SELECT $1, event_id FROM settled WHERE state = 'running' {order}
+                     ON CONFLICT (event_id, consumer_group) DO UPDATE SET processed_at = clock_timestamp()
+                 )"
+            )
+        };
         let fail = |final_state: &str| {
             format!(
                 "UPDATE {pending} p SET error = $4, token = {NEXT_TOKEN},
                      available_at = clock_timestamp() + $5 * interval '1 microsecond',
                      state = CASE WHEN $5 IS NULL THEN {final_state} WHEN state = 'running' THEN 'waiting' ELSE state END
-                 FROM (SELECT $2, $3) AS lease (event_id, token) WHERE {is_leased} RETURNING p.event_id"
+                 FROM {LEASE} WHERE {is_leased} RETURNING p.event_id"
             )
         };
         Self {
@@ -66,20 +84,13 @@ impl PendingSql {
                 "SELECT (extract(epoch FROM available_at - clock_timestamp()) * 1000000)::bigint
                  FROM {pending} p WHERE {is_this}"
             ),
-            // A running message has a record since it was parked. Its time becomes that of this attempt. Unlike an
-            // UPDATE, ON CONFLICT always finds it by the primary key.
             settle: format!(
-                "WITH settled AS (
-                     DELETE FROM {pending} p USING {LEASES} WHERE {is_leased} RETURNING p.event_id, p.state
-                 ), processed AS (
-                     INSERT INTO {table} (consumer_group, event_id)
-                     SELECT $1, event_id FROM settled WHERE state = 'running' ORDER BY event_id
-                     ON CONFLICT (event_id, consumer_group) DO UPDATE SET processed_at = clock_timestamp()
-                 )
-                 SELECT {IDENTITY}, string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'running'),
-                        string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased')
-                 FROM settled"
+                "{} SELECT {IDENTITY}, string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'running'),
+                     string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased')
+                 FROM settled",
+                settle(LEASES, "ORDER BY event_id")
             ),
+            settle_one: format!("{} SELECT {IDENTITY}, state FROM settled", settle(LEASE, "")),
             finish: format!("DELETE FROM {pending} p USING {LEASES} WHERE {is_leased}"),
             // Skips a row if an open transaction has locked it to settle the message. The old version of the row is
             // still visible, so the lease counts as valid.

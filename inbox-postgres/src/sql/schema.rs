@@ -176,6 +176,8 @@ CREATE INDEX IF NOT EXISTS {purge_index} ON {table}
 }
 
 /// `position` is the order in which messages were parked. Only programs of version 2 use the index `order`.
+///
+/// In tables from earlier releases, `due` also has running messages, and `order` those without a key. That only costs time.
 fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
     let [due_index, list_index, order_index] = ["due", "list", "order"].map(|suffix| names.index(suffix));
@@ -205,7 +207,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
     is_behind      boolean NOT NULL DEFAULT false,
     PRIMARY KEY (event_id, consumer_group)
 );
-CREATE INDEX IF NOT EXISTS {due_index} ON {pending} (consumer_group, state, available_at);
+CREATE INDEX IF NOT EXISTS {due_index} ON {pending} (consumer_group, state, available_at) WHERE state <> 'running';
 CREATE INDEX IF NOT EXISTS {list_index} ON {pending} (consumer_group, created_at, event_id);
 CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_key, position)
     WHERE ordering_key IS NOT NULL AND state IN ('waiting', 'running');

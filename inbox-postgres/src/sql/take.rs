@@ -26,6 +26,8 @@ use super::names::{Names, regclass};
 use super::pending::LEASES;
 
 pub(crate) struct TakeSql {
+    /// Takes the group. Returns whether a message may be due, and whether any has an ordering key.
+    pub(crate) glance: String,
     /// Takes the group, the limit, the limit per key, the lease, keys to skip, the limit in bytes, whether to isolate
     /// interrupted messages (0 or 1), and how many waiting messages to look at.
     ///
@@ -45,6 +47,7 @@ pub(crate) struct TakeSql {
 impl TakeSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
         Self {
+            glance: glance(pending),
             take: take(pending),
             set_hints: set_hints(pending),
             give_way: give_way(pending),
@@ -62,10 +65,17 @@ fn due(pending: &str, state: &str, limit: &str) -> String {
     format!(
         "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,
              CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS state_in_front
-         FROM {pending} p WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = '{state}' AND NOT p.is_behind
-             AND p.available_at <= now()
-         ORDER BY p.available_at LIMIT {limit}",
+         FROM {ready} LIMIT {limit}",
         previous = previous(pending, "q.state"),
+        ready = ready(pending, state),
+    )
+}
+
+/// Returns a table `p` with the due messages in a state that have no hint, in the order in which they became due.
+fn ready(pending: &str, state: &str) -> String {
+    format!(
+        "{pending} p WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = '{state}' AND NOT p.is_behind
+             AND p.available_at <= now() ORDER BY p.available_at"
     )
 }
 
@@ -88,6 +98,17 @@ fn lock_if(pending: &str, condition: &str, place: &str) -> String {
 fn hinted_successors(pending: &str, last_leased: &str) -> String {
     let next = next_waiting(pending, "true");
     format!("SELECT next.event_id, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next WHERE next.is_behind")
+}
+
+fn glance(pending: &str) -> String {
+    let first = |state| format!("(SELECT true FROM {} LIMIT 1)", ready(pending, state));
+    format!(
+        "SELECT coalesce({waiting}, {running}, false)::text,
+             coalesce((SELECT true FROM {keyed} ORDER BY q.ordering_key {POSIX}, q.position LIMIT 1), false)::text",
+        waiting = first("waiting"),
+        running = first("running"),
+        keyed = queue(pending, ">= ''"),
+    )
 }
 
 fn take(pending: &str) -> String {

@@ -196,6 +196,26 @@ async fn take_looks_past_a_long_queue_and_then_no_longer_reads_it() {
 }
 
 #[tokio::test]
+async fn idle_store_notices_each_kind_of_due_message() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    let changes = [
+        "state = 'waiting'",
+        "state = 'running'",
+        "is_behind = true",
+        "is_behind = true, ordering_key = ''",
+    ];
+    for change in changes {
+        for _ in 0..3 {
+            assert!(take_and_settle(&inbox, 10, 1).await.is_empty());
+        }
+        park(&inbox, &[(message(change, "a"), NOW)]).await;
+        database.run(&format!("UPDATE inbox_pending SET {change}")).await;
+        eventually(change, async || take_and_settle(&inbox, 10, 1).await == [change]).await;
+    }
+}
+
+#[tokio::test]
 async fn long_keys_block_only_themselves() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
