@@ -1,10 +1,19 @@
-//! Compares a handler that computes for 1 ms on two cores and on one, with the store and the broker in memory.
+//! Measures handlers with the store and the broker in memory.
 //!
 //! ```text
-//! cargo bench --bench cores
+//! cargo bench --features json --bench cores           # everything
+//! cargo bench --features json --bench cores -- routes # or: cores
 //! ```
+//!
+//! `cores` compares a handler that computes for 1 ms on two cores and on one. `routes` compares routes with a handwritten
+//! `match`, and needs the feature `json`.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
+
+#[cfg(feature = "json")]
+#[path = "support/routes.rs"]
+mod routes;
+mod support;
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -43,6 +52,18 @@ impl Handler<MemoryTx> for Compute {
 }
 
 fn main() {
+    if support::is_wanted("cores") {
+        compare_cores();
+    }
+    if support::is_wanted("routes") {
+        #[cfg(feature = "json")]
+        routes::compare();
+        #[cfg(not(feature = "json"))]
+        println!("To measure routes, add `--features json`.");
+    }
+}
+
+fn compare_cores() {
     let handler = Compute::for_a_millisecond();
     let mut rounds: Vec<[f64; 2]> = (0..ROUNDS)
         .map(|_| [1, 2].map(|cores| f64::from(MESSAGES) / time(cores, handler).as_secs_f64()))

@@ -1,7 +1,11 @@
 //! Compares the store for MySQL and MariaDB with handwritten sqlx code that does the same work, on a private server.
 //!
-//! `cargo bench --features mysql --bench mysql`. With `-- binlog`, the server writes a binary log, so the store cannot
-//! use XA.
+//! ```text
+//! cargo bench --features mysql --bench mysql            # everything
+//! cargo bench --features mysql --bench mysql -- process # or: claim, batch
+//! ```
+//!
+//! With `binlog` as a further argument, the server writes a binary log, so the store cannot use XA.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 

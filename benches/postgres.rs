@@ -1,7 +1,11 @@
 //! Compares the PostgreSQL store with handwritten sqlx code that does the same work, on a private server.
 //!
-//! `cargo bench --features postgres --bench postgres`. With `-- large`, it measures a table of 10 million records
-//! instead. This takes a few minutes and 2 GB of disk space.
+//! ```text
+//! cargo bench --features postgres --bench postgres            # everything
+//! cargo bench --features postgres --bench postgres -- process # or: claim, batch, size
+//! ```
+//!
+//! With `-- large`, it measures a table of 10 million records instead. This takes a few minutes and 2 GB of disk space.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
@@ -37,7 +41,9 @@ fn main() {
     }
     runtime.block_on(run(&pool, "CREATE TABLE effects (id uuid)"));
     sql::compare_with_handwritten(&runtime, &pool);
-    size(&runtime, &pool);
+    if support::is_wanted("size") {
+        size(&runtime, &pool);
+    }
 }
 
 async fn connect(server: &Postgres) -> Pool {

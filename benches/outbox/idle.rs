@@ -18,14 +18,16 @@ enum Way {
     SendInOwnTransaction,
 }
 
-/// Reports the time of each confirmation.
-struct Observed(JetStreamPublisher, UnboundedSender<Instant>);
+/// Reports the time of each confirmation for [`INVOICES`].
+pub(crate) struct Observed(pub(crate) JetStreamPublisher, pub(crate) UnboundedSender<Instant>);
 
 #[async_trait]
 impl Publisher for Observed {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
         let results = self.0.publish(messages).await;
-        self.1.send(Instant::now()).unwrap();
+        if messages.iter().any(|message| message.subject == INVOICES) {
+            self.1.send(Instant::now()).unwrap();
+        }
         results
     }
 }

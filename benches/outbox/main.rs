@@ -2,22 +2,37 @@
 //!
 //! ```text
 //! cargo bench --features nats,postgres --bench outbox            # everything
-//! cargo bench --features nats,postgres --bench outbox -- by-hand # or: nats-outbox, idle, backlog
+//! cargo bench --features nats,postgres --bench outbox -- by-hand # or another case
 //! ```
 //!
-//! The case `nats-outbox` needs Python 3.11 or later, and downloads that package. `backlog` needs Linux.
+//! | case | compares |
+//! | --- | --- |
+//! | `by-hand`, `bare-table` | the relay with handwritten ones, on the same table and on a bare one |
+//! | `nats-outbox` | the relay with that package. Needs Python 3.11 or later, and downloads it |
+//! | `idle` | the time until a message is published, with that of a direct publish |
+//! | `full-stream` | that time beside 10,000 messages for a full stream, and without them |
+//! | `interrupted` | the rate for messages that a dead relay had leased, and for new ones |
+//! | `snapshot` | the time of `send` for one busy key while a report holds a snapshot, and without one |
+//! | `tenants` | the processor time of 100 idle relays, and of handwritten polls. Needs Linux |
+//! | `backlog` | the time and memory for a large backlog, and for a small one. Needs Linux |
+//!
+//! The variable `ROUNDS` sets the number of rounds in the comparisons of rates.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
 mod by_hand;
+mod full_stream;
 mod idle;
 mod peer;
 mod setup;
+mod snapshot;
+mod tenants;
 
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use inbox::nats::JetStreamPublisher;
+use inbox::{Pending, Take};
 use inbox_test_servers::{Nats, Postgres};
 use tokio::time::sleep;
 
@@ -29,6 +44,8 @@ const CHILD: &str = "backlog-child";
 #[derive(Debug, Clone, Copy)]
 enum Program {
     Relay,
+    /// All messages were leased by a relay that has died.
+    RelayAfterCrash,
     ByHandWithLeases,
     ByHandWithBareTable,
     /// This many relays in one process.
@@ -49,13 +66,10 @@ async fn main() {
     let (nats, postgres) = (Nats::start(), Postgres::start());
     let setup = Setup::connect(&nats.url(), &postgres.url()).await;
     if is_wanted("by-hand") {
-        compare(
-            &setup,
-            5,
-            50_000,
-            &[Program::ByHandWithLeases, Program::Relay, Program::ByHandWithBareTable],
-        )
-        .await;
+        compare(&setup, 5, 50_000, &[Program::ByHandWithLeases, Program::Relay]).await;
+    }
+    if is_wanted("bare-table") {
+        compare(&setup, 5, 50_000, &[Program::ByHandWithBareTable, Program::Relay]).await;
     }
     if is_wanted("nats-outbox") {
         let programs = [
@@ -68,6 +82,18 @@ async fn main() {
     }
     if is_wanted("idle") {
         idle::compare(&setup).await;
+    }
+    if is_wanted("full-stream") {
+        full_stream::compare(&setup).await;
+    }
+    if is_wanted("interrupted") {
+        compare(&setup, 15, 1_000, &[Program::Relay, Program::RelayAfterCrash]).await;
+    }
+    if is_wanted("snapshot") {
+        snapshot::compare(&setup).await;
+    }
+    if is_wanted("tenants") {
+        tenants::compare(&setup).await;
     }
     if is_wanted("backlog") {
         compare_backlogs(&setup).await;
@@ -88,14 +114,31 @@ async fn relay(setup: &Setup, messages: u32) -> Duration {
     start.elapsed()
 }
 
+/// Leases all messages, and waits until the leases have ended.
+async fn abandon(setup: &Setup, messages: u32) {
+    const LEASE: Duration = Duration::from_millis(50);
+    let inbox = setup.outbox.inbox();
+    let taken = inbox
+        .store()
+        .take_batch(inbox.group(), Take::new(messages, LEASE))
+        .await;
+    assert_eq!(taken.unwrap().len(), messages as usize);
+    sleep(2 * LEASE).await;
+}
+
 /// Prints the median rate of each program, and its median ratio to that of the first one.
 async fn compare(setup: &Setup, rounds: usize, messages: u32, programs: &[Program]) {
+    let rounds = std::env::var("ROUNDS").map_or(rounds, |rounds| rounds.parse().unwrap());
     let mut rounds = vec![vec![0.0; programs.len()]; rounds];
     for (round, rates) in rounds.iter_mut().enumerate() {
         for which in (round..).take(programs.len()).map(|turn| turn % programs.len()) {
             setup.fill(messages).await;
             let time = match programs[which] {
                 Program::Relay => relay(setup, messages).await,
+                Program::RelayAfterCrash => {
+                    abandon(setup, messages).await;
+                    relay(setup, messages).await
+                }
                 Program::ByHandWithLeases => by_hand::with_leases(setup).await,
                 Program::ByHandWithBareTable => by_hand::with_bare_table(setup).await,
                 Program::NatsOutbox(relays) => peer::run(setup, relays),

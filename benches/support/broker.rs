@@ -1,7 +1,7 @@
 //! What the benchmarks of Kafka and RabbitMQ share. Each program writes one row per message to PostgreSQL.
 //!
 //! The cases are `pipeline`, `order` and `memory`. The programs of a comparison take turns on the same servers, and each
-//! figure is the median over all rounds.
+//! figure is the median over all rounds. The variable `ROUNDS` sets their number.
 
 use std::collections::HashSet;
 use std::process::Command;
@@ -114,6 +114,7 @@ enum Program {
 
 /// Runs each program with its number of messages. Prints its rate, and the ratio to that of the first one.
 async fn compare(bench: &impl Bench, database: &Database, rounds: usize, programs: [(Program, u32); 2]) {
+    let rounds = std::env::var("ROUNDS").map_or(rounds, |rounds| rounds.parse().unwrap());
     let mut rounds = vec![[0.0; 2]; rounds];
     for (round, rates) in rounds.iter_mut().enumerate() {
         for which in [round % 2, 1 - round % 2] {

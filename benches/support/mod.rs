@@ -8,6 +8,15 @@ use std::time::{Duration, Instant};
 use inbox::{Inbox, Message, MessageId, Pending, PendingMessage, PendingState, Purge, Transactions, Upkeep};
 use tokio::runtime::Runtime;
 
+/// Returns whether the command line names this case, or none. `binlog` is no case, but a setting of the server.
+pub(crate) fn is_wanted(case: &str) -> bool {
+    let names: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|name| name != "--bench" && name != "binlog")
+        .collect();
+    names.is_empty() || names.iter().any(|name| name == case)
+}
+
 /// The library's time divided by the time of the work by hand, for each round.
 pub(crate) struct Ratio {
     rounds: Vec<f64>,

@@ -6,16 +6,22 @@ use inbox::{Inbox, MessageId};
 use sqlx::{AssertSqlSafe, raw_sql};
 use tokio::runtime::Runtime;
 
-use crate::support::{Ids, compare, timed};
+use crate::support::{Ids, compare, is_wanted, timed};
 use crate::{CLAIM, Pool, Store, Tx, claim_batch, write};
 
 /// Compares the store with handwritten code, which claims messages in the table `by_hand`.
 pub(crate) fn compare_with_handwritten(runtime: &Runtime, pool: &Pool) {
     let ours = runtime.block_on(inbox(pool, "ours"));
     runtime.block_on(inbox(pool, "by_hand"));
-    claim(runtime, pool, &ours);
-    process(runtime, pool, &ours);
-    batch(runtime, pool, &ours);
+    if is_wanted("claim") {
+        claim(runtime, pool, &ours);
+    }
+    if is_wanted("process") {
+        process(runtime, pool, &ours);
+    }
+    if is_wanted("batch") {
+        batch(runtime, pool, &ours);
+    }
 }
 
 pub(crate) async fn inbox(pool: &Pool, table: &str) -> Inbox<Store> {

@@ -1,0 +1,62 @@
+"""Lets contenders take turns, and prints their figures."""
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from statistics import median
+
+ROUNDS = int(os.environ.get("ROUNDS", 3))
+BATCH = int(os.environ.get("BATCH", 500))
+
+Measure = Callable[[], list[float]]
+
+
+def is_wanted(title: str) -> bool:
+    return os.environ.get("ONLY", "") in title
+
+
+@dataclass
+class Contender:
+    name: str
+    measure: Measure
+    peak_mebibytes: Callable[[], float] | None = None
+    figures: list[float] = field(default_factory=list)
+
+
+@dataclass
+class Comparison:
+    title: str
+    ours: list[Contender]
+    baselines: list[Contender]
+    unit: str = "per second"
+
+    def report(self) -> None:
+        """Prints a line per contender. That of a baseline ends with each of our medians divided by its own."""
+        ours, baselines = ([one for one in side if one.figures] for side in (self.ours, self.baselines))
+        print(f"\n{self.title} ({self.unit})")
+        print(f"  {'':30}{'median':>10}{'least':>10}{'most':>10}{'MiB':>6}" + "".join(f"{o.name:>22}" for o in ours))
+        for one in ours:
+            print(self.line(one).rstrip())
+        for baseline in baselines:
+            ratios = (median(one.figures) / median(baseline.figures) for one in ours)
+            print(self.line(baseline) + "".join(f"{ratio:22.2f}" for ratio in ratios))
+
+    def line(self, contender: Contender) -> str:
+        figures, digits = contender.figures, 2 if self.unit == "ms" else 0
+        numbers = "".join(f"{value:10,.{digits}f}" for value in (median(figures), min(figures), max(figures)))
+        peak = f"{contender.peak_mebibytes():.0f}" if contender.peak_mebibytes else ""
+        return f"  {contender.name:30}{numbers}{peak:>6}"
+
+
+def in_turns(comparisons: list[Comparison]) -> None:
+    """Each round begins with another contender, so that other load affects all."""
+    start = time.monotonic()
+    for number in range(ROUNDS):
+        for comparison in comparisons:
+            contenders = comparison.ours + comparison.baselines
+            shift = number % len(contenders)
+            for contender in contenders[shift:] + contenders[:shift]:
+                contender.figures += contender.measure()
+        print(f"round {number + 1} ended after {time.monotonic() - start:.0f} s", file=sys.stderr)

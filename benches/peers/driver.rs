@@ -1,0 +1,97 @@
+//! What differs between sqlx and tokio-postgres.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use inbox::postgres::sqlx::postgres::PgPoolOptions;
+use inbox::postgres::sqlx::{self, Connection, PgPool};
+use inbox::postgres::{PostgresInbox, PostgresTx, deadpool_postgres, driver, tokio_postgres};
+use inbox::{EnqueueIn, Enqueued, NewMessage};
+
+use crate::measure::now;
+use crate::{Billing, Order, Result};
+
+const MANY: &str = "INSERT INTO effects (n) SELECT unnest($1::bigint[])";
+const CONNECTIONS: u16 = 20;
+
+pub(crate) trait Driver: driver::Pool + Clone {
+    async fn open(url: &str) -> Result<Self>;
+    /// Enqueues in one transaction of the driver. Returns the time just before the commit.
+    async fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> Result<u128>;
+    async fn one(tx: &mut PostgresTx<Self>, sql: &'static str, n: i64) -> Result;
+    async fn many(tx: &mut PostgresTx<Self>, numbers: Vec<i64>) -> Result;
+}
+
+/// Returns the time at its end.
+async fn enqueue_in<P: Driver, T: Send>(inbox: &Billing<P>, tx: &mut T, numbers: Range<u32>) -> Result<u128>
+where
+    PostgresInbox<P>: EnqueueIn<T>,
+{
+    // Without `NewMessage::json`, because the peers store no header either.
+    let order = |n| NewMessage::new(format!("order-{n}"), serde_json::to_vec(&Order { n }).unwrap()).unwrap();
+    if numbers.len() == 1 {
+        assert_eq!(inbox.enqueue(tx, order(numbers.start)).await?, Enqueued::New);
+    } else {
+        let answers = inbox.enqueue_batch(tx, numbers.map(order).collect::<Vec<_>>()).await?;
+        assert!(!answers.contains(&Enqueued::Duplicate));
+    }
+    Ok(now())
+}
+
+impl Driver for PgPool {
+    /// As in the guide's section "Round trips".
+    async fn open(url: &str) -> Result<Self> {
+        let options = PgPoolOptions::new().max_connections(CONNECTIONS.into());
+        let options = options.test_before_acquire(false).before_acquire(|connection, usage| {
+            Box::pin(async move {
+                if usage.idle_for > Duration::from_secs(1) {
+                    connection.ping().await?;
+                }
+                Ok(true)
+            })
+        });
+        Ok(options.connect(url).await?)
+    }
+
+    async fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> Result<u128> {
+        let mut tx = self.begin().await?;
+        let time = enqueue_in(inbox, &mut tx, numbers).await?;
+        tx.commit().await?;
+        Ok(time)
+    }
+
+    async fn one(tx: &mut PostgresTx<Self>, sql: &'static str, n: i64) -> Result {
+        sqlx::query(sql).bind(n).execute(&mut **tx).await?;
+        Ok(())
+    }
+
+    async fn many(tx: &mut PostgresTx<Self>, numbers: Vec<i64>) -> Result {
+        sqlx::query(MANY).bind(numbers).execute(&mut **tx).await?;
+        Ok(())
+    }
+}
+
+impl Driver for deadpool_postgres::Pool {
+    async fn open(url: &str) -> Result<Self> {
+        let manager = deadpool_postgres::Manager::new(url.parse()?, tokio_postgres::NoTls);
+        Ok(Self::builder(manager).max_size(CONNECTIONS.into()).build()?)
+    }
+
+    async fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> Result<u128> {
+        let mut client = self.get().await?;
+        let mut tx = client.transaction().await?;
+        let time = enqueue_in(inbox, &mut tx, numbers).await?;
+        tx.commit().await?;
+        Ok(time)
+    }
+
+    async fn one(tx: &mut PostgresTx<Self>, sql: &'static str, n: i64) -> Result {
+        tx.execute(&tx.prepare_cached(sql).await?, &[&n]).await?;
+        Ok(())
+    }
+
+    async fn many(tx: &mut PostgresTx<Self>, numbers: Vec<i64>) -> Result {
+        tx.execute(&tx.prepare_cached(MANY).await?, &[&numbers]).await?;
+        Ok(())
+    }
+}

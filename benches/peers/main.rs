@@ -1,0 +1,69 @@
+//! Our side of the comparison with other libraries. `benches/peers/run` starts it, and describes its commands.
+//!
+//! The first argument is the driver, `sqlx` or `tokio-postgres`. The database is in `DATABASE_URL`.
+
+#![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
+
+mod consume;
+mod driver;
+mod enqueue;
+mod measure;
+
+use inbox::postgres::{PostgresInbox, deadpool_postgres, sqlx::PgPool};
+use inbox::{BoxError, Inbox};
+
+use self::driver::Driver;
+
+type Result<T = ()> = std::result::Result<T, BoxError>;
+type Billing<P> = Inbox<PostgresInbox<P>>;
+
+/// The payload of a message from the store.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Order {
+    n: u32,
+}
+
+#[tokio::main]
+async fn main() -> Result {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    // Under `cargo bench`, `DATABASE_URL` can be anybody's database.
+    let is_cargo = arguments.contains(&"--bench");
+    match &arguments[..] {
+        ["sqlx", command @ ..] if !is_cargo => run::<PgPool>(command).await,
+        ["tokio-postgres", command @ ..] if !is_cargo => run::<deadpool_postgres::Pool>(command).await,
+        _ => {
+            println!("To compare the library with its peers, use benches/peers/run.");
+            Ok(())
+        }
+    }
+}
+
+async fn run<P: Driver>(command: &[&str]) -> Result {
+    let pool = P::open(&std::env::var("DATABASE_URL")?).await?;
+    let mut store = PostgresInbox::builder(pool.clone());
+    if let ["writers", _, wakeups] = *command {
+        store = store.wakeups(wakeups == "on");
+    }
+    let inbox = Inbox::new(store.build()?, "billing")?;
+    inbox.setup().await?;
+    match *command {
+        ["enqueue", total, size] => enqueue::in_transactions(&pool, &inbox, total.parse()?, size.parse()?).await,
+        ["writers", total, _] => enqueue::with_writers(&pool, &inbox, total.parse()?).await,
+        ["send", total] => enqueue::slowly(&pool, &inbox, total.parse()?).await,
+        ["listen", total] => consume::when_idle(inbox, total.parse()?).await,
+        ["single", total] => consume::singly(inbox, total.parse()?).await,
+        ["batch", total, size] => consume::in_batches(inbox, total.parse()?, size.parse()?).await,
+        ["kafka-batch", address, topic, total, size] => {
+            let (total, size) = (total.parse()?, size.parse()?);
+            let read = async |kafka| consume::kafka_in_batches(kafka, inbox.clone(), total, size).await;
+            consume::for_each_group(address, topic, read).await
+        }
+        ["kafka-keys", address, topic, total, _] => {
+            let total = total.parse()?;
+            let read = async |kafka| consume::kafka_in_order(kafka, inbox.clone(), total).await;
+            consume::for_each_group(address, topic, read).await
+        }
+        _ => Err(format!("unknown command {command:?}; see benches/peers/run").into()),
+    }
+}
