@@ -21,7 +21,7 @@ use crate::database::{Database, Pool, Store};
 type Driver = <&'static Pool as Acquire<'static>>::Database;
 
 const HOUR: Duration = Duration::from_hours(1);
-const STEPS: usize = 100;
+const STEPS: usize = 120;
 const MOST_TRANSACTIONS: usize = 4;
 
 /// More than one sweep visits.
@@ -46,7 +46,7 @@ async fn free_key_can_be_taken_after_each_step_of_overlapping_transactions() {
     inbox.enqueue_batch(&mut tx, messages).await.unwrap();
     tx.commit().await.unwrap();
 
-    for seed in first..first + setting("INBOX_TEST_SEEDS", 3) {
+    for seed in first..first + setting("INBOX_TEST_SEEDS", 2) {
         println!("seed {seed}");
         let mut run = Run {
             database: &database,
@@ -103,10 +103,17 @@ impl Run<'_> {
 
     async fn step(&mut self) {
         let (key, has_room) = (self.pick(&KEYS), self.open.len() < MOST_TRANSACTIONS);
+        let has_holder = !self.model.held(key).0.is_empty();
+        // A late commit matters most if the messages before it are gone by then, so the queues stay short.
+        let is_short = self.model.length(key) < 3;
         match self.below(10) {
             0 if has_room => self.begin().await,
-            1 | 2 if has_room => self.enqueue().await,
-            3 | 4 if has_room && !self.model.held(key).0.is_empty() => self.settle(key).await,
+            1..=3 if has_room && is_short => self.enqueue(key).await,
+            1..=4 if has_room && has_holder => self.settle(key).await,
+            5 | 6 if has_holder => {
+                self.settle(key).await;
+                self.end(self.open.len() - 1, End::Commit).await;
+            }
             _ => self.race(key).await,
         }
         self.check().await;
@@ -165,19 +172,20 @@ impl Run<'_> {
     }
 
     /// Enqueues one message or a batch in an open transaction, which may be a handler's.
-    async fn enqueue(&mut self) {
+    async fn enqueue(&mut self, key: &'static str) {
         if self.open.is_empty() || self.below(3) == 0 {
             self.begin().await;
         }
         let place = self.below(self.open.len());
         let number = self.open[place].0;
         let mut messages = Vec::new();
-        for _ in 0..self.pick(&[1, 1, 2, 4]) {
+        for _ in 0..self.pick(&[1, 1, 2, 3]) {
             let (state, delay) = match self.below(12) {
                 0 => (State::Delayed, HOUR),
                 _ => (State::Due, Duration::ZERO),
             };
-            let (key, name) = (self.pick(&KEYS), self.model.0.len());
+            let other_key = self.pick(&KEYS);
+            let (key, name) = (self.pick(&[key, key, key, other_key]), self.model.0.len());
             println!("transaction {number} enqueues {name} with {key}, {state:?}");
             let message = NewMessage::new(format!("{name} of seed {}", self.seed), "").unwrap();
             let (id, open) = (message.message.id, Some(Open::Enqueues(number)));

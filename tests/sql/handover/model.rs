@@ -32,6 +32,12 @@ pub(super) struct Row {
     pub(super) open: Option<Open>,
 }
 
+impl Row {
+    fn is_queued(&self, key: &str) -> bool {
+        self.key == key && !matches!(self.state, State::Dead | State::Discarded | State::Gone)
+    }
+}
+
 /// The messages in the order in which they were enqueued. The log calls them by their places.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Model(pub(super) Vec<Row>);
@@ -41,12 +47,14 @@ impl Model {
         (0..self.0.len()).filter(|&place| is_wanted(&self.0[place])).collect()
     }
 
+    /// Returns the number of messages in the queue of a key, also those that are not committed.
+    pub(super) fn length(&self, key: &str) -> usize {
+        self.places(|row| row.is_queued(key)).len()
+    }
+
     /// Returns the committed messages that are due at the front of a key's queue, unless the key has a holder.
     pub(super) fn available(&self, key: &str) -> Vec<usize> {
-        let queue = self.places(|row| {
-            let is_queued = !matches!(row.state, State::Dead | State::Discarded | State::Gone);
-            row.key == key && is_queued && !matches!(row.open, Some(Open::Enqueues(_)))
-        });
+        let queue = self.places(|row| row.is_queued(key) && !matches!(row.open, Some(Open::Enqueues(_))));
         let is_held = |&place: &usize| matches!(self.0[place].state, State::Held(_)) || self.0[place].open.is_some();
         if queue.iter().any(is_held) {
             return Vec::new();
