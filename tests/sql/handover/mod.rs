@@ -34,7 +34,7 @@ fn is_postgres() -> bool {
 #[tokio::test]
 async fn free_key_can_be_taken_after_each_step_of_overlapping_transactions() {
     let setting = |name, default: u64| std::env::var(name).map_or(default, |value| value.parse().unwrap());
-    // Each of the default seeds finds a store that marks a message as waiting for another one when it is enqueued.
+    // The default seeds have late commits that stall a key if an enqueue marks its message as behind another one.
     let first = setting("INBOX_TEST_SEED", 4);
     let database = Database::new(12).await;
     let inbox = database.inbox().await;
