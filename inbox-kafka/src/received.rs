@@ -99,7 +99,7 @@ impl Received {
         message.origin = origin(topic, [self.partition.into(), self.offset]);
         message.published_at = self.published_at;
         while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
-            message.headers.push(text(name), value);
+            message.headers.append(text(name), value);
         }
         message
     }

@@ -72,7 +72,7 @@ fn headers(original: &HeaderMap) -> Headers {
     let mut headers = Headers::new();
     for (name, values) in sorted {
         for value in values {
-            headers.push(AsRef::<str>::as_ref(name), value.as_str());
+            headers.append(name.as_ref(), value.as_str().as_bytes());
         }
     }
     headers

@@ -58,10 +58,10 @@ fn content(receipt: &Receipt) -> Message {
     message.subject = key.into();
     message.headers = to_headers(&delivery.properties);
     for (name, value) in unreadable.iter().flat_map(|unreadable| unreadable.headers.iter()) {
-        message.headers.push(name, value);
+        message.headers.append(name, value);
     }
     if !exchange.is_empty() {
-        message.headers.push(EXCHANGE_HEADER, exchange);
+        message.headers.append(EXCHANGE_HEADER, exchange.as_bytes());
     }
     message
 }

@@ -1,5 +1,6 @@
 //! Converts between the properties of AMQP and [`Headers`], which every store keeps through a retry.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use inbox_core::{Headers, Message, Result};
@@ -73,14 +74,19 @@ pub(crate) fn delivery_count(properties: &BasicProperties) -> Option<u32> {
 }
 
 pub(crate) fn to_headers(properties: &BasicProperties) -> Headers {
-    let mut headers: Headers = [
+    let mut headers = Headers::new();
+    let own = [
         (MESSAGE_ID_HEADER, properties.message_id()),
         (USER_ID_HEADER, properties.user_id()),
-    ]
-    .into_iter()
-    .chain(TEXTS.map(|(name, get, _)| (name, get(properties))))
-    .filter_map(|(name, value)| Some((name, value.as_ref()?.as_str())))
-    .collect();
+    ];
+    for (name, value) in own
+        .into_iter()
+        .chain(TEXTS.map(|(name, get, _)| (name, get(properties))))
+    {
+        if let Some(value) = value {
+            headers.append(name, value.as_str().as_bytes());
+        }
+    }
     if let Some(seconds) = properties.timestamp() {
         headers.push(TIMESTAMP_HEADER, seconds.to_string());
     }
@@ -97,20 +103,20 @@ pub(crate) fn push_header(headers: &mut Headers, name: &str, value: &AMQPValue) 
         value => std::slice::from_ref(value),
     };
     for value in values {
-        headers.push(name, to_bytes(value));
+        headers.append(name, &to_bytes(value));
     }
 }
 
-fn to_bytes(value: &AMQPValue) -> Vec<u8> {
+fn to_bytes(value: &AMQPValue) -> Cow<'_, [u8]> {
     match value {
         AMQPValue::LongString(text) => text.as_bytes().into(),
         AMQPValue::ByteArray(bytes) => bytes.as_slice().into(),
-        value => match to_json(value) {
+        value => Cow::Owned(match to_json(value) {
             // Not "null", which would be a valid id that all such messages share.
             Value::Null => Vec::new(),
             Value::String(text) => text.into(),
             json => json.to_string().into(),
-        },
+        }),
     }
 }
 

@@ -1,18 +1,21 @@
 //! Publishing: which failures concern one message, and which are outages.
 
+use std::iter::{from_fn, repeat_n};
 use std::time::{Duration, Instant};
 
-use inbox_consumer::{Broker, Publisher};
-use inbox_core::{ErrorKind, Message, NewMessage};
+use futures_util::{FutureExt, StreamExt};
+use inbox_consumer::{Broker, Outbox, Publisher};
+use inbox_core::{ErrorKind, Message, NewMessage, Transactions};
 use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::jetstream::stream;
 use inbox_nats::{JetStream, JetStreamPublisher};
 use inbox_test_servers::Nats;
 use serde_json::json;
+use tokio::task::unconstrained;
 
-use crate::Server;
 use crate::logs::Logs;
 use crate::settings::create_stream;
+use crate::{Server, inbox, until};
 
 fn event(id: &str) -> NewMessage {
     NewMessage::new(id, "250").unwrap().subject("orders.a")
@@ -94,6 +97,43 @@ async fn full_stream_is_an_outage_and_takes_the_message_later() {
     stream.purge().await.unwrap();
     assert_eq!(publish(&server, &events[1..]).await, [None]);
     assert_eq!(stream.get_info().await.unwrap().state.messages, 1);
+}
+
+#[tokio::test]
+async fn full_or_silent_stream_does_not_hold_up_the_relay() {
+    const BACKLOG: usize = 2_000;
+    let mut server = Server::start().await;
+    // So the relay cannot outwait the silence.
+    server.context.set_timeout(Duration::from_secs(3_600));
+    let limit = json!({"subjects": ["full"], "max_msgs": 1, "discard": "new"});
+    create_stream(&server, "full", limit).await;
+    let client = server.context.client();
+    let _silent = client.subscribe("silent").await.unwrap();
+    let mut attempts = client.subscribe("full").await.unwrap();
+
+    let inbox = inbox();
+    let (outbox, mut tx) = (Outbox::new(&inbox).unwrap(), inbox.store().begin().await.unwrap());
+    let subjects = [("silent", 10), ("full", BACKLOG), ("orders.a", 10)];
+    let subjects = subjects
+        .into_iter()
+        .flat_map(|(subject, count)| repeat_n(subject, count));
+    for (id, subject) in subjects.enumerate() {
+        let _ = outbox
+            .send(&mut tx, event(&id.to_string()).subject(subject))
+            .await
+            .unwrap();
+    }
+    inbox.store().commit(tx).await.unwrap();
+    let relay = outbox.relay(JetStreamPublisher::new(server.context.clone()));
+    let counts = relay.counts();
+    tokio::spawn(relay.run());
+
+    // The full stream has room for one.
+    until("the healthy stream's messages", || counts.get().processed == 11).await;
+    let stream = server.context.get_stream("ORDERS").await.unwrap();
+    assert_eq!((stream.cached_info().state.messages, counts.get().dead), (10, 0));
+    let attempts = from_fn(|| unconstrained(attempts.next()).now_or_never().flatten()).count();
+    assert!((1..BACKLOG).contains(&attempts), "{attempts} attempts");
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ mod logs;
 mod losses;
 mod messages;
 mod order;
+mod outbox;
 mod permissions;
 mod publishing;
 mod queues;

@@ -6,11 +6,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use inbox_consumer::Publisher;
 use inbox_core::{Error, ErrorKind, Headers, Message, MessageId, Result};
-use inbox_rabbitmq::lapin::types::AMQPValue;
-use inbox_rabbitmq::{EXCHANGE_HEADER, MESSAGE_ID_HEADER, Queue};
+use inbox_rabbitmq::lapin::options::{QueueBindOptions, QueueDeclareOptions};
+use inbox_rabbitmq::lapin::types::{AMQPValue, FieldTable};
+use inbox_rabbitmq::{EXCHANGE_HEADER, Endpoint, MESSAGE_ID_HEADER, Queue, RabbitMqPublisher};
 use tokio::time::timeout;
 
-use crate::server::MAX_MESSAGE_SIZE;
+use crate::outbox::{outbox, send};
+use crate::server::{MAX_MESSAGE_SIZE, SERVER};
 use crate::support::{KINDS, Orders, assert_says, eventually, fetch, publish};
 
 fn kinds(results: &[Result<()>]) -> Vec<Option<ErrorKind>> {
@@ -36,6 +38,16 @@ async fn exactly_the_unroutable_messages_of_concurrent_batches_are_rejected() {
         );
         assert_eq!(BTreeSet::from_iter(orders.rest().await), (0..400).step_by(2).collect());
     }
+}
+
+#[tokio::test]
+async fn more_calls_than_the_connection_has_channels_take_turns() {
+    let orders = Orders::new(Queue::classic).await;
+    let endpoint = Endpoint::new(&format!("{}?channel_max=8", SERVER.url())).unwrap();
+    let publisher = RabbitMqPublisher::new(endpoint);
+    publish(&publisher, &[orders.message(0)]).await.remove(0).unwrap();
+    let call = async |number| publisher.publish(&[&orders.message(number)]).await;
+    assert_eq!(kinds(&join_all((1..=40).map(call)).await.concat()), [None; 40]);
 }
 
 #[tokio::test]
@@ -76,15 +88,21 @@ async fn wrong_exchange_is_not_the_fault_of_a_message() {
     );
 }
 
-#[tokio::test]
-async fn full_queue_is_an_outage() {
+async fn full_queue() -> Orders {
     let orders = Orders::new(|name| {
-        Queue::classic(name)
+        Queue::classic(&name)
+            .bind("amq.direct", name)
             .argument("x-max-length", 1)
             .argument("x-overflow", AMQPValue::LongString("reject-publish".into()))
     })
     .await;
     orders.send_numbers(0..1).await;
+    orders
+}
+
+#[tokio::test]
+async fn full_queue_is_an_outage() {
+    let orders = full_queue().await;
     let error = orders
         .publisher()
         .publish(&[&orders.message(1)])
@@ -93,6 +111,41 @@ async fn full_queue_is_an_outage() {
         .unwrap_err();
     assert!(error.is_retryable());
     assert_says(&error, "full");
+}
+
+#[tokio::test]
+async fn full_queue_does_not_make_the_relay_flood_its_neighbour() {
+    const EVENTS: u32 = 100;
+    let (full, other) = (full_queue().await, Orders::new(Queue::classic).await);
+    let (queue, key) = (other.name.as_str(), full.name.as_str());
+    let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
+    let bound = other
+        .channel
+        .queue_bind(queue.into(), "amq.direct".into(), key.into(), options, arguments);
+    bound.await.unwrap();
+    let copies = async || {
+        let passive = QueueDeclareOptions {
+            passive: true,
+            ..QueueDeclareOptions::default()
+        };
+        let declared = other
+            .channel
+            .queue_declare(queue.into(), passive, FieldTable::default());
+        declared.await.unwrap().message_count()
+    };
+    let outbox = outbox();
+    send(&outbox, vec![key; EVENTS as usize]).await;
+    let relay = outbox.relay(full.publisher().exchange("amq.direct"));
+    let counts = relay.counts();
+    tokio::spawn(relay.run());
+
+    // The first attempt of each event, and three probes.
+    eventually(async || (copies().await >= EVENTS + 3).then_some(())).await;
+    assert_eq!(counts.get().processed, 0);
+    full.delete().await;
+    eventually(async || (counts.get().processed == u64::from(EVENTS)).then_some(())).await;
+    let copies = copies().await;
+    assert!(copies < 3 * EVENTS, "{copies} copies");
 }
 
 #[tokio::test]
