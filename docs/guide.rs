@@ -1,6 +1,8 @@
 //! The pages of the guide. Every Rust code block in them is a doctest: `cargo test -p guide --all-features`.
 //!
 //! Code blocks that need a server are only compiled. Blocks have no hidden lines, because GitHub would show them.
+//!
+//! A block in the language `rs` is a copy from a file in `examples`. It is compared with that file, and not compiled again.
 
 macro_rules! pages {
     ($($name:ident: $file:literal,)*) => {
@@ -18,6 +20,7 @@ macro_rules! pages {
 pages! {
     Introduction: "introduction.md",
     GettingStarted: "getting-started.md",
+    Service: "service.md",
     Consumer: "consumer.md",
     Kafka: "brokers/kafka.md",
     RabbitMq: "brokers/rabbitmq.md",
@@ -170,7 +173,7 @@ mod tests {
     /// Rustdoc would silently skip a Rust code block that is marked as another language.
     #[test]
     fn code_blocks_name_a_known_language() {
-        let known = "rust rust,no_run rust,compile_fail,E0277 ini python sh sql text toml console".split(' ');
+        let known = "rs rust rust,no_run rust,compile_fail,E0277 ini python sh sql text toml console".split(' ');
         for &page in PAGES {
             let text = read(page);
             let fences = text.lines().filter_map(|line| line.strip_prefix("```"));
@@ -179,6 +182,20 @@ mod tests {
                     known.clone().any(|known| known == language),
                     "{page} has a block of {language:?}"
                 );
+            }
+        }
+    }
+
+    /// mdBook could include the files, but GitHub would not.
+    #[test]
+    fn copies_from_the_examples_are_up_to_date() {
+        let examples = files(&repository().join("examples"), &["rs"]);
+        let examples: Vec<_> = examples.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+        for &page in PAGES.iter().chain(&["../../README.md"]) {
+            for rest in read(page).split("```rs\n").skip(1) {
+                let copy = rest.split_once("\n```").unwrap().0;
+                let is_current = examples.iter().any(|example| example.contains(copy));
+                assert!(is_current, "no example has this block of {page}:\n{copy}");
             }
         }
     }

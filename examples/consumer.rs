@@ -1,0 +1,51 @@
+//! Writes an invoice to PostgreSQL for each order from NATS JetStream, until you press Ctrl-C.
+//!
+//! ```text
+//! export DATABASE_URL=postgres://localhost/billing NATS_URL=nats://localhost
+//! cargo run --example consumer --features nats,postgres
+//! nats pub billing.orders 250 --header Nats-Msg-Id:order-17
+//! ```
+
+use inbox::nats::JetStream;
+use inbox::nats::async_nats::{self, jetstream};
+use inbox::postgres::{PostgresInbox, PostgresTx, sqlx};
+use inbox::{BoxError, Consumer, Inbox, Message, handler_fn};
+
+async fn write_invoice(tx: &mut PostgresTx, order: &Message) -> Result<(), BoxError> {
+    let cents: i64 = std::str::from_utf8(&order.payload)?.parse()?;
+    let insert = sqlx::query("INSERT INTO invoices VALUES ($1, $2)");
+    insert.bind(&order.original_id).bind(cents).execute(&mut **tx).await?;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    tracing_subscriber::fmt::init(); // logs why messages fail
+    let setting = |name| std::env::var(name).map_err(|_| format!("set the variable {name}"));
+
+    let pool = sqlx::PgPool::connect(&setting("DATABASE_URL")?).await?;
+    let table = "CREATE TABLE IF NOT EXISTS invoices (order_id text, cents bigint)";
+    sqlx::query(table).execute(&pool).await?;
+    let inbox = Inbox::new(PostgresInbox::new(pool), "billing")?;
+    inbox.setup().await?;
+
+    let jetstream = jetstream::new(async_nats::connect(setting("NATS_URL")?).await?);
+    let stream = jetstream::stream::Config {
+        name: "BILLING".into(),
+        subjects: vec!["billing.>".into()],
+        ..Default::default()
+    };
+    let durable = jetstream::consumer::pull::Config {
+        durable_name: Some("billing".into()),
+        ..Default::default()
+    };
+    let stream = jetstream.get_or_create_stream(stream).await?;
+    let orders = JetStream::new(stream.get_or_create_consumer("billing", durable).await?)?;
+
+    let counts = Consumer::new(orders.context(jetstream), inbox)
+        .until(async { tokio::signal::ctrl_c().await.unwrap_or_default() })
+        .run_parallel(handler_fn(write_invoice))
+        .await?;
+    println!("{} messages processed", counts.processed);
+    Ok(())
+}

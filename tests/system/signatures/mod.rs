@@ -1,0 +1,76 @@
+//! Tests that the compiler names the fix for each likely mistake in a handler's signature.
+
+use std::cmp::Reverse;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use serde_json::Value;
+
+const HANDLERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/signatures/handlers.rs");
+
+/// Only checks the types, against libraries that are already built.
+fn compile(library: &Path, options: &[&str]) -> Output {
+    let folder = tempfile::tempdir().unwrap();
+    Command::new(std::env::var_os("RUSTC").unwrap_or("rustc".into()))
+        .args([
+            "--edition=2024",
+            "--crate-type=lib",
+            "--emit=metadata",
+            "--error-format=json",
+            "-Awarnings",
+        ])
+        .arg(format!("--out-dir={}", folder.path().display()))
+        .arg(format!("-Ldependency={}", library.parent().unwrap().display()))
+        .arg(format!("--extern=inbox={}", library.display()))
+        .args(options)
+        .arg(HANDLERS)
+        .output()
+        .unwrap()
+}
+
+/// Returns the newest build of this crate that accepts a correct handler. Others have other features, or another compiler.
+fn library() -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    let files = fs::read_dir(test.parent().unwrap()).unwrap().map(|file| file.unwrap());
+    let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("libinbox-"));
+    let mut builds: Vec<_> = files.map(|file| file.path()).collect();
+    builds.retain(|build| build.extension() == Some("rlib".as_ref()));
+    builds.sort_by_cached_key(|build| Reverse(build.metadata().and_then(|file| file.modified()).ok()));
+    let found = builds.iter().find(|build| compile(build, &[]).status.success());
+    let found = found.unwrap_or_else(|| panic!("{:?}", compile(&builds[0], &[])));
+    found.clone()
+}
+
+/// Returns an error's own words. These exclude the source that it quotes, which contains the expected phrase.
+fn words(error: &Value) -> String {
+    let labels = error["spans"].as_array().unwrap().iter().map(|span| &span["label"]);
+    let notes = error["children"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|note| &note["message"]);
+    let texts = [&error["message"]].into_iter().chain(labels).chain(notes);
+    texts.filter_map(Value::as_str).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn the_error_for_each_mistake_names_the_fix() {
+    let output = String::from_utf8(compile(&library(), &["--cfg=mistakes"]).stderr).unwrap();
+    let errors: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let source = fs::read_to_string(HANDLERS).unwrap();
+    let mut checked = 0;
+    for (line, number) in source.lines().zip(1..) {
+        let Some((_, fix)) = line.split_once("; // ") else {
+            continue;
+        };
+        let is_here = |span: &Value| span["is_primary"] == true && span["line_start"] == number;
+        let first = errors
+            .iter()
+            .find(|error| error["spans"].as_array().unwrap().iter().any(is_here));
+        let said = first.map(words).unwrap_or_default();
+        assert!(said.contains(fix), "{line}\n{said}");
+        checked += 1;
+    }
+    assert!(checked >= 9);
+}
