@@ -3,14 +3,14 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 
-use inbox_consumer::Broker;
-use inbox_core::{ErrorKind, Headers};
+use inbox_consumer::{Broker, Outbox};
+use inbox_core::{ErrorKind, Headers, Inbox, MemoryInbox, Transactions};
 use inbox_kafka::Kafka;
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::{Offset, TopicPartitionList};
 
 use crate::monitoring::has_logged;
-use crate::protocols::with_both_protocols;
+use crate::protocols::{Protocol, with_both_protocols};
 use crate::server::SERVER;
 use crate::support::{Topic, ack, eventually, failure, fetch, numbers, progress, publish, receive};
 
@@ -41,8 +41,14 @@ fn missing_topic_is_reported_and_works_once_it_exists() {
     with_both_protocols(async |protocol| {
         let mut topic = protocol.missing_topic();
         let (publisher, messages) = (topic.publisher(), [topic.message(0, "k", 1)]);
-        let error = publish(&publisher, &messages).await.remove(0).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error:#}");
+        let others = [protocol.missing_topic().message(1, "k", 1)];
+        for mut results in <[_; 2]>::from(tokio::join!(
+            publish(&publisher, &messages),
+            publish(&publisher, &others)
+        )) {
+            let error = results.remove(0).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error:#}");
+        }
         topic.config.set("topic.metadata.refresh.interval.ms", "500");
         let broker = topic.broker();
         failure(&broker, |error| error.to_string().contains("create the topic")).await;
@@ -61,6 +67,29 @@ fn missing_topic_is_reported_and_works_once_it_exists() {
         publish(&publisher, &messages).await.remove(0).unwrap();
         assert_eq!(numbers(&receive(&broker, 1).await), [0]);
     });
+}
+
+#[tokio::test]
+async fn missing_topic_does_not_hold_up_the_relay() {
+    const BACKLOG: usize = 2_000;
+    let (mut healthy, missing) = (Protocol::Classic.topic(1, &[]), Protocol::Classic.missing_topic());
+    // So the missing topic's messages never become dead letters, and the relay cannot get past them that way.
+    healthy.config.set("topic.metadata.propagation.max.ms", "600000");
+    let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
+    let (outbox, mut tx) = (Outbox::new(&inbox).unwrap(), inbox.store().begin().await.unwrap());
+    for number in 0..=BACKLOG {
+        let topic = if number < BACKLOG { &missing } else { &healthy };
+        let mut message = topic.message(number, "", 1);
+        message.headers = Headers::new();
+        let _ = outbox.send(&mut tx, message.into()).await.unwrap();
+    }
+    inbox.store().commit(tx).await.unwrap();
+    let relay = outbox.relay(healthy.publisher());
+    let counts = relay.counts();
+    tokio::spawn(relay.run());
+
+    eventually("the healthy topic's message", async || counts.get().processed == 1).await;
+    assert_eq!((healthy.offsets(0).1, counts.get().dead), (1, 0));
 }
 
 #[test]

@@ -4,6 +4,8 @@
 
 #[path = "../rabbitmq/logs.rs"]
 mod logs;
+#[path = "../rabbitmq/outbox.rs"]
+mod outbox;
 
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use inbox_test_servers::RabbitMqCluster;
 use tokio::time::{sleep, timeout};
 
 use crate::logs::Logs;
+use crate::outbox::{outbox, send};
 
 const EXCHANGE: &str = "amq.direct";
 const LOST_NODE: usize = 2;
@@ -53,7 +56,7 @@ async fn receive(broker: &RabbitMq, key: &str) {
 
 /// One test, because a cluster takes long to start.
 #[tokio::test(flavor = "multi_thread")]
-async fn node_that_is_down_causes_no_dead_letter_and_no_silent_loss() {
+async fn node_that_is_down_causes_no_dead_letter_no_silent_loss_and_no_wait_for_other_queues() {
     let (mut cluster, logs) = (RabbitMqCluster::start(), Logs::default());
     let _collecting = logs.collect();
     let is_old = cluster.node(0).log().contains("RabbitMQ 3.10.");
@@ -76,7 +79,22 @@ async fn node_that_is_down_causes_no_dead_letter_and_no_silent_loss() {
         brokers.push(broker);
     }
 
+    // One of its two members is on the node that it is declared through.
+    let pair = Queue::quorum("pair").argument("x-quorum-initial-group-size", 2);
+    eventually(async || pair.declare(&lost).await.map(Some)).await;
+    eventually(async || Queue::classic("healthy").declare(&alive).await.map(Some)).await;
+    let outbox = outbox();
+    let relay = outbox.relay(RabbitMqPublisher::new(alive.clone()));
+    let counts = relay.counts();
+    let confirmed = async |count| eventually(async || Ok((counts.get().processed == count).then_some(()))).await;
+    tokio::spawn(relay.run());
+    send(&outbox, vec!["pair"]).await;
+    confirmed(1).await;
+
     cluster.kill(LOST_NODE);
+    // A queue without a majority does not hold up the other 98 %.
+    send(&outbox, [vec!["pair"], vec!["healthy"; 49]].concat().repeat(20)).await;
+    confirmed(1 + 980).await;
     eventually(async || publish(&publisher, "quorum").await.map(Some)).await;
     // An old queue may still count the consumer of the lost node.
     eventually(async || match brokers[1].fetch(1).await {
@@ -102,4 +120,5 @@ async fn node_that_is_down_causes_no_dead_letter_and_no_silent_loss() {
     receive(&brokers[0], "classic").await;
     eventually(async || publish(&publisher, "quorum").await.map(Some)).await;
     receive(&brokers[1], "quorum").await;
+    confirmed(1 + 1_000).await;
 }
