@@ -356,7 +356,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// `handler` is an async closure `async |tx, message| { .. }` that writes its effects through the open transaction
     /// `tx`. It must not commit or roll back. The closure is cloned for each attempt, so everything that it captures
-    /// must be `Clone`; references are.
+    /// must be `Clone`; references are. If the compiler says "type annotations needed" or "is not a future", write `async`
+    /// before the closure's arguments.
     ///
     /// Requires a tokio runtime with time enabled.
     ///

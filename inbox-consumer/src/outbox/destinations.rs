@@ -10,8 +10,9 @@ use tokio::time::Instant;
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
-/// A worker waits at least this long for the broker, and otherwise a few times as long as its confirmations take.
+/// A worker waits for the broker a few times as long as its confirmations take, within these limits.
 const SHORTEST_PATIENCE: Duration = Duration::from_millis(500);
+const LONGEST_PATIENCE: Duration = Duration::from_secs(2);
 
 const SHORTEST_DELAY: Duration = Duration::from_millis(200);
 
@@ -80,9 +81,15 @@ impl Destinations {
     }
 
     /// Notes that the broker has confirmed or rejected a message.
-    pub(super) fn worked(&mut self, subject: &str, took: Duration) {
+    pub(super) fn worked(&mut self, subject: &str) {
         self.failing.remove(subject);
-        self.patience = SHORTEST_PATIENCE.max(3 * took).max(self.patience / 10 * 9);
+    }
+
+    /// Notes how long a confirmation has taken.
+    pub(super) fn confirmed_after(&mut self, took: Duration) {
+        self.patience = (3 * took)
+            .max(self.patience / 10 * 9)
+            .clamp(SHORTEST_PATIENCE, LONGEST_PATIENCE);
     }
 
     /// Notes that all messages of a call have failed.

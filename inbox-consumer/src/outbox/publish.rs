@@ -195,7 +195,10 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
                         .lock()
                         .failed(&subject, first.stored_text().into(), Instant::now());
                 }
-                _ => this.destinations.lock().worked(&subject, started.elapsed()),
+                _ => this.destinations.lock().worked(&subject),
+            }
+            if results.iter().any(Result::is_ok) {
+                this.destinations.lock().confirmed_after(started.elapsed());
             }
             let results = jobs.into_iter().zip(results).collect();
             Reply { subject, results }

@@ -119,7 +119,7 @@ impl<S: InboxStore> Inbox<S> {
             let since = humantime::format_rfc3339_seconds(since);
             health.warning(
                 format!("the group {} is paused since {since}, so its messages wait", self.group),
-                "when the reason is gone, run `inbox resume` for it",
+                "when the reason is gone, run `inbox resume` with this `--group`",
             );
         }
         let notes = table.notes().unwrap_or_default();

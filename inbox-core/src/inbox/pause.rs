@@ -4,7 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
 
-use crate::{CheckpointRows, Checkpoints, Error, ErrorKind, Inbox, InboxStore, Result, from_ticks, to_ticks};
+use crate::{
+    CheckpointRows, Checkpoints, Error, ErrorKind, Inbox, InboxStore, MessageId, Result, from_ticks, to_ticks,
+};
 
 const ROW: &str = "paused";
 const SECOND: Duration = Duration::from_secs(1);
@@ -46,17 +48,10 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// Returns the errors of [`Checkpoints::read_checkpoints`], except that a database without their table has no pause.
     pub async fn paused_since(&self) -> Result<Option<SystemTime>> {
-        let read = match self.read_pause().await {
-            Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => return Ok(None),
-            read => read?.1,
-        };
-        let since = |text: &String| serde_json::from_str::<Pause>(text).unwrap_or_default().since;
-        Ok(read
-            .rows
-            .values()
-            .map(since)
-            .min()
-            .map(|since| from_ticks(since, SECOND).unwrap_or(read.now)))
+        match self.read_pause().await {
+            Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => Ok(None),
+            read => Ok(since(&read?.1)),
+        }
     }
 
     async fn set_paused(&self, is_paused: bool) -> Result<bool> {
@@ -64,17 +59,18 @@ impl<S: InboxStore> Inbox<S> {
         let mut refusals = 0;
         while refusals < ATTEMPTS {
             let (store, read) = self.read_pause().await?;
-            let text = format!(r#"{{"since":{}}}"#, to_ticks(read.now, SECOND));
-            // A store with shards has a row for each that is paused.
-            let swap = match read.rows.keys().next() {
-                None if is_paused => read.swap(ROW, Some(&text)),
-                Some(name) if !is_paused => read.swap(name, None),
-                _ => return Ok(has_changed),
+            let since = to_ticks(since(&read).unwrap_or(read.now), SECOND);
+            let text = format!(r#"{{"since":{since},"id":"{}"}}"#, MessageId::random());
+            // A store with shards has a row for each that is paused, and pauses all with any write.
+            let swap = match (read.rows.keys().next(), is_paused) {
+                (None, false) => return Ok(has_changed),
+                (Some(name), false) => read.swap(name, None),
+                (name, true) => read.swap(name.map_or(ROW, String::as_str), Some(&text)),
             };
-            if store.swap_checkpoint(&self.group, swap).await? {
-                has_changed = true;
-            } else {
-                refusals += 1;
+            match store.swap_checkpoint(&self.group, swap).await? {
+                true if is_paused => return Ok(read.rows.is_empty()),
+                true => has_changed = true,
+                false => refusals += 1,
             }
         }
         Err(Error::new(
@@ -90,4 +86,10 @@ impl<S: InboxStore> Inbox<S> {
         };
         Ok((store, store.read_checkpoints(&self.group, ROW).await?))
     }
+}
+
+fn since(read: &CheckpointRows) -> Option<SystemTime> {
+    let seconds = |text: &String| serde_json::from_str::<Pause>(text).unwrap_or_default().since;
+    let earliest = read.rows.values().map(seconds).min()?;
+    Some(from_ticks(earliest, SECOND).unwrap_or(read.now))
 }
