@@ -22,6 +22,9 @@ use crate::worker::Worked;
 /// How often the loop looks at conditions that do not wake it, such as the end of an outage.
 const TICK: Duration = Duration::from_millis(100);
 
+/// A relay that has not failed for this long has nothing to publish. If it stayed unready, it might never get anything.
+const RELAY_MEMORY: Duration = Duration::from_secs(90);
+
 pub(crate) struct Dispatcher<'p, B: Broker, S: Transactions, T> {
     parts: &'p Parts<B, S>,
     role: watch::Receiver<Result<Role>>,
@@ -132,9 +135,10 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             options,
             ..
         } = self.parts;
+        let is_current = |age| options.sources != Sources::Store || age < RELAY_MEMORY;
         match activity {
             _ if shards.iter().any(|shard| shard.health.has_trouble(now)) => Status::StoreUnavailable,
-            Status::Working if broker_health.is_failing() => Status::BrokerUnavailable,
+            Status::Working if broker_health.last_failure(now).is_some_and(is_current) => Status::BrokerUnavailable,
             Status::Working if options.sources != Sources::Store && !broker_health.has_worked() => Status::Starting,
             activity => activity,
         }

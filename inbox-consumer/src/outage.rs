@@ -167,9 +167,15 @@ impl Drop for Waiting<'_> {
 /// Knows since when all requests to the broker have failed.
 pub(crate) struct BrokerHealth {
     group: ConsumerGroup,
-    outage: Mutex<Option<(Instant, meter::Outage)>>,
+    outage: Mutex<Option<BrokerOutage>>,
     has_worked: AtomicBool,
     warnings: Throttle,
+}
+
+struct BrokerOutage {
+    since: Instant,
+    last_failure: Instant,
+    _gauge: meter::Outage,
 }
 
 impl BrokerHealth {
@@ -190,8 +196,9 @@ impl BrokerHealth {
         self.has_worked.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn is_failing(&self) -> bool {
-        self.outage.lock().is_some()
+    /// Returns how long ago a request has last failed, if none has worked since.
+    pub(crate) fn last_failure(&self, now: Instant) -> Option<Duration> {
+        self.outage.lock().as_ref().map(|outage| now - outage.last_failure)
     }
 
     pub(crate) fn worked(&self) {
@@ -203,9 +210,13 @@ impl BrokerHealth {
         if self.warnings.allows(BROKER_WARNINGS) {
             tracing::warn!(error = format!("{error:#}"), "the broker is unavailable; trying again");
         }
-        self.outage
-            .lock()
-            .get_or_insert_with(|| (Instant::now(), meter::broker_outage(&self.group)));
+        let now = Instant::now();
+        let begin = || BrokerOutage {
+            since: now,
+            last_failure: now,
+            _gauge: meter::broker_outage(&self.group),
+        };
+        self.outage.lock().get_or_insert_with(begin).last_failure = now;
     }
 
     pub(crate) fn reset(&self) {
@@ -216,6 +227,6 @@ impl BrokerHealth {
         self.outage
             .lock()
             .as_ref()
-            .map_or(Duration::ZERO, |(since, _)| since.elapsed())
+            .map_or(Duration::ZERO, |outage| outage.since.elapsed())
     }
 }

@@ -45,7 +45,7 @@ impl SqliteTable {
     ///
     /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue). After an error, `tx` may contain some of
     /// the messages, so roll it back.
-    pub fn enqueue_batch(
+    pub fn enqueue_batch_in(
         &self,
         tx: &Transaction<'_>,
         group: &ConsumerGroup,

@@ -45,6 +45,8 @@ pub(super) struct Setup {
     pub(super) mode: Checkpointing,
     pub(super) compares_payloads: bool,
     pub(super) retention: Option<Duration>,
+    /// When new records expire, in a store that deletes them by itself.
+    pub(super) expiry: Option<Duration>,
     pub(super) health: Arc<StoreHealth>,
     pub(super) counts: LiveCounts,
     pub(super) lanes: Arc<Mutex<Lanes>>,

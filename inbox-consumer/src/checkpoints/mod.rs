@@ -108,6 +108,11 @@ impl Keepers {
                 mode: options.checkpointing,
                 compares_payloads: options.compares_payloads,
                 retention: options.retention.or(shard.inbox.store().retention()),
+                expiry: shard
+                    .inbox
+                    .store()
+                    .retention()
+                    .map(|own| own.max(options.retention.unwrap_or_default())),
                 health: Arc::clone(&shard.health),
                 counts: parts.counts.clone(),
                 lanes,

@@ -108,6 +108,10 @@ pub(super) async fn records_are_whole(setup: &Setup, table: &CheckpointTable<'_>
         return Ok(false);
     };
     let passed = now.duration_since(since).unwrap_or_default();
+    // A canary from a time with a longer expiry outlives younger records.
+    if setup.expiry.is_some_and(|expiry| passed >= expiry) {
+        return Ok(false);
+    }
     let needed = setup.retention.map_or(passed, |retention| passed.min(retention / 2));
     Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
 }

@@ -10,6 +10,7 @@ use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
 use inbox_core::operators::Ranges;
 
 use super::keeper::Setup;
+use crate::options::YEAR;
 
 /// A purge deletes records that are closer together than this in any order.
 const PURGE_DISORDER: Duration = Duration::from_secs(120);
@@ -36,6 +37,13 @@ pub(super) async fn check(setup: &Setup, table: &mut CheckpointTable<'_>, notes:
         return Ok(true);
     }
     notes.witness = None;
+    // Where records expire, older ones can be from a time with a longer retention.
+    if setup
+        .retention
+        .is_some_and(|retention| witness.at + retention.min(YEAR) <= table.now())
+    {
+        return Ok(true);
+    }
     // After the look at the witness, so that a purge in between has deleted these, too.
     let older = notes
         .canaries

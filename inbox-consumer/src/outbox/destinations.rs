@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::ConsumerGroup;
+use inbox_core::for_consumers::meter;
 use tokio::time::Instant;
 
 /// The pause between two probes grows between these limits.
@@ -39,6 +41,7 @@ pub(super) struct Destinations {
     /// When the last postponed message is due.
     horizon: Instant,
     forgotten_at: Instant,
+    outage: Option<meter::Outage>,
 }
 
 struct Failing {
@@ -56,6 +59,7 @@ impl Destinations {
             patience: SHORTEST_PATIENCE,
             horizon: now,
             forgotten_at: now,
+            outage: None,
         }
     }
 
@@ -111,13 +115,19 @@ impl Destinations {
         first - now
     }
 
-    fn entry(&mut self, subject: &str, now: Instant) -> &mut Failing {
-        // Subjects can be as many as messages.
+    /// Keeps the gauge of outages up while any destination fails, even if others work.
+    pub(super) fn report(&mut self, group: &ConsumerGroup, now: Instant) {
+        // Another relay may have published its messages, and subjects can be as many as messages.
         if now > self.forgotten_at + MEMORY {
             self.forgotten_at = now;
             self.failing
                 .retain(|_, failing| failing.next_probe.is_none_or(|time| now < time + MEMORY));
         }
+        let is_failing = self.failing.values().any(|failing| failing.probes > 0);
+        self.outage = is_failing.then(|| self.outage.take().unwrap_or_else(|| meter::broker_outage(group)));
+    }
+
+    fn entry(&mut self, subject: &str, now: Instant) -> &mut Failing {
         self.failing.entry(subject.to_owned()).or_insert_with(|| Failing {
             since: now,
             next_probe: None,

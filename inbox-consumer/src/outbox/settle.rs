@@ -56,6 +56,7 @@ impl Answers {
     ) -> Result<Outlook> {
         let (shard, mut outlook) = (&parts.shards[0], Outlook::now());
         let has_answer = !self.confirmed.is_empty() || !self.rejected.is_empty();
+        destinations.lock().report(shard.inbox.group(), Instant::now());
         match &self.outage {
             Some(outage) => parts.broker_health.failed(outage),
             None if has_answer => parts.broker_health.worked(),

@@ -365,8 +365,7 @@ impl<T> Scheduler<T> {
         let may_wait = matches!(self.solo, Solo::None)
             && (1..self.workers).contains(&self.idle_workers())
             && self.next_source() == Some(Source::Broker)
-            && self.ready[Source::Broker].values().all(is_short)
-            && std::env::var_os("NO_FILL").is_none();
+            && self.ready[Source::Broker].values().all(is_short);
         let until = self.filling_until.unwrap_or(now + FILLING);
         self.filling_until = Some(until).filter(|until| may_wait && now < *until);
         self.filling_until.is_some()

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use inbox_consumer::Outbox;
+use inbox_consumer::{Outbox, Status};
 use inbox_core::{Enqueued, ErrorKind, MessageId, NewMessage, Transactions};
 use tokio::time::{Instant, sleep};
 
@@ -116,4 +116,17 @@ async fn batch_is_sent_in_order_with_an_answer_for_each_message() {
     let broker = Scripted::new(|_, _| Answer::Confirms);
     drain(&outbox, &broker).await;
     assert_eq!(broker.ids(), ["a-1", "a-3", "a-2", "a-4"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_is_ready_again_when_it_has_nothing_left_to_publish() {
+    let outbox = outbox_with([event("a")]).await;
+    let relay = outbox.relay(Scripted::new(|_, _| Answer::IsDown));
+    let (status, running) = (relay.status(), tokio::spawn(relay.run()));
+    sleep(200 * SECOND).await;
+    assert_eq!(status.get(), Status::BrokerUnavailable);
+    drain(&outbox, &Scripted::new(|_, _| Answer::Confirms)).await;
+    sleep(100 * SECOND).await;
+    assert_eq!(status.get(), Status::Working);
+    running.abort();
 }

@@ -30,7 +30,7 @@ async fn batch_in_the_callers_transaction_keeps_its_order() {
     let (inbox, mut connection) = (database.inbox().await, database.connect());
     let messages = ["c", "a", "c", "b"].map(|name| NewMessage::new(name, name).unwrap().ordering_key("key"));
     let tx = connection.transaction().unwrap();
-    let answers = SqliteTable::default().enqueue_batch(&tx, inbox.group(), messages);
+    let answers = SqliteTable::default().enqueue_batch_in(&tx, inbox.group(), messages);
     assert_eq!(
         answers.unwrap(),
         [Enqueued::New, Enqueued::New, Enqueued::Duplicate, Enqueued::New]
