@@ -36,9 +36,6 @@ const DELAYED_ALLOWANCE: Load = Load {
     bytes: 256 << 20,
 };
 
-/// While other batches run, one that is not full waits this long for more jobs. A transaction costs as much as many of them.
-const FILLING: Duration = Duration::from_millis(3);
-
 /// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Turn`], or a [`Draining`].
 pub(crate) struct Scheduler<T> {
     workers: usize,
@@ -56,8 +53,6 @@ pub(crate) struct Scheduler<T> {
     /// How long each source has used workers while the other one waited.
     worked: BySource<Duration>,
     solo: Solo<T>,
-    /// Set while the next batch waits for more jobs.
-    filling_until: Option<Instant>,
 }
 
 /// The state of a batch that runs alone.
@@ -153,7 +148,6 @@ impl<T> Scheduler<T> {
             running: Running::default(),
             worked: BySource::default(),
             solo: Solo::None,
-            filling_until: None,
         }
     }
 
@@ -209,10 +203,9 @@ impl<T> Scheduler<T> {
         self.next_source().is_some()
     }
 
-    /// Returns when the next delayed job, or a batch that is not full, can run.
+    /// Returns when the next delayed job can run.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        let delayed = self.delayed.first_key_value().map(|((time, _), _)| *time);
-        delayed.into_iter().chain(self.filling_until).min()
+        self.delayed.first_key_value().map(|((time, _), _)| *time)
     }
 
     /// Adds a job after all others.
@@ -225,9 +218,6 @@ impl<T> Scheduler<T> {
     /// Returns a batch if a worker can start one.
     pub(crate) fn next_batch(&mut self, now: Instant) -> Option<Batch<T>> {
         self.wake(now);
-        if self.is_filling(now) {
-            return None;
-        }
         let batch = match mem::replace(&mut self.solo, Solo::None) {
             Solo::None if self.idle_workers() > 0 => self.collect(self.next_source()?, now)?,
             Solo::Waiting(batch) => batch,
@@ -357,18 +347,6 @@ impl<T> Scheduler<T> {
             let entry = due.remove();
             self.offer_at(entry, Some(now));
         }
-    }
-
-    /// Returns whether the next batch should wait for more jobs. Those with ordering keys never do.
-    fn is_filling(&mut self, now: Instant) -> bool {
-        let is_short = |ready: &Ready<T>| ready.has_only_new_jobs() && ready.len() < self.batch;
-        let may_wait = matches!(self.solo, Solo::None)
-            && (1..self.workers).contains(&self.idle_workers())
-            && self.next_source() == Some(Source::Broker)
-            && self.ready[Source::Broker].values().all(is_short);
-        let until = self.filling_until.unwrap_or(now + FILLING);
-        self.filling_until = Some(until).filter(|until| may_wait && now < *until);
-        self.filling_until.is_some()
     }
 
     /// Returns the source that has fewer workers, or that has had them for less time.

@@ -35,11 +35,6 @@ impl<T> Ready<T> {
         self.jobs.len() + self.keys.len()
     }
 
-    /// Jobs that run again are the oldest.
-    pub(super) fn has_only_new_jobs(&self) -> bool {
-        self.keys.is_empty() && self.jobs.front().is_some_and(|job| !job.is_begun)
-    }
-
     pub(super) fn insert(&mut self, arrival: u64, entry: Entry<Job<T>>) {
         match entry {
             Entry::Job(job) if self.jobs.back().is_none_or(|last| last.arrival < arrival) => self.jobs.push_back(job),
