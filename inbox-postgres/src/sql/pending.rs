@@ -11,6 +11,9 @@ pub(super) const LEASES: &str = "\
 (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) \
 AS lease (event_id, token)";
 
+/// Joins a message to its lease. With `=`, statistics of an empty table would make the planner read the whole primary key.
+pub(super) const HAS_LEASED_ID: &str = "p.event_id = ANY (ARRAY[lease.event_id])";
+
 /// The lease with the id `$2` and the token `$3`.
 const LEASE: &str = "(SELECT $2, $3) AS lease (event_id, token)";
 
@@ -52,7 +55,7 @@ impl PendingSql {
     pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
         let is_this = format!("p.event_id = $2 AND {IN_GROUP}");
         let is_leased = format!(
-            "p.event_id = lease.event_id AND {IN_GROUP} \
+            "{HAS_LEASED_ID} AND {IN_GROUP} \
              AND (p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE"
         );
         // A running message has a record since it was parked. Its time becomes that of this attempt. Unlike an UPDATE,

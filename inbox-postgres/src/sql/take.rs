@@ -23,7 +23,7 @@
 
 use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, POSIX, clear_hints, next_waiting, queue};
 use super::names::{Names, regclass};
-use super::pending::LEASES;
+use super::pending::{HAS_LEASED_ID, LEASES};
 
 pub(crate) struct TakeSql {
     /// Takes the group. Returns whether a message may be due, and whether any has an ordering key.
@@ -222,7 +222,7 @@ fn give_way(pending: &str) -> String {
          ), undone AS (
              UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = now(),
                  state = CASE WHEN p.event_id = ANY ($6::uuid[]) THEN 'running' ELSE 'waiting' END
-             FROM {LEASES} WHERE EXISTS (SELECT FROM busy) AND p.event_id = lease.event_id AND {IN_GROUP}
+             FROM {LEASES} WHERE EXISTS (SELECT FROM busy) AND {HAS_LEASED_ID} AND {IN_GROUP}
                  AND (p.token = lease.token AND p.ordering_key IN (SELECT ordering_key FROM busy)) IS TRUE
          )
          SELECT ordering_key FROM busy",

@@ -263,10 +263,12 @@ async fn settling_a_batch_takes_one_round_trip() {
 /// Counts the rows that the server reads, which does not depend on the machine's load. `shape` returns the key and the
 /// delay of each message.
 async fn assert_backlog_is_not_read(shape: fn(u32) -> (u32, Duration)) {
-    // The server's statistics are missing, or those of a table with a single dead letter of another group.
+    // The server's statistics are missing, or those of a table with a single dead letter of another group, or after that.
     let dead_letter = "INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token) \
                        VALUES (md5('')::uuid, 'shipping', 'dead', 1, 1); ANALYZE inbox_pending";
+    let emptied = format!("{dead_letter}; DELETE FROM inbox_pending; ANALYZE inbox_pending");
     tokio::join!(
+        assert_few_rows_are_read(&emptied, shape),
         assert_few_rows_are_read("", shape),
         assert_few_rows_are_read(dead_letter, shape)
     );
