@@ -42,6 +42,8 @@
 //! | `mysql` | `mysql`, for MySQL and MariaDB |
 //! | `redis` | `redis` |
 //! | `redis-tls` | `redis` with TLS |
+//! | `mongodb` | `mongodb` |
+//! | `mongodb-tls` | `mongodb` with TLS and `mongodb+srv://` URLs |
 //! | `http` | `http`, a layer for axum that answers each repeated request with the first response |
 //! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream |
 //! | `kafka` | `kafka`, which connects it to Kafka (needs a C compiler and `make`) |
@@ -93,6 +95,11 @@ pub use inbox_postgres as postgres;
 #[cfg(feature = "rabbitmq")]
 #[doc(inline)]
 pub use inbox_rabbitmq as rabbitmq;
+
+/// The MongoDB store.
+#[cfg(feature = "mongodb")]
+#[doc(inline)]
+pub use inbox_mongodb as mongodb;
 
 /// The Redis store.
 #[cfg(feature = "redis")]

@@ -1,0 +1,3 @@
+//! The MongoDB store.
+
+pub use mongodb;
