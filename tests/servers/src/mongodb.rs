@@ -16,7 +16,12 @@ pub struct MongoDb {
 impl MongoDb {
     /// Starts a replica set of one node.
     pub fn start() -> Self {
-        let (node, has_users) = (replica_set_of_one(""), false);
+        Self::start_with("")
+    }
+
+    /// Starts a replica set of one node with additional arguments, separated by spaces.
+    pub fn start_with(arguments: &str) -> Self {
+        let (node, has_users) = (replica_set_of_one(arguments), false);
         Self { node, has_users }
     }
 

@@ -24,13 +24,14 @@ pub struct MongoDbCluster {
 impl MongoDbCluster {
     /// Starts a cluster whose shards have one node each.
     pub fn start() -> Self {
-        Self::with_shard_sizes([1, 1])
+        Self::start_with([1, 1], "")
     }
 
-    /// Starts a cluster whose shards have these numbers of nodes.
-    pub fn with_shard_sizes(sizes: [usize; 2]) -> Self {
+    /// Starts a cluster whose shards have these numbers of nodes, and additional arguments, separated by spaces.
+    pub fn start_with(sizes: [usize; 2], arguments: &str) -> Self {
+        let arguments = format!("{SHARD} {arguments}");
         let config_server = MongoDbReplicaSet::launch("config", 1, "--configsvr");
-        let shards = [0, 1].map(|shard| MongoDbReplicaSet::launch(&format!("shard{shard}"), sizes[shard], SHARD));
+        let shards = [0, 1].map(|shard| MongoDbReplicaSet::launch(&format!("shard{shard}"), sizes[shard], &arguments));
         let routers = thread::scope(|scope| {
             for shard in &shards {
                 scope.spawn(|| shard.form());

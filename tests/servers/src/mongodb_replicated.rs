@@ -15,7 +15,12 @@ pub struct MongoDbReplicaSet {
 impl MongoDbReplicaSet {
     /// Starts three nodes, and waits until one is the primary and the others follow it.
     pub fn start() -> Self {
-        let set = Self::launch("main", 3, "");
+        Self::start_with("")
+    }
+
+    /// Starts three nodes with additional arguments, separated by spaces.
+    pub fn start_with(arguments: &str) -> Self {
+        let set = Self::launch("main", 3, arguments);
         set.form();
         set
     }
@@ -32,7 +37,7 @@ impl MongoDbReplicaSet {
     /// Makes a replica set of the launched processes.
     pub(crate) fn form(&self) {
         initiate(&self.name, &self.nodes);
-        self.wait_for_nodes();
+        self.nodes.iter().for_each(wait_until_member);
         self.elect();
     }
 
@@ -119,10 +124,6 @@ impl MongoDbReplicaSet {
             // A killed node forgets its fail points.
             let _ = node.run(replication_fail_point("off"));
         }
-    }
-
-    fn wait_for_nodes(&self) {
-        self.nodes.iter().for_each(wait_until_member);
     }
 }
 
