@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Error, MessageId};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, MessageId};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::Law;
@@ -23,8 +23,8 @@ pub(crate) struct Problem {
     pub(crate) got: String,
     /// If this is `None`, the likely cause of the current case applies.
     pub(crate) likely_cause: Option<String>,
-    /// The store lacks something that is only recommended.
-    pub(crate) is_optional: bool,
+    /// If the store only lacks something optional, the reason why the law does not apply.
+    pub(crate) lack: Option<String>,
 }
 
 impl Problem {
@@ -33,7 +33,7 @@ impl Problem {
             expected: expected.into(),
             got: got.to_string(),
             likely_cause: None,
-            is_optional: false,
+            lack: None,
         }
     }
 
@@ -78,7 +78,7 @@ pub(crate) fn expect(holds: bool, expected: impl Into<String>, got: impl fmt::Di
 /// Like [`expect`], for a recommendation. It ends the law, so it comes after the checks that every store must pass.
 pub(crate) fn recommend(holds: bool, expected: &str, got: impl fmt::Display) -> Check {
     expect(holds, expected, got).map_err(|problem| Problem {
-        is_optional: true,
+        lack: Some(format!("the suite recommends {expected}, but got {}", problem.got)),
         ..problem
     })
 }
@@ -129,6 +129,30 @@ impl Context {
             likely_cause: likely_cause.into(),
             ..Log::default()
         };
+    }
+
+    /// Ends the law unless the store has the optional part that it tests.
+    pub(crate) fn needs(&self, has_part: bool, reason: impl fmt::Display) -> Check {
+        if has_part {
+            return Ok(());
+        }
+        self.case(
+            "a store whose fixture promises this law",
+            "a method is not implemented or not forwarded, or `Fixture::promises` should return false",
+        );
+        Err(Problem {
+            lack: Some(reason.to_string()),
+            ..Problem::new("that the store has what the law tests", reason)
+        })
+    }
+
+    /// Ends the law if a call of an optional method was unsupported. Make the call after setup, because a store may
+    /// support a method only if it finds a table or an index.
+    pub(crate) fn needs_method<T>(&self, called: inbox_core::Result<T>) -> Check {
+        match called {
+            Err(error) => self.needs(error.kind() != ErrorKind::Unsupported, error),
+            Ok(_) => Ok(()),
+        }
     }
 
     /// Logs what the law does next.

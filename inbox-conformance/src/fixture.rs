@@ -49,10 +49,8 @@ pub trait Fixture: Send + Sync + 'static {
         None
     }
 
-    /// Returns `true` if the store follows what `law` only recommends with the word *should*, or has its optional part.
-    /// The law then fails without that. By default, it is reported as not applying.
-    ///
-    /// This matters for [`Law::Blocking`] and the laws after it.
+    /// Returns `true` if the store has the [capability](crate::Capability) that `law` tests. The law then fails if the
+    /// store lacks it. By default, the law is reported as not applying.
     fn promises(&self, law: Law) -> bool {
         let _ = law;
         false

@@ -69,6 +69,8 @@ macro_rules! __each_law {
                                             wait for its handler.";
             EnqueueLocks enqueue_locks "Batches that enqueue the same ids in different orders should not deadlock.";
             Listen listen "A listener should be woken when another process has enqueued a message.";
+            Restore restore "A discarded message that is restored is a dead letter as before.";
+            CountOld count_old "A store counts the records that a purge would delete, and deletes none.";
         }
     };
 }

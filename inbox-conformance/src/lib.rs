@@ -47,11 +47,14 @@
 //! # }
 //! ```
 //!
+//! The [`Report`] also lists each optional [`Capability`] as passed, failed or absent, with what users lose without it,
+//! and the store's [time per message](Timing) with a small and a large backlog.
+//!
 //! To create one test per law instead, use [`laws!`].
 //!
 //! The laws accept different designs. For example, a store may let a claim wait for another transaction or return
 //! `InFlight`, allow only one writer, or reject one of two conflicting commits. If a law does not apply to your store,
-//! return the reason from [`Fixture::cannot`], and the report shows it. Some laws only recommend something. They do not
+//! return the reason from [`Fixture::cannot`], and the report shows it. The laws of a capability do not
 //! apply to a store that lacks it, unless [`Fixture::promises`] says so.
 //!
 //! To run many more consumers and rounds, set the environment variable `INBOX_CONFORMANCE_HEAVY=1`.
@@ -60,6 +63,7 @@
 
 #[cfg(feature = "brokers")]
 pub mod broker;
+mod capability;
 mod consumer;
 mod context;
 mod deprecated;
@@ -71,7 +75,9 @@ mod options;
 mod pending;
 mod report;
 mod run;
+mod timing;
 
+pub use capability::{Capability, Support};
 pub use fixture::Fixture;
 /// Re-exported because implementations of [`Fixture`] need it.
 pub use inbox_core::async_trait;
@@ -79,8 +85,9 @@ pub use law::Law;
 pub use options::Options;
 pub use report::{Failure, LawReport, Outcome, Report};
 #[doc(hidden)]
-pub use run::test_law;
+pub use run::{Test, test};
 pub use run::{run, run_law, run_with};
+pub use timing::{Measurement, Timing, Work};
 
 /// Creates one test per [`Law`]. Each test runs on the fixture that the expression returns.
 ///
@@ -121,6 +128,9 @@ pub use run::{run, run_law, run_with};
 /// ```
 ///
 /// Each test has its own tokio runtime with two threads.
+///
+/// One more test prints the [`Report`], with the store's capabilities and times. It runs all laws again, so it is ignored
+/// unless you ask for it: `cargo test conformance_report -- --ignored`.
 #[macro_export]
 macro_rules! laws {
     ($fixture:expr $(,)?) => {
@@ -132,15 +142,21 @@ macro_rules! laws {
 #[macro_export]
 macro_rules! __law_tests {
     (($fixture:expr) $($law:ident $name:ident $promise:literal;)*) => {
-        fn __test(law: $crate::Law) {
-            $crate::test_law(law, async || $fixture);
+        fn __test(test: $crate::Test) {
+            $crate::test(test, async || $fixture);
+        }
+
+        #[test]
+        #[ignore = "prints the store's capabilities and times; run it with --ignored"]
+        fn conformance_report() {
+            __test($crate::Test::Report);
         }
 
         $(
             #[doc = $promise]
             #[test]
             fn $name() {
-                __test($crate::Law::$law);
+                __test($crate::Test::Law($crate::Law::$law));
             }
         )*
     };

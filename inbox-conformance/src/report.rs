@@ -4,12 +4,15 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
-use crate::Law;
+use crate::{Capability, Law, Support, Timing};
 
-/// The outcomes of all laws. Prints one line per law, followed by the details of each failure.
+/// The outcomes of all laws, the store's capabilities, and its time per message. Prints one line for each, followed by
+/// the details of each failure.
 #[derive(Debug, Clone)]
 pub struct Report {
     pub(crate) laws: Vec<LawReport>,
+    /// The error says why the times that the options ask for are missing.
+    pub(crate) timings: Result<Vec<Timing>, String>,
 }
 
 /// The outcome of one law.
@@ -63,6 +66,56 @@ impl Report {
             Outcome::Passed | Outcome::DoesNotApply(_) => None,
         })
     }
+
+    /// Returns whether the store has a capability. Returns `None` if [too few laws ran](crate::Options::only) to tell.
+    pub fn support(&self, capability: Capability) -> Option<Support> {
+        let outcomes: Vec<_> = capability.laws().iter().map(|&law| self.outcome(law)).collect();
+        if outcomes
+            .iter()
+            .any(|outcome| matches!(outcome, Some(Outcome::Failed(_))))
+        {
+            Some(Support::Failed)
+        } else if matches!(outcomes[0], Some(Outcome::DoesNotApply(_))) {
+            Some(Support::Absent)
+        } else {
+            outcomes.iter().all(Option::is_some).then_some(Support::Passed)
+        }
+    }
+
+    /// Returns each capability with its [support](Self::support), in the order of [`Capability::ALL`].
+    pub fn capabilities(&self) -> impl Iterator<Item = (Capability, Support)> {
+        let known = |&capability| Some((capability, self.support(capability)?));
+        Capability::ALL.iter().filter_map(known)
+    }
+
+    /// Returns the store's times per message. There are none if the options ask for none, if a law has failed, or if
+    /// measuring has failed or taken too long. The printed report then says why.
+    pub fn timings(&self) -> &[Timing] {
+        self.timings.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the names of the capability's laws that have such an outcome.
+    fn laws_of(&self, capability: Capability, is_meant: fn(&Outcome) -> bool) -> String {
+        let laws = capability.laws().iter();
+        let laws = laws.filter(|&&law| self.outcome(law).is_some_and(is_meant));
+        laws.map(|law| law.name()).collect::<Vec<_>>().join(", ")
+    }
+
+    fn write_capability(&self, f: &mut fmt::Formatter<'_>, capability: Capability, support: Support) -> fmt::Result {
+        write!(f, "\n{capability:<17}{support}")?;
+        let loss = capability.without_it();
+        match support {
+            Support::Passed => match self.laws_of(capability, |outcome| *outcome != Outcome::Passed) {
+                skipped if skipped.is_empty() => Ok(()),
+                skipped => write!(f, ", but not tested by {skipped}"),
+            },
+            Support::Failed => {
+                let failed = self.laws_of(capability, |outcome| matches!(outcome, Outcome::Failed(_)));
+                write!(f, " in {failed}; without it, {loss}")
+            }
+            Support::Absent => write!(f, "; without it, {loss}"),
+        }
+    }
 }
 
 impl fmt::Display for Report {
@@ -75,6 +128,20 @@ impl fmt::Display for Report {
             }
         }
         write!(f, "{} of {} laws failed", self.failures().count(), self.laws.len())?;
+        if self.capabilities().next().is_some() {
+            f.write_str("\n\noptional capabilities:")?;
+        }
+        for (capability, support) in self.capabilities() {
+            self.write_capability(f, capability, support)?;
+        }
+        match &self.timings {
+            Ok(timings) if timings.is_empty() => {}
+            Ok(timings) => {
+                f.write_str("\n\ntime per message:")?;
+                timings.iter().try_for_each(|timing| write!(f, "\n{timing}"))?;
+            }
+            Err(reason) => write!(f, "\n\ntime per message: not measured, because {reason}")?,
+        }
         for failure in self.failures() {
             write!(f, "\n\n{failure}")?;
         }

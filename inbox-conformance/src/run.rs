@@ -1,17 +1,19 @@
 //! Runs laws.
 
+use std::convert::identity;
 use std::future::Future;
 use std::io::Write;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
-use crate::context::{Context, Problem};
+use crate::context::{Check, Context, Problem};
 use crate::erased::{AnyFixture, ErasedFixture};
 use crate::report::LawReport;
-use crate::{Failure, Fixture, Law, Options, Outcome, Report, laws};
+use crate::{Failure, Fixture, Law, Options, Outcome, Report, Timing, laws, timing};
 
-/// Runs all laws with [`Options::from_environment`], each on a new fixture.
+/// Runs all laws with [`Options::from_environment`], each on a new fixture. If none fails, measures the time per
+/// message on another one.
 ///
 /// If the store panics or hangs, the law fails. On a runtime with at least two threads, this also works if the store
 /// blocks a thread.
@@ -29,14 +31,29 @@ pub async fn run<F: Fixture>(fixture: impl AsyncFn() -> F) -> Report {
 ///
 /// Panics in the same cases as [`run`].
 pub async fn run_with<F: Fixture>(options: &Options, fixture: impl AsyncFn() -> F) -> Report {
+    report(options, fixture, erase).await
+}
+
+async fn report<F>(options: &Options, fixture: impl AsyncFn() -> F, erase: fn(F) -> Box<dyn AnyFixture>) -> Report {
     let mut laws = Vec::new();
     for &law in Law::ALL.iter().filter(|law| options.includes(**law)) {
         let start = Instant::now();
-        let outcome = run_law(law, options, &fixture).await;
+        let outcome = run_on(law, options, erase(fixture().await)).await;
         let took = start.elapsed();
         laws.push(LawReport { law, outcome, took });
     }
-    Report { laws }
+    let mut report = Report {
+        laws,
+        timings: Ok(Vec::new()),
+    };
+    if let Some(backlogs) = options.measured_backlogs() {
+        report.timings = if report.is_conforming() {
+            measure(backlogs, options, erase(fixture().await)).await
+        } else {
+            Err("a law has failed".into())
+        };
+    }
+    report
 }
 
 /// Runs one law on a new fixture.
@@ -45,45 +62,69 @@ pub async fn run_with<F: Fixture>(options: &Options, fixture: impl AsyncFn() -> 
 ///
 /// Panics in the same cases as [`run`].
 pub async fn run_law<F: Fixture>(law: Law, options: &Options, fixture: impl AsyncFn() -> F) -> Outcome {
-    run_on(law, options, Box::new(ErasedFixture(Arc::new(fixture().await)))).await
+    run_on(law, options, erase(fixture().await)).await
 }
 
-async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Outcome {
+fn erase<F: Fixture>(fixture: F) -> Box<dyn AnyFixture> {
+    Box::new(ErasedFixture(Arc::new(fixture)))
+}
+
+async fn measure(
+    (small, large): (usize, usize),
+    options: &Options,
+    fixture: Box<dyn AnyFixture>,
+) -> Result<Vec<Timing>, String> {
     let cx = Context::new(fixture, options.heavy);
-    // The law runs in its own task, so that the time limit also works if the store blocks the thread.
-    let mut task = {
-        let cx = cx.clone();
-        tokio::spawn(async move {
-            match laws::not_applicable(law, &cx).await {
-                Some(reason) => Ok(Outcome::DoesNotApply(reason)),
-                None => laws::check(law, &cx).await.map(|()| Outcome::Passed),
-            }
-        })
-    };
-    let problem = match tokio::time::timeout(options.time_limit, &mut task).await {
-        Ok(Ok(Ok(outcome))) => return outcome,
-        Ok(Ok(Err(problem))) if problem.is_optional && !cx.fixture().promises(law) => {
-            return Outcome::DoesNotApply(format!(
-                "the suite recommends {}, but got {}",
-                problem.expected, problem.got
-            ));
-        }
-        Ok(Ok(Err(problem))) => problem,
+    let measured = within(options.time_limit, &cx, |cx| async move {
+        timing::measure(&cx, small, large).await
+    });
+    measured.await.map_err(|problem| {
+        format!(
+            "the run with backlogs of {small} and {large} ended early (see `Options::backlogs`): {}",
+            problem.got
+        )
+    })
+}
+
+/// Runs `work` in its own task, so that the time limit also works if the store blocks the thread.
+async fn within<T: Send + 'static, W>(time_limit: Duration, cx: &Context, work: impl FnOnce(Context) -> W) -> Check<T>
+where
+    W: Future<Output = Check<T>> + Send + 'static,
+{
+    let mut task = tokio::spawn(work(cx.clone()));
+    match tokio::time::timeout(time_limit, &mut task).await {
+        Ok(Ok(checked)) => checked,
         Ok(Err(error)) => {
-            Problem::new("no panic", error).because("the store or the fixture panicked; the panic message says why")
+            Err(Problem::new("no panic", error)
+                .because("the store or the fixture panicked; the panic message says why"))
         }
         Err(_elapsed) => {
             task.abort();
             let _ = tokio::time::timeout(Duration::from_secs(1), task).await;
-            let mut got = format!("it did not finish within {:?}", options.time_limit);
+            let mut got = format!("it did not finish within {time_limit:?}");
             if let Some(answer) = cx.log().last_retry.take() {
                 got = format!("{got}; the last answer was {answer}");
             }
-            Problem::new("the last step finishes", got).because(
+            Err(Problem::new("the last step finishes", got).because(
                 "a lock that is never released, a waiting claim that is never woken, a deadlock, or a call that \
                  blocks its thread",
-            )
+            ))
         }
+    }
+}
+
+async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Outcome {
+    let cx = Context::new(fixture, options.heavy);
+    let checked = within(options.time_limit, &cx, |cx| async move {
+        match laws::excuse(law, &cx) {
+            Some(reason) => Ok(Outcome::DoesNotApply(reason)),
+            None => laws::check(law, &cx).await.map(|()| Outcome::Passed),
+        }
+    });
+    let problem = match checked.await {
+        Ok(outcome) => return outcome,
+        Err(Problem { lack: Some(reason), .. }) if !cx.fixture().promises(law) => return Outcome::DoesNotApply(reason),
+        Err(problem) => problem,
     };
     let log = std::mem::take(&mut *cx.log());
     let likely_cause = problem.likely_cause.unwrap_or(log.likely_cause);
@@ -101,37 +142,51 @@ async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Ou
     })
 }
 
-/// Runs one law as a test, on its own runtime.
+/// What a test of [`laws!`](crate::laws) does.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub enum Test {
+    Law(Law),
+    Report,
+}
+
+/// Runs a test of [`laws!`](crate::laws), on its own runtime.
 ///
 /// # Panics
 ///
-/// Panics if the law fails.
+/// Panics if a law fails.
 #[doc(hidden)]
-pub fn test_law<F: Fixture>(law: Law, fixture: impl AsyncFn() -> F) {
-    test(
-        law,
-        Box::pin(async {
-            let fixture: Box<dyn AnyFixture> = Box::new(ErasedFixture(Arc::new(fixture().await)));
-            fixture
-        }),
-    );
+pub fn test<F: Fixture>(test: Test, fixture: impl AsyncFn() -> F) {
+    test_erased(test, &|| Box::pin(async { erase(fixture().await) }));
 }
 
-fn test(law: Law, fixture: Pin<Box<dyn Future<Output = Box<dyn AnyFixture>> + '_>>) {
-    let outcome = block_on(async { run_on(law, &Options::from_environment(), fixture.await).await });
-    match outcome {
-        Outcome::Passed => {}
-        Outcome::DoesNotApply(reason) => {
-            let thread = std::thread::current();
-            let line = format!(
-                "{}: law `{law}` does not apply: {reason}\n",
-                thread.name().unwrap_or("test")
-            );
-            // The test runner would hide what `eprintln!` prints, because the test passes.
-            let _ = std::io::stderr().write_all(line.as_bytes());
+type NewFixture<'f> = dyn Fn() -> Pin<Box<dyn Future<Output = Box<dyn AnyFixture>> + 'f>> + 'f;
+
+fn test_erased(test: Test, fixture: &NewFixture<'_>) {
+    static HINT: Once = Once::new();
+    let options = Options::from_environment();
+    match test {
+        Test::Law(law) => match block_on(async { run_on(law, &options, fixture().await).await }) {
+            Outcome::Passed => {}
+            Outcome::DoesNotApply(reason) => {
+                show(&format!("law `{law}` does not apply: {reason}"));
+                HINT.call_once(|| show("to see what users lose, run `cargo test conformance_report -- --ignored`"));
+            }
+            Outcome::Failed(failure) => panic!("{failure}"),
+        },
+        Test::Report => {
+            let report = block_on(report(&options, async || fixture().await, identity));
+            show(&format!("the report\n{report}"));
+            assert!(report.is_conforming(), "a law has failed; the report says why");
         }
-        Outcome::Failed(failure) => panic!("{failure}"),
     }
+}
+
+/// The test runner would hide what `eprintln!` prints, because the test passes.
+fn show(text: &str) {
+    let thread = std::thread::current();
+    let line = format!("{}: {text}\n", thread.name().unwrap_or("test"));
+    let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
 /// Runs a law on its own runtime.

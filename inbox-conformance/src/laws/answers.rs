@@ -2,22 +2,15 @@
 
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, MessageId, Purge};
+use inbox_core::{MessageId, Purge};
 
 use crate::Law;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect};
 
-pub(super) async fn not_applicable(cx: &Context) -> Option<String> {
-    let store = cx.fixture().connect().await.ok()?;
-    let key = cx.consumer_of(store.clone(), "answers").key(cx.new_id());
-    let answer = store.find_answer(&key).await;
-    let is_unsupported = answer.is_err_and(|error| error.kind() == ErrorKind::Unsupported);
-    is_unsupported.then(|| "the store does not support answers".into())
-}
-
 pub(super) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("answers").await?;
+    cx.needs_method(consumer.store.find_answer(&consumer.key(cx.new_id())).await)?;
     let other = cx.consumer("answers").await?;
     let large = (0..1 << 20).map(|position: u32| position.to_le_bytes()[0]).collect();
     for answer in [b"created \0\xff\xfe".to_vec(), Vec::new(), large] {

@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
-use inbox_core::PendingChange::{Discard, Restore, Retry};
+use inbox_core::PendingChange::{Discard, Retry};
 use inbox_core::PendingState::{Dead, Discarded, Running, Waiting};
-use inbox_core::{ErrorKind, PendingChange, Revision};
+use inbox_core::{PendingChange, Revision};
 
 use crate::consumer::Consumer;
-use crate::context::{Check, Context, expect};
+use crate::context::{Check, Context};
 use crate::pending::{Change, HOUR, LONG, expect_same};
 
 pub(super) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("changes").await?;
     outdated(cx, &one, &cx.consumer("changes").await?).await?;
-    unblocked(cx, &one.of_group("changes_unblocked")).await?;
-    restored(cx, &one.of_group("changes_restored")).await
+    unblocked(cx, &one.of_group("changes_unblocked")).await
 }
 
 async fn outdated(cx: &Context, one: &Consumer, operator: &Consumer) -> Check {
@@ -66,34 +65,7 @@ async fn unblocked(cx: &Context, one: &Consumer) -> Check {
     one.take_only(queue[2].message.id, LONG).await.map(drop)
 }
 
-async fn restored(cx: &Context, one: &Consumer) -> Check {
-    cx.case(
-        "a dead letter that is discarded and restored",
-        "the discard changes its token, or it does not become a dead letter",
-    );
-    let (id, store) = (cx.new_id(), one.pending()?);
-    one.park(&[one.message(id, Dead)], HOUR).await?;
-    let before = one.expect_pending(id, Dead, 0).await?;
-    let mut shown = [Revision::from(&before)];
-    match store.change_batch(&one.group, Restore, &[discarded(shown[0])]).await {
-        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
-        answers => expect_same(&answers?, &[false])?,
-    }
-    change(one, Discard, &shown, &[true]).await?;
-    shown = shown.map(discarded);
-    change(one, Restore, &shown, &[true]).await?;
-    let after = one.expect_pending(id, Dead, 0).await?;
-    expect(after == before, format!("{before:?}"), format!("{after:?}"))?;
-    one.take_these(&[], LONG).await?;
-    one.forget(id, false).await
-}
-
-const fn discarded(mut revision: Revision) -> Revision {
-    revision.state = Discarded;
-    revision
-}
-
-async fn change(operator: &Consumer, change: PendingChange, shown: &[Revision], answers: &[bool]) -> Check {
+pub(super) async fn change(operator: &Consumer, change: PendingChange, shown: &[Revision], answers: &[bool]) -> Check {
     let (cx, store) = (&operator.cx, operator.pending()?);
     cx.step(format!("{} a batch of {} messages", change.past_tense(), shown.len()));
     expect_same(

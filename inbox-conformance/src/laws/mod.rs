@@ -11,6 +11,7 @@ mod busy_keys;
 mod changes;
 mod checkpoints;
 mod clock;
+mod count_old;
 mod dead_letters;
 mod early_end;
 mod enqueue;
@@ -34,6 +35,7 @@ mod purge;
 mod random_takes;
 mod record_ages;
 mod repair;
+mod restore;
 mod retention;
 mod rollback;
 mod same_transaction;
@@ -50,6 +52,14 @@ mod upgrade;
 mod usable;
 
 pub(crate) async fn check(law: Law, cx: &Context) -> Check {
+    if law == Law::Checkpoints {
+        let has_checkpoints = cx.fixture().connect().await?.checkpoints().is_some();
+        cx.needs(has_checkpoints, "`InboxStore::checkpoints` returns `None`")?;
+    }
+    if needs_pending(law) {
+        let has_pending = cx.fixture().connect().await?.pending().is_some();
+        cx.needs(has_pending, "`Transactions::pending` returns `None`")?;
+    }
     match law {
         Law::First => first::law(cx).await,
         Law::Rollback => rollback::law(cx).await,
@@ -96,87 +106,64 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::EnqueueRunning => enqueue_running::law(cx).await,
         Law::EnqueueLocks => enqueue_locks::law(cx).await,
         Law::Listen => listen::law(cx).await,
+        Law::Restore => restore::law(cx).await,
+        Law::CountOld => count_old::law(cx).await,
     }
 }
 
-/// Why the law does not apply to this store.
-pub(crate) async fn not_applicable(law: Law, cx: &Context) -> Option<String> {
-    if let Some(reason) = cx.fixture().cannot(law) {
-        return Some(reason);
-    }
-    if law == Law::Statistics {
-        let store = cx.fixture().connect().await.ok()?;
-        return statistics::unsupported(&store).await.map(|error| error.to_string());
-    }
-    if law == Law::Answers {
-        return answers::not_applicable(cx).await;
-    }
-    if law == Law::RecordAges {
-        return record_ages::not_applicable(cx).await;
-    }
-    if law == Law::Checkpoints {
-        let lacks_checkpoints = cx.fixture().connect().await.ok()?.checkpoints().is_none();
-        return lacks_checkpoints.then(|| "`InboxStore::checkpoints` returns `None`".into());
-    }
-    if law == Law::LongPurge {
-        let basics = [Law::Purge, Law::Retention];
-        if let Some(reason) = basics.into_iter().find_map(|basic| cx.fixture().cannot(basic)) {
-            return Some(reason);
-        }
-    }
-    let builds_on_all = matches!(
-        law,
-        Law::RandomTakes
-            | Law::EnqueueBatch
-            | Law::Blocking
-            | Law::Postpone
-            | Law::TakeBytes
-            | Law::TakeTogether
-            | Law::EnqueueRunning
-            | Law::EnqueueLocks
-            | Law::Listen
-    );
-    if builds_on_all {
-        let basics = [Law::TakeBatch, Law::Enqueue, Law::BusyKeys];
-        if let Some(reason) = basics.into_iter().find_map(|basic| cx.fixture().cannot(basic)) {
-            return Some(reason);
-        }
-    }
-    let builds_on_others = builds_on_all
-        || matches!(
-            law,
-            Law::LongPurge
-                | Law::TakeBatch
-                | Law::PendingBatches
-                | Law::Scan
-                | Law::Changes
-                | Law::Repair
-                | Law::Enqueue
-                | Law::BusyKeys
-        );
-    if builds_on_others {
-        let basics = [
+/// Returns the fixture's reason why it cannot run the law, or one that the law builds on.
+pub(crate) fn excuse(law: Law, cx: &Context) -> Option<String> {
+    let mut bases = builds_on(law).iter();
+    cx.fixture()
+        .cannot(law)
+        .or_else(|| bases.find_map(|&base| excuse(base, cx)))
+}
+
+/// The laws for the required methods of `Pending`.
+const PENDING: &[Law] = &[
+    Law::Park,
+    Law::Take,
+    Law::Settle,
+    Law::DeadLetters,
+    Law::OrderingKeys,
+    Law::Leases,
+];
+
+fn needs_pending(law: Law) -> bool {
+    PENDING.contains(&law) || law == Law::Retention || builds_on(law).iter().copied().any(needs_pending)
+}
+
+/// A fixture cannot name laws that were added after it, so these inherit its reasons.
+const fn builds_on(law: Law) -> &'static [Law] {
+    match law {
+        Law::TakeBatch
+        | Law::PendingBatches
+        | Law::Scan
+        | Law::Changes
+        | Law::Repair
+        | Law::Enqueue
+        | Law::BusyKeys => PENDING,
+        Law::LongPurge => &[
+            Law::Purge,
+            Law::Retention,
             Law::Park,
             Law::Take,
             Law::Settle,
             Law::DeadLetters,
             Law::OrderingKeys,
             Law::Leases,
-        ];
-        if let Some(reason) = basics.into_iter().find_map(|basic| cx.fixture().cannot(basic)) {
-            return Some(reason);
-        }
+        ],
+        Law::RandomTakes
+        | Law::EnqueueBatch
+        | Law::Blocking
+        | Law::Postpone
+        | Law::TakeBytes
+        | Law::TakeTogether
+        | Law::EnqueueRunning
+        | Law::EnqueueLocks
+        | Law::Listen => &[Law::TakeBatch, Law::Enqueue, Law::BusyKeys],
+        Law::Restore => &[Law::Changes],
+        Law::CountOld => &[Law::Purge],
+        _ => &[],
     }
-    if law == Law::Repair {
-        if let Some(reason) = repair::not_applicable(cx).await {
-            return Some(reason);
-        }
-    }
-    let needs_pending = builds_on_others
-        || matches!(
-            law,
-            Law::Park | Law::Take | Law::Settle | Law::DeadLetters | Law::OrderingKeys | Law::Leases | Law::Retention
-        );
-    let lacks_pending = needs_pending && cx.fixture().connect().await.ok()?.pending().is_none();
-    lacks_pending.then(|| "`Transactions::pending` returns `None`".into())
 }

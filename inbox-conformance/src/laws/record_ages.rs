@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, PendingState, RecordAges};
+use inbox_core::{PendingState, RecordAges};
 
 use crate::Law;
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, expect, group_named};
+use crate::context::{Because, Check, Context, expect};
 use crate::pending::HOUR;
 
 pub(super) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("ages").await?;
+    cx.needs_method(consumer.store.record_ages(&consumer.group).await)?;
     cx.case(
         "records of two groups, some hours apart",
         "records of other groups are included, or the ages come from the consumer's clock",
     );
-    let consumer = cx.consumer("ages").await?;
     let other = consumer.of_group("Ages");
     other.process_all(&[cx.new_id()]).await?;
     let none = ages(&consumer).await?;
@@ -71,10 +72,4 @@ async fn expect_hours(consumer: &Consumer, oldest: u32, newest: u32) -> Check {
         format!("the oldest is {oldest} h old, and the newest {newest} h"),
         format!("{ages:?}"),
     )
-}
-
-pub(super) async fn not_applicable(cx: &Context) -> Option<String> {
-    let store = cx.fixture().connect().await.ok()?;
-    let error = store.record_ages(&group_named("ages")).await.err()?;
-    (error.kind() == ErrorKind::Unsupported).then(|| error.to_string())
 }

@@ -2,26 +2,16 @@
 
 use std::time::Duration;
 
+use inbox_core::PendingMessage;
 use inbox_core::PendingState::{Dead, Running, Waiting};
-use inbox_core::{ErrorKind, PendingMessage};
 
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
 use crate::pending::{Change, LONG, expect_same};
 
-pub(super) async fn not_applicable(cx: &Context) -> Option<String> {
-    let one = cx.consumer_of(cx.fixture().connect().await.ok()?, "repair");
-    let error = one
-        .store
-        .pending()?
-        .repair(&one.message(cx.new_id(), Dead))
-        .await
-        .err()?;
-    (error.kind() == ErrorKind::Unsupported).then(|| error.to_string())
-}
-
 pub(super) async fn law(cx: &Context) -> Check {
     let (one, id) = (cx.consumer("repair").await?, cx.new_id());
+    cx.needs_method(one.pending()?.repair(&one.message(id, Dead)).await)?;
     cx.case(
         format!("message {id}, which dies, is repaired, and is processed"),
         "the token is not compared, or the message is parked again",

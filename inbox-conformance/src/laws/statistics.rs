@@ -11,6 +11,8 @@ use crate::pending::LONG;
 
 pub(super) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("statistics").await?;
+    cx.needs_method(consumer.store.groups().await)?;
+    cx.needs_method(consumer.store.count_records(&consumer.group).await)?;
     let other = consumer.of_group("Statistics");
     cx.case(
         "records of two groups, and a message of a third group that is only leased",
@@ -72,14 +74,6 @@ async fn count(consumer: &Consumer, per_minute: &[u64]) -> Check<RecordCounts> {
     )?;
     expect(!counts.is_estimate, "exact numbers", "estimates").because("the store estimates small numbers")?;
     Ok(counts)
-}
-
-/// Returns the error with which the store rejects the methods that this law tests.
-pub(super) async fn unsupported(store: &Store) -> Option<Error> {
-    errors(store)
-        .await
-        .into_iter()
-        .find(|error| error.kind() == ErrorKind::Unsupported)
 }
 
 /// Returns the errors of the methods that this law tests.

@@ -3,11 +3,12 @@
 mod checkpoints;
 mod memory;
 mod pending;
+mod report;
 mod store;
 
 use std::time::Duration;
 
-use inbox_conformance::{Failure, Law, Options, Outcome, run, run_law, run_with};
+use inbox_conformance::{Failure, Law, Options, Outcome, run_law, run_with};
 use store::{Mistake, Store};
 
 async fn failure_of(law: Law, mistake: Mistake, options: Options) -> Failure {
@@ -119,6 +120,10 @@ broken_stores! {
     running_message_enqueued_again: EnqueuesRunningAgain breaks EnqueueRunning, "overlooks the record";
     batch_that_deadlocks: LocksInOrderOfBatch breaks EnqueueLocks, "in the order of the batch";
     listener_that_returns: BreaksPromises breaks Listen, "not implemented";
+    promised_restore: BreaksPromises breaks Restore, "not implemented or not forwarded";
+    old_records_of_any_age: CountIgnoresAge breaks CountOld, "the age or the group is ignored";
+    promised_checkpoints: LacksWhatItPromises breaks Checkpoints, "not implemented or not forwarded";
+    promised_ages: LacksWhatItPromises breaks RecordAges, "not implemented or not forwarded";
 }
 
 #[test]
@@ -126,13 +131,6 @@ fn each_law_finds_a_mistake() {
     for law in Law::ALL {
         assert!(BROKEN.contains(law), "no broken store for `{law}`");
     }
-}
-
-#[tokio::test]
-async fn correct_store_passes_on_one_thread() {
-    let report = run(async || Store::new(Mistake::None)).await;
-    assert!(report.is_conforming(), "{report}");
-    assert!(report.to_string().contains("\nbatches          passed in "), "{report}");
 }
 
 #[tokio::test]
@@ -149,10 +147,18 @@ async fn laws_of_unsupported_parts_are_skipped() {
         (Law::TakeBytes, Mistake::None, "bytes"),
         (Law::TakeTogether, Mistake::None, "interrupted"),
         (Law::Listen, Mistake::None, "cannot listen"),
+        (Law::Restore, Mistake::None, "cannot restore"),
+        (Law::CountOld, Mistake::None, "cannot count"),
     ] {
         let outcome = run_law(law, &Options::new(), async || Store::new(mistake)).await;
         assert!(matches!(outcome, Outcome::DoesNotApply(reason) if reason.contains(missing)));
     }
+}
+
+#[tokio::test]
+async fn law_runs_if_its_method_is_unsupported_only_before_setup() {
+    let store = async || Store::new(Mistake::AgesNeedSetup);
+    assert_eq!(run_law(Law::RecordAges, &Options::new(), store).await, Outcome::Passed);
 }
 
 #[tokio::test]

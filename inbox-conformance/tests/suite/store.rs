@@ -84,6 +84,14 @@ pub(crate) enum Mistake {
     DropsWhatDoesNotFit,
     /// Promises what the laws recommend, but has only the default methods.
     BreaksPromises,
+    /// Promises every law, but has neither checkpoints nor ages.
+    LacksWhatItPromises,
+    /// Has only the required methods.
+    HasNothingOptional,
+    AgesNeedSetup,
+    CountIgnoresAge,
+    /// Breaks no law, because only the measurement uses this group. Its fixture cannot test purges.
+    RefusesGroupOfTimings,
     KeepsNoPending,
     KeepsNoCheckpoints,
     HasNoAges,
@@ -125,6 +133,9 @@ impl Store {
     pub(crate) fn group(&self, group: &ConsumerGroup) -> Result<ConsumerGroup> {
         match self.mistake {
             Mistake::GroupsIgnoreCase => ConsumerGroup::new(group.as_str().to_lowercase()),
+            Mistake::RefusesGroupOfTimings if group.as_str() == "timing" => {
+                Err(Error::new(ErrorKind::Store, "the disk is full"))
+            }
             _ => Ok(group.clone()),
         }
     }
@@ -168,8 +179,15 @@ impl Fixture for Store {
         Ok(self.memory.state(count) as u64)
     }
 
+    fn cannot(&self, law: Law) -> Option<String> {
+        (self.mistake == Mistake::RefusesGroupOfTimings && law == Law::Purge).then(|| "records expire".into())
+    }
+
     fn promises(&self, _: Law) -> bool {
-        matches!(self.mistake, Mistake::BreaksPromises | Mistake::LocksInOrderOfBatch)
+        matches!(
+            self.mistake,
+            Mistake::BreaksPromises | Mistake::LacksWhatItPromises | Mistake::LocksInOrderOfBatch
+        )
     }
 
     async fn advance_clock(&self, _store: &Self, by: Duration) -> Result<()> {
@@ -272,13 +290,20 @@ impl InboxStore for Store {
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         match self.mistake {
-            Mistake::HasNoAnswers => Err(Error::new(ErrorKind::Unsupported, "no answers")),
+            Mistake::HasNoAnswers | Mistake::HasNothingOptional => {
+                Err(Error::new(ErrorKind::Unsupported, "no answers"))
+            }
             _ => self.memory.find_answer(key).await,
         }
     }
 
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {
-        (self.mistake != Mistake::KeepsNoCheckpoints).then_some(self)
+        let lacking = [
+            Mistake::KeepsNoCheckpoints,
+            Mistake::LacksWhatItPromises,
+            Mistake::HasNothingOptional,
+        ];
+        (!lacking.contains(&self.mistake)).then_some(self)
     }
 }
 
@@ -324,7 +349,7 @@ impl Transactions for Store {
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {
-        (self.mistake != Mistake::KeepsNoPending).then_some(self)
+        (!matches!(self.mistake, Mistake::KeepsNoPending | Mistake::HasNothingOptional)).then_some(self)
     }
 
     async fn enqueue_batch(
@@ -419,7 +444,12 @@ impl Upkeep for Store {
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
         let mut ages = self.memory.record_ages(group).await?;
         match self.mistake {
-            Mistake::HasNoAges => return Err(Error::new(ErrorKind::Unsupported, "no ages")),
+            Mistake::HasNoAges | Mistake::LacksWhatItPromises | Mistake::HasNothingOptional => {
+                return Err(Error::new(ErrorKind::Unsupported, "no ages"));
+            }
+            Mistake::AgesNeedSetup if self.ensure_set_up().is_err() => {
+                return Err(Error::new(ErrorKind::Unsupported, "no index"));
+            }
             Mistake::AgesIgnoreGroup => {
                 for group in self.memory.groups().await? {
                     ages.oldest = ages.oldest.max(self.memory.record_ages(&group).await?.oldest);
@@ -431,7 +461,17 @@ impl Upkeep for Store {
         Ok(ages)
     }
 
+    async fn count_old(&self, group: &ConsumerGroup, _: Duration) -> Result<u64> {
+        match self.mistake {
+            Mistake::CountIgnoresAge => self.memory.count_old(group, Duration::ZERO).await,
+            _ => Err(Error::new(ErrorKind::Unsupported, "cannot count")),
+        }
+    }
+
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
+        if self.mistake == Mistake::HasNothingOptional {
+            return Err(Error::new(ErrorKind::Unsupported, "no groups"));
+        }
         self.ensure_set_up()?;
         let mut groups = self.memory.groups().await?;
         if self.mistake == Mistake::GroupsNeedRecords {

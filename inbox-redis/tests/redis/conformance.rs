@@ -34,8 +34,8 @@ impl Fixture for Database {
         Some(reason.into())
     }
 
-    fn promises(&self, _law: Law) -> bool {
-        true
+    fn promises(&self, law: Law) -> bool {
+        law != Law::RecordAges
     }
 
     async fn sever(&self, _store: &RedisInbox, mut tx: RedisTx) -> Result<()> {
