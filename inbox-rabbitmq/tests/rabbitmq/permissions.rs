@@ -160,12 +160,13 @@ impl Row {
     fn is_waiting(&self, metrics: &PrometheusHandle) -> bool {
         let text = metrics.render();
         let mut gauges = text.lines().filter(|line| line.starts_with("inbox_outages"));
-        gauges.any(|line| line.contains(&self.orders.name) && line.contains("broker") && line.ends_with(" 1"))
+        gauges.any(|line| line.contains(&self.orders.name) && line.contains("broker") && !line.ends_with(" 0"))
     }
 
     /// Returns when the run has ended, or has logged the cause and shows a lasting outage.
     async fn notices(&self, run: &JoinHandle<Result<()>>, metrics: &PrometheusHandle) {
-        eventually(async || (run.is_finished() || self.logs.count(self.cause()) > 0).then_some(())).await;
+        let has_noticed = || self.logs.count(self.cause()) > 0 && self.is_waiting(metrics);
+        eventually(async || (run.is_finished() || has_noticed()).then_some(())).await;
         // Long enough for more attempts, between which the gauge must not fall.
         for _ in 0..20 {
             sleep(Duration::from_millis(100)).await;
