@@ -19,7 +19,7 @@ pub(crate) const MICROSECOND: Duration = Duration::from_micros(1);
 pub(crate) struct Entry {
     pub(crate) id: Uuid,
     pub(crate) ordering_key: Option<Vec<u8>>,
-    /// As it is stored: a dead letter that blocks its key is waiting, and never due.
+    /// As it is stored: a dead letter that blocks its key is waiting or running, and never due.
     pub(crate) state: PendingState,
     pub(crate) is_behind: bool,
     pub(crate) cursor: Cursor,
@@ -97,7 +97,7 @@ pub(crate) fn message(row: &MySqlRow, group: &ConsumerGroup) -> Result<PendingMe
     pending.ordering_key = ordering_key.map(|key| String::from_utf8_lossy(&key).into_owned());
     pending.created_at = time(10)?.unwrap_or(SystemTime::UNIX_EPOCH);
     pending.available_at = time(11)?;
-    if pending.state == PendingState::Waiting && pending.available_at.is_none() {
+    if matches!(pending.state, PendingState::Waiting | PendingState::Running) && pending.available_at.is_none() {
         (pending.state, pending.blocks_key) = (PendingState::Dead, true);
     }
     Ok(pending)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::{Enqueuing, OnConflict};
+use inbox_core::store::Blocker;
 use inbox_core::{ConsumerGroup, Enqueued, Error, NewMessage, PendingMessage, PendingState, Result, to_ticks};
 use rusqlite::{Connection, OptionalExtension, Transaction, params};
 
@@ -74,12 +75,13 @@ impl SqliteTable {
         error::ensure_open(tx)?;
         let message = &pending.message;
         let is_dead = pending.state == PendingState::Dead;
+        let blocker = Blocker::of(pending);
         let insert = || {
             tx.prepare_cached(&self.sql.pending.park)?.execute(params![
                 message.id.as_bytes(),
                 pending.group.as_str(),
-                message.token,
-                pending.state.as_str(),
+                blocker.map_or(message.token, |row| row.token),
+                blocker.map_or(pending.state, |row| row.state).as_str(),
                 message.attempt,
                 (!is_dead).then(|| millis(delay)),
                 message.original_id,
@@ -90,7 +92,8 @@ impl SqliteTable {
                 pending.ordering_key,
                 message.headers.to_json(),
                 message.payload,
-                is_dead && pending.blocks_key && pending.ordering_key.is_some(),
+                blocker.is_some(),
+                message.token,
             ])
         };
         Ok(insert().map_err(|error| error::of_statement("store the message", error))? == 1)

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod blockers;
 mod deployment;
 mod interface;
 #[allow(dead_code, reason = "the tests in that folder use the rest")]

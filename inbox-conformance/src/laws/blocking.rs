@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use inbox_core::PendingState::{Dead, Discarded, Waiting};
+use inbox_core::PendingState::{Dead, Discarded, Running, Waiting};
 use inbox_core::{
     ErrorKind, KeyQueue, MessageId, PendingChange, PendingMessage, PendingState, Purge, Revision, ScanPage,
 };
@@ -43,15 +43,18 @@ pub(super) async fn law(cx: &Context) -> Check {
         (false, Decision::Batch(PendingChange::Discard)),
         (false, Decision::Repair),
     ];
-    for (number, (is_parked, decision)) in decisions.into_iter().enumerate() {
+    // Stores that released tools can open keep the second kind in another way.
+    let errors = ["it failed", PendingMessage::CHECK_EFFECTS];
+    let cases = decisions.into_iter().flat_map(|case| errors.map(|error| (case, error)));
+    for (number, ((is_parked, decision), error)) in cases.enumerate() {
         let consumer = one.of_group(&format!("blocking {number}"));
         cx.case(
-            format!("a dead letter that blocks two messages, and then {decision:?}"),
+            format!("a dead letter with the error {error:?} that blocks two messages, and then {decision:?}"),
             "the dead letter does not hold its key, or a method does not treat it as a dead letter",
         );
-        let ids = block(&consumer, is_parked).await?;
-        if number < 2 {
-            read(&consumer, &ids).await?;
+        let ids = block(&consumer, is_parked, error).await?;
+        if number < 4 {
+            read(&consumer, &ids, error).await?;
             keep(&consumer, ids[0]).await?;
         }
         consumer.take_these(&[], LONG).await?;
@@ -61,16 +64,19 @@ pub(super) async fn law(cx: &Context) -> Check {
 }
 
 /// Returns the ids of a dead letter, and of two messages that came before and after it began to block their key.
-async fn block(consumer: &Consumer, is_parked: bool) -> Check<Vec<MessageId>> {
+async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<MessageId>> {
     let mut messages = consumer.messages(&[Some("a"); 3]);
     if is_parked {
         (messages[0].state, messages[0].blocks_key) = (Dead, true);
-        messages[0].error = "it failed".into();
+        messages[0].error = error.into();
     }
     consumer.park(&messages[..2], Duration::ZERO).await?;
     if !is_parked {
         let lease = consumer.take_only(messages[0].message.id, LONG).await?;
-        consumer.change(Change::Block(lease), true).await?;
+        let (store, key) = (consumer.pending()?, messages[0].key());
+        consumer.cx.step("let the first message block its key");
+        let blocked = consumer.cx.retry(|| store.block(&key, lease.token, error)).await?;
+        expect_same(&[blocked], &[true])?;
         consumer.change(Change::Block(lease), false).await?;
         consumer.expect_lost(lease).await?;
     }
@@ -78,10 +84,10 @@ async fn block(consumer: &Consumer, is_parked: bool) -> Check<Vec<MessageId>> {
     Ok(ids_of(&messages))
 }
 
-async fn read(consumer: &Consumer, ids: &[MessageId]) -> Check {
+async fn read(consumer: &Consumer, ids: &[MessageId], error: &str) -> Check {
     let (cx, store, group) = (&consumer.cx, consumer.pending()?, &consumer.group);
     let found = find(consumer, ids[0], Dead, true).await?;
-    expect_same(&[found.error.as_str()], &["it failed"])?;
+    expect_same(&[found.error.as_str()], &[error])?;
     let all = [
         (ids[0], Dead, true, false),
         (ids[1], Waiting, false, true),
@@ -95,7 +101,13 @@ async fn read(consumer: &Consumer, ids: &[MessageId]) -> Check {
             found.available_at.is_some(),
         )
     };
-    for (state, expected) in [(None, &all[..]), (Some(Dead), &all[..1]), (Some(Waiting), &all[1..])] {
+    let lists = [
+        (None, &all[..]),
+        (Some(Dead), &all[..1]),
+        (Some(Waiting), &all[1..]),
+        (Some(Running), &[]),
+    ];
+    for (state, expected) in lists {
         cx.step(format!(
             "listed and scanned the state {state:?}, for ids, states, `blocks_key` and due times"
         ));

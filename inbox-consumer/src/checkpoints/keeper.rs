@@ -289,8 +289,9 @@ impl Keeper {
             if !mem::replace(&mut self.has_warned_of_replay, true) {
                 tracing::warn!(
                     group = %self.setup.store.group(), %partition, position,
-                    "the broker replays finished messages; skipping them. To process them again on purpose, run \
-                     `inbox checkpoints reset` for this group, and purge their records"
+                    "the broker replays finished messages; skipping them. To process them again, on purpose or because \
+                     their effects were restored without the checkpoints, run `inbox checkpoints reset` for this group; \
+                     those that have a record are still duplicates"
                 );
             }
         }

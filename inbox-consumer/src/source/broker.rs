@@ -214,6 +214,7 @@ fn job<B: Broker, S: Transactions, T, R>(
         PendingState::Waiting,
     );
     pending.ordering_key = key.unwrap_or_default().flatten();
+    pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
     let mut job = Job::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
     job.shard = shard;
 

@@ -138,7 +138,6 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         let inbox = &self.shard.inbox;
         self.parts.counts.failed(&job, error);
         job.pending.error = error.stored_text();
-        job.pending.blocks_key = retry_after.is_none() && self.blocks_key(&job);
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
                 let pause = || self.parts.options.retry.pause_after(job.message().attempt);
@@ -149,7 +148,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
             (Some(store), Origin::Store) => {
                 let (key, token, error) = (job.pending.key(), job.message().token, &job.pending.error);
                 let fail = || {
-                    let request = if job.pending.blocks_key {
+                    let request = if retry_after.is_none() && job.pending.blocks_key {
                         store.block(&key, token, error)
                     } else {
                         store.fail(&key, token, error, retry_after)
@@ -194,10 +193,6 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         self.run_again(job, Again::Unchanged);
     }
 
-    fn blocks_key(&self, job: &Job<T>) -> bool {
-        self.parts.options.blocks_keys && job.key().is_some()
-    }
-
     /// Retries a message without the store. If it has an ordering key, it stays in the consumer and blocks that key.
     fn not_stored(&mut self, mut job: Job<T>, error: &Error) {
         self.parts.counts.not_stored(&job, error);
@@ -232,7 +227,6 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         let Some(store) = self.shard.inbox.store().pending() else {
             return self.fail(job, &error, None).await;
         };
-        job.pending.blocks_key = self.blocks_key(&job);
         let parking = early_end::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
         self.done(job, Done::Parked(parking));
         Ok(())

@@ -111,7 +111,6 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
             // Its record is unfinished, so this transaction makes it a dead letter.
             Err(error) if error.may_have_effects() => {
                 (job.task, job.pending.error) = (Task::Park(Parking::Dead), error.stored_text());
-                job.pending.blocks_key = options.blocks_keys && job.key().is_some();
                 Progress::Claimed
             }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {

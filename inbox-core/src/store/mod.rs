@@ -37,6 +37,7 @@ pub use self::checkpoints::{CheckpointRows, CheckpointSwap, Checkpoints};
 pub use self::enqueue::EnqueueIn;
 pub use self::health::try_tables;
 pub use self::ordering_key::stored_ordering_key;
+pub use self::pending::blocker::Blocker;
 pub use self::pending::operators::{KeyQueue, PendingChange, ScanPage, Scanned, change_one};
 pub use self::pending::{Acquired, Pending, Take};
 pub use self::ticks::{duration_to_micros, duration_to_ticks, from_ticks, to_ticks};

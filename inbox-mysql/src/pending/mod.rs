@@ -12,6 +12,7 @@ mod take;
 use std::borrow::Cow;
 use std::time::Duration;
 
+use inbox_core::store::Blocker;
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Acquired, ConsumerGroup, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
@@ -105,8 +106,9 @@ impl Pending for MySqlInbox {
     }
 
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let block = || bind_key(query(&self.sql.pending.block).bind(error.as_bytes()), key).bind(token);
-        self.change(block).await
+        let state = Blocker::state_for(error).as_str();
+        let block = || query(&self.sql.pending.block).bind(error.as_bytes()).bind(state);
+        self.change(|| bind_key(block(), key).bind(token)).await
     }
 
     async fn blocked_keys(&self, tx: &mut MySqlTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::time::Duration;
 
+use inbox_core::store::Blocker;
 use inbox_core::{PendingMessage, PendingState, Result, duration_to_micros, stored_ordering_key};
 use sqlx::{AssertSqlSafe, MySqlConnection};
 
@@ -100,6 +101,7 @@ pub(super) struct NewRow<'m> {
     pub(super) pending: &'m PendingMessage,
     /// As it is stored.
     state: PendingState,
+    token: i64,
     /// `None` for a dead letter.
     delay: Option<Duration>,
     ordering_key: Option<Cow<'m, str>>,
@@ -109,14 +111,12 @@ pub(super) struct NewRow<'m> {
 
 impl<'m> NewRow<'m> {
     pub(super) fn new(pending: &'m PendingMessage, delay: Duration) -> Self {
-        let blocks_key = pending.state == PendingState::Dead && pending.blocks_key && pending.ordering_key.is_some();
+        let as_it_is = (pending.state, pending.message.token);
+        let (state, token) = Blocker::of(pending).map_or(as_it_is, |row| (row.state, row.token));
         Self {
             pending,
-            state: if blocks_key {
-                PendingState::Waiting
-            } else {
-                pending.state
-            },
+            state,
+            token,
             delay: (pending.state != PendingState::Dead).then_some(delay),
             ordering_key: pending.ordering_key.as_deref().map(stored_ordering_key),
             headers: pending.message.headers.to_json(),
@@ -153,7 +153,7 @@ impl<'m> NewRow<'m> {
             .bind(self.state.as_str())
             .bind(i64::from(message.attempt))
             .bind(self.delay.map(duration_to_micros))
-            .bind(message.token)
+            .bind(self.token)
             .bind(message.published_at.map(ticks))
             .bind(self.is_behind)
             .bind(self.ordering_key.is_some())

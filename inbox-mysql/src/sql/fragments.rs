@@ -21,8 +21,9 @@ pub(super) const EPOCH: &str = "TIMESTAMP'1970-01-01 00:00:00'";
 /// A parameter for bytes that may be empty. In MariaDB's mode `EMPTY_STRING_IS_NULL`, these arrive as NULL.
 pub(super) const BYTES: &str = "COALESCE(?, x'')";
 
-/// The state that users see. A dead letter that blocks its key is stored as a waiting message that is never due.
-pub(super) const STATE: &str = "IF(state = 'waiting' AND available_at IS NULL, 'dead', state)";
+/// The state that users see. A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker), without
+/// a due time.
+pub(super) const STATE: &str = "IF(state IN ('waiting', 'running') AND available_at IS NULL, 'dead', state)";
 
 /// Selects the message that [`bind_key`] binds.
 pub(super) const IS_KEY: &str = "event_id = ? AND consumer_group = ?";

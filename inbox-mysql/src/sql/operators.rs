@@ -87,9 +87,14 @@ impl Operators {
 fn is_asked(group: &ConsumerGroup, page: ScanPage<'_>) -> String {
     let is_group = is_group(group);
     match page.state {
-        Some(PendingState::Waiting) => format!("{is_group} AND state = 'waiting' AND available_at IS NOT NULL"),
         Some(PendingState::Dead) => {
-            format!("{is_group} AND (state = 'dead' OR state = 'waiting' AND available_at IS NULL)")
+            format!("{is_group} AND (state = 'dead' OR state IN ('waiting', 'running') AND available_at IS NULL)")
+        }
+        Some(state @ (PendingState::Waiting | PendingState::Running)) => {
+            format!(
+                "{is_group} AND state = '{}' AND available_at IS NOT NULL",
+                state.as_str()
+            )
         }
         Some(state) => format!("{is_group} AND state = '{}'", state.as_str()),
         None => is_group,

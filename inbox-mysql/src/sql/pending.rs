@@ -49,7 +49,9 @@ impl Pending {
                 "INSERT INTO {table} (event_id, consumer_group, state, attempts, available_at, token) \
                  VALUES (?, ?, 'leased', 0, {NOW}, 0)"
             )),
-            find_any_lease: shared(format!("SELECT 1 FROM {row} WHERE {IS_KEY} AND {IS_LEASED}")),
+            find_any_lease: shared(format!(
+                "SELECT 1 FROM {row} WHERE {IS_KEY} AND {STATE} IN ('running', 'leased')"
+            )),
             fail: shared(format!(
                 "UPDATE {row} SET error = {BYTES}, available_at = {NOW} + INTERVAL ? MICROSECOND, \
                      token = {next_token}, \
@@ -58,16 +60,16 @@ impl Pending {
             )),
             block: shared(format!(
                 "UPDATE {row} SET error = {BYTES}, available_at = NULL, token = {next_token}, \
-                     state = IF(ordering_key IS NULL, 'dead', 'waiting') \
+                     state = IF(ordering_key IS NULL, 'dead', ?) \
                  WHERE {IS_KEY} AND token = ? AND {IS_LEASED}"
             )),
             retry: shared(format!(
                 "UPDATE {row} SET state = 'waiting', attempts = 0, available_at = {NOW}, is_behind = FALSE \
-                 WHERE {IS_KEY} AND state IN ('waiting', 'dead', 'discarded')"
+                 WHERE {IS_KEY} AND {STATE} IN ('waiting', 'dead', 'discarded')"
             )),
             discard: shared(format!(
                 "UPDATE {row} SET state = 'discarded', available_at = {NOW} \
-                 WHERE {IS_KEY} AND state IN ('waiting', 'dead')"
+                 WHERE {IS_KEY} AND {STATE} IN ('waiting', 'dead')"
             )),
             forget_discarded: shared(format!("DELETE p FROM {row} WHERE {IS_KEY} AND state = 'discarded'")),
             find: shared(format!("SELECT {columns}, headers, payload FROM {row} WHERE {IS_KEY}")),

@@ -10,6 +10,7 @@ mod take;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use inbox_core::store::Blocker;
 use inbox_core::store::change_one;
 use inbox_core::uuid::Uuid;
 use inbox_core::{
@@ -128,7 +129,8 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.end_attempt(&self.sql.pending.fail, key, token, error, retry_after)
+        let fail = self.on_message(&self.sql.pending.fail, key).bind(token);
+        self.change(fail.bind(text(error)).bind(retry_after.map(duration_to_micros)))
             .await
     }
 
@@ -137,7 +139,9 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.end_attempt(&self.sql.pending.block, key, token, error, None).await
+        let block = self.on_message(&self.sql.pending.block, key).bind(token);
+        let block = block.bind(text(error)).bind(None::<i64>);
+        self.change(block.bind(text(Blocker::state_for(error).as_str()))).await
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {
@@ -273,18 +277,6 @@ impl<P: Pool> PostgresInbox<P> {
         self.run_with(&setup, self.on_leases(&self.sql.pending.finish, group, leases))
             .await
             .map(drop)
-    }
-
-    async fn end_attempt(
-        &self,
-        sql: &str,
-        key: &Key,
-        token: i64,
-        error: &str,
-        retry_after: Option<Duration>,
-    ) -> Result<bool> {
-        let query = self.on_message(sql, key).bind(token).bind(text(error));
-        self.change(query.bind(retry_after.map(duration_to_micros))).await
     }
 
     /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use inbox_core::store::Blocker;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Message, PendingMessage, PendingState, Result, duration_to_micros};
 
@@ -107,11 +108,7 @@ impl Portion {
         check_size(message)?;
         let is_dead = pending.state == PendingState::Dead;
         let key = pending.ordering_key.as_deref().map(stored_key);
-        let state = if is_dead && pending.blocks_key && key.is_some() {
-            PendingState::Waiting
-        } else {
-            pending.state
-        };
+        let (state, token) = Blocker::of(pending).map_or((pending.state, message.token), |row| (row.state, row.token));
         let role = match &key {
             None => "",
             Some(key) if state == PendingState::Waiting && !self.waiting_keys.insert(key.clone()) => "behind",
@@ -121,7 +118,7 @@ impl Portion {
         let texts: [String; PARKED_TEXTS.len()] = [
             state.as_str().into(),
             message.attempt.to_string(),
-            message.token.to_string(),
+            token.to_string(),
             text(&message.original_id),
             text(&pending.error),
             text(&message.subject),

@@ -48,7 +48,7 @@ pub(super) fn read(mut row: Row, group: &ConsumerGroup) -> Result<PendingMessage
     pending.ordering_key = row.take(8)?;
     pending.created_at = time(&mut row, 10)?.unwrap_or(SystemTime::UNIX_EPOCH);
     pending.available_at = time(&mut row, 11)?;
-    if pending.state == PendingState::Waiting && pending.available_at.is_none() {
+    if matches!(pending.state, PendingState::Waiting | PendingState::Running) && pending.available_at.is_none() {
         (pending.state, pending.blocks_key) = (PendingState::Dead, true);
     }
     Ok(pending)

@@ -27,8 +27,10 @@ pub(super) fn queue(pending: &str, comparison: &str) -> String {
     format!("{pending} q WHERE q.consumer_group {POSIX} = $1 AND q.ordering_key {POSIX} {comparison} AND q.{IS_QUEUED}")
 }
 
-/// The state that operators see. A dead letter that blocks its key is stored as waiting, without a due time.
-pub(super) const STATE: &str = "CASE WHEN p.state = 'waiting' AND p.available_at IS NULL THEN 'dead' ELSE p.state END";
+/// The state that operators see. A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker),
+/// without a due time.
+pub(super) const STATE: &str =
+    "CASE WHEN p.state IN ('waiting', 'running') AND p.available_at IS NULL THEN 'dead' ELSE p.state END";
 
 /// Returns a statement that clears the hint `is_behind` of the messages that the query `ids` returns. It skips locked
 /// messages.

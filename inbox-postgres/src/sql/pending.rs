@@ -42,6 +42,7 @@ pub(crate) struct PendingSql {
     pub(crate) renew: String,
     pub(crate) fail: String,
     /// Takes the same arguments as `fail`.
+    /// Like `fail`, and also takes the state to store.
     pub(crate) block: String,
     /// Takes the leases, the new error or NULL, and the delay.
     pub(crate) release: String,
@@ -106,7 +107,7 @@ impl PendingSql {
                  SELECT p.event_id FROM {pending} p, {LEASES} WHERE {is_leased}"
             ),
             fail: fail("'dead'"),
-            block: fail("CASE WHEN ordering_key IS NULL THEN 'dead' ELSE 'waiting' END"),
+            block: fail("CASE WHEN ordering_key IS NULL THEN 'dead' ELSE $6 END"),
             release: format!(
                 "UPDATE {pending} p SET attempts = attempts - 1, token = {NEXT_TOKEN}, error = coalesce($4, error),
                      available_at = clock_timestamp() + $5 * interval '1 microsecond',

@@ -5,6 +5,7 @@ mod operators;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::store::Blocker;
 use inbox_core::store::change_one;
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
@@ -115,7 +116,7 @@ impl Pending for SqliteInbox {
 
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
         let (id, group) = params_of(key);
-        let params = (id, group, token, error.to_owned());
+        let params = (id, group, token, error.to_owned(), Blocker::state_for(error).as_str());
         self.change("record that the message failed", |sql| &sql.pending.block, params)
             .await
     }

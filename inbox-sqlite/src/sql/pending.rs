@@ -2,8 +2,8 @@
 
 use super::names::{NOW, Names};
 
-/// A dead letter that blocks its key is stored as a waiting message that is due at this time, in the year 9999. So the
-/// indexes, the triggers and earlier versions keep it in its key's queue. Those versions fail on a queue with a NULL.
+/// A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker) that is due at this time, in the
+/// year 9999. Earlier versions fail on a queue with a NULL.
 pub(crate) const NEVER: i64 = 253_370_764_800_000;
 
 /// Returns an expression for the state that callers see.
@@ -41,10 +41,10 @@ impl Pending {
             park: format!(
                 "REPLACE INTO {pending} (event_id, consumer_group, token, state, attempts, available_at, message_id,
                      error, published_at, subject, origin, ordering_key, headers, payload)
-                 SELECT ?1, ?2, ?3, iif(?15, 'waiting', ?4), ?5, iif(?15, {NEVER}, {NOW} + ?6), ?7,
+                 SELECT ?1, ?2, ?3, ?4, ?5, iif(?15, {NEVER}, {NOW} + ?6), ?7,
                      ?8, ?9, ?10, ?11, ?12, ?13, ?14
                  WHERE NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2
-                                   AND state IN ('running', 'leased') AND token <> ?3 AND available_at > {NOW})"
+                                   AND state IN ('running', 'leased') AND token <> ?16 AND available_at > {NOW})"
             ),
             acquire: format!(
                 "INSERT INTO {pending} (event_id, consumer_group, state, attempts, token, available_at)
@@ -75,7 +75,7 @@ impl Pending {
                  WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
             ),
             block: format!(
-                "UPDATE {pending} SET error = ?4, token = token + 1, state = iif(ordering_key IS NULL, 'dead', 'waiting'),
+                "UPDATE {pending} SET error = ?4, token = token + 1, state = iif(ordering_key IS NULL, 'dead', ?5),
                      available_at = iif(ordering_key IS NULL, NULL, {NEVER})
                  WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
             ),
@@ -101,7 +101,8 @@ impl Pending {
                      WHERE consumer_group = ?1 AND available_at IS NOT {NEVER} GROUP BY state
                      UNION ALL
                      SELECT 'dead', count(*), min(created_at) FROM {pending}
-                     WHERE consumer_group = ?1 AND state = 'waiting' AND available_at = {NEVER} GROUP BY state)
+                     WHERE consumer_group = ?1 AND state IN ('waiting', 'running') AND available_at = {NEVER}
+                     GROUP BY state)
                  GROUP BY state"
             ),
             is_held: format!(

@@ -221,8 +221,9 @@ const fn most_of(take: Take) -> Load {
     }
 }
 
-fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, pending: PendingMessage) -> Job<T> {
+fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, mut pending: PendingMessage) -> Job<T> {
     let options = &parts.options;
+    pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
     let mut job = Job::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
     let mut attempts = options.retry.attempts();

@@ -33,8 +33,11 @@ impl PendingMessage {
     /// transaction by itself, Redis has run only some of its commands, it may be a copy of another dead letter, or a
     /// migration has found that a later delivery was processed.
     pub fn may_have_effects(&self) -> bool {
-        let has = |sign: &str| self.error.contains(sign);
-        matches!(self.state, PendingState::Dead | PendingState::Discarded)
-            && (has(Self::CHECK_EFFECTS) || EARLIER_SIGNS.into_iter().any(has))
+        matches!(self.state, PendingState::Dead | PendingState::Discarded) && Self::tells_of_effects(&self.error)
+    }
+
+    pub(crate) fn tells_of_effects(error: &str) -> bool {
+        let has = |sign: &str| error.contains(sign);
+        has(Self::CHECK_EFFECTS) || EARLIER_SIGNS.into_iter().any(has)
     }
 }

@@ -6,8 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
-use crate::PendingMessage;
 use crate::input::printable;
+use crate::{PendingMessage, PendingState};
 
 impl PendingMessage {
     /// Returns the whole message as a JSON object on one line, without control characters.
@@ -30,6 +30,7 @@ impl PendingMessage {
             "subject": message.subject,
             "origin": message.origin,
             "ordering_key": self.ordering_key,
+            "blocks_key": self.blocks_key && self.state == PendingState::Dead,
             "published_at": message.published_at.and_then(time),
             "created_at": time(self.created_at),
             "available_at": self.available_at.and_then(time),

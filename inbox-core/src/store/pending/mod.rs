@@ -1,5 +1,6 @@
 //! [`Pending`], the optional part of a store for retries, dead letters and leases.
 
+pub(crate) mod blocker;
 mod defaults;
 pub(crate) mod message;
 pub(crate) mod operators;
