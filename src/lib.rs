@@ -42,8 +42,7 @@
 //! | `mysql` | `mysql`, for MySQL and MariaDB |
 //! | `redis` | `redis` |
 //! | `redis-tls` | `redis` with TLS |
-//! | `mongodb` | `mongodb` |
-//! | `mongodb-tls` | `mongodb` with TLS and `mongodb+srv://` URLs |
+//! | `mongodb` | `mongodb`, with TLS |
 //! | `http` | `http`, a layer for axum that answers each repeated request with the first response |
 //! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream |
 //! | `kafka` | `kafka`, which connects it to Kafka (needs a C compiler and `make`) |
