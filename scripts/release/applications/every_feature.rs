@@ -3,6 +3,8 @@
 
 use inbox::http::{IdempotencyLayer, Tx, axum};
 use inbox::kafka::{Kafka, KafkaPublisher, rdkafka};
+use inbox::mongodb::MongoInbox;
+use inbox::mongodb::mongodb::bson::{Document, doc};
 use inbox::mysql::MySqlInbox;
 use inbox::nats::{JetStream, async_nats};
 use inbox::postgres::diesel_async::pooled_connection::deadpool::Pool as DieselPool;
@@ -81,6 +83,19 @@ pub async fn redis(connection: redis::ConnectionInfo, id: MessageId) -> Result<O
     let outcome = inbox.process(id, async |tx| {
         tx.pipe().rpush("invoices", "1");
         Ok::<_, BoxError>(())
+    });
+    Ok(outcome.await?)
+}
+
+/// Claims a message in a transaction that the inbox begins.
+pub async fn mongodb(url: &str, id: MessageId) -> Result<Outcome<()>, BoxError> {
+    let inbox = Inbox::new(MongoInbox::connect(url).await?, "billing")?;
+    let outcome = inbox.process(id, async |tx| {
+        let invoice = doc! { "order": 17 };
+        tx.collection::<Document>("invoices")
+            .insert_one(&invoice)
+            .await
+            .map(drop)
     });
     Ok(outcome.await?)
 }
