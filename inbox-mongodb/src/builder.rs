@@ -1,0 +1,62 @@
+//! [`Builder`].
+
+use std::time::Duration;
+
+use inbox_core::{Error, Result, check_name};
+use mongodb::Database;
+
+use crate::MongoInbox;
+
+pub(crate) const DEFAULT_COLLECTION: &str = "inbox_events";
+
+/// Builds a [`MongoInbox`]. Call [`MongoInbox::builder`] to get one.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Builder {
+    pub(crate) database: Database,
+    pub(crate) collection: String,
+    pub(crate) longest_wait: Duration,
+}
+
+impl Builder {
+    pub(crate) fn new(database: Database) -> Self {
+        Self {
+            database,
+            collection: DEFAULT_COLLECTION.into(),
+            longest_wait: Duration::from_secs(5),
+        }
+    }
+
+    /// Sets the name of the collection of records. The default is `inbox_events`, with `inbox_pending` and
+    /// `inbox_checkpoints` beside it. With another name, these two are `NAME_pending` and `NAME_checkpoints`.
+    pub fn collection(mut self, name: impl Into<String>) -> Self {
+        self.collection = name.into();
+        self
+    }
+
+    /// Sets how long a claim waits for another transaction with the same message, and how long a commit waits for a
+    /// majority. The default is 5 seconds, and the value is kept between a millisecond and an hour.
+    ///
+    /// After that, a claim fails with [`Busy`](inbox_core::ErrorKind::Busy), and a commit with
+    /// [`OutcomeUnknown`](inbox_core::ErrorKind::OutcomeUnknown). Both are retryable.
+    pub fn longest_wait(mut self, longest: Duration) -> Self {
+        self.longest_wait = longest.clamp(Duration::from_millis(1), Duration::from_secs(3_600));
+        self
+    }
+
+    /// Creates the store, without connecting to the database.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the collection's name is empty, is longer than
+    /// 100 bytes, contains `$` or a control character, or is reserved.
+    pub fn build(self) -> Result<MongoInbox> {
+        let name = &self.collection;
+        check_name("collection name", name, 100)?;
+        if name.contains('$') || name.starts_with('.') || name.starts_with("system.") {
+            let why = "MongoDB allows no `$` in it, and no `.` or `system.` at its start";
+            return Err(Error::invalid("collection name", name, why));
+        }
+        Ok(MongoInbox::from_builder(self))
+    }
+}

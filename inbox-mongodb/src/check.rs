@@ -1,0 +1,107 @@
+//! Checks the server, the collections, the privileges and the write concern.
+
+use inbox_core::{Checkpoints, ConsumerGroup, Error, Health, Result, try_tables};
+use mongodb::bson::{Bson, Document, doc};
+
+use crate::MongoInbox;
+use crate::privileges::Privileges;
+use crate::schema::Part;
+use crate::server::{Topology, require_majority};
+
+const NO_CLAIMS: &str = "messages cannot be processed until this is fixed";
+
+/// Returns the text of a problem. An outage is none, but makes the check impossible.
+fn problem(result: Result<()>) -> Result<Option<String>> {
+    match result {
+        Err(error) if error.is_retryable() => Err(error),
+        result => Ok(result.err().as_ref().map(Error::to_string)),
+    }
+}
+
+impl MongoInbox {
+    pub(crate) async fn health(&self) -> Result<Health> {
+        let mut health = Health::new();
+        let topology = match self.hello().await?.topology() {
+            Ok(topology) => topology,
+            Err(standalone) => {
+                health.fault(standalone.to_string(), NO_CLAIMS);
+                return Ok(health);
+            }
+        };
+        let privileges = self.privileges().await?;
+        for part in Part::REQUIRED {
+            if let Some(problem) = problem(self.check_part(part, topology, &privileges).await)? {
+                health.fault(problem, NO_CLAIMS);
+            }
+        }
+        if health.is_healthy() {
+            if let Some(problem) = problem(self.try_collections().await)? {
+                health.fault(problem, NO_CLAIMS);
+            }
+            if let Some(problem) = problem(self.check_checkpoints(topology, &privileges).await)? {
+                health.warning(problem, "until then, consumers work without checkpoints");
+            }
+        }
+        self.check_write_concern(&mut health).await;
+        health.note("handlers write only through `tx`, and do not commit or abort its session");
+        Ok(health)
+    }
+
+    async fn check_part(&self, part: Part, topology: Topology, privileges: &Privileges) -> Result<()> {
+        privileges.require(&part.of(self).namespace())?;
+        self.indexes(part).await?.require_suitable(topology)
+    }
+
+    /// Finds what indexes do not show, such as a validator or a capped collection.
+    async fn try_collections(&self) -> Result<()> {
+        let mut tx = self.begin_own().await?;
+        let tried = try_tables(self, &mut tx).await;
+        tried.and(tx.roll_back().await)
+    }
+
+    async fn check_checkpoints(&self, topology: Topology, privileges: &Privileges) -> Result<()> {
+        self.check_part(Part::Checkpoints, topology, privileges).await?;
+        self.read_checkpoints(&ConsumerGroup::internal(), "").await.map(drop)
+    }
+
+    async fn check_write_concern(&self, health: &mut Health) {
+        let own = self.database().client().write_concern();
+        if let Err(weak) = require_majority(own) {
+            let until =
+                "until then, claims in your own sessions are refused; the store's transactions wait for a majority";
+            health.warning(weak.to_string(), until);
+        }
+        let default = self
+            .setting(doc! { "getDefaultRWConcern": 1 }, "defaultWriteConcern", "w")
+            .await;
+        let uses_default = own.is_none_or(|own| own.w.is_none());
+        if let Some(weak) = default.filter(|w| uses_default && w.as_str() != Some("majority")) {
+            health.warning(
+                format!(
+                    "the servers' default write concern is w={weak}, so a failover can lose a transaction that you commit \
+                     yourself"
+                ),
+                "add `w=majority` to the URL",
+            );
+        }
+        let config = doc! { "replSetGetConfig": 1 };
+        match self
+            .setting(config, "config", "writeConcernMajorityJournalDefault")
+            .await
+        {
+            Some(Bson::Boolean(false)) => health.fault(
+                "writeConcernMajorityJournalDefault is false, so a power failure can lose acknowledged effects",
+                "set it to true with `rs.reconfig`",
+            ),
+            Some(_) => {}
+            None => health.note("each replica set has writeConcernMajorityJournalDefault, as by default"),
+        }
+        health.note("transactions that you begin yourself commit with the write concern `majority`");
+    }
+
+    /// Returns `None` if the user may not read the setting, or if a router does not know it.
+    async fn setting(&self, command: Document, section: &str, name: &str) -> Option<Bson> {
+        let answer = self.database().client().database("admin").run_command(command).await;
+        answer.ok()?.get_document(section).ok()?.get(name).cloned()
+    }
+}

@@ -1,0 +1,146 @@
+//! Reads and swaps checkpoints.
+
+use futures_util::TryStreamExt;
+use futures_util::future::try_join;
+use inbox_core::{
+    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Result, Transactions, async_trait,
+};
+use mongodb::bson::{Bson, DateTime, Document, bson, doc};
+use mongodb::options::ReadConcern;
+use serde::Deserialize;
+
+use crate::MongoInbox;
+use crate::error::{During, Meaning, cause_of, convert};
+use crate::schema::by_id;
+use crate::server::Topology;
+use crate::setup::primary;
+use crate::work::{self, Work};
+
+#[derive(Deserialize)]
+struct Row {
+    name: String,
+    text: String,
+}
+
+fn key(group: &ConsumerGroup, name: &str) -> Bson {
+    bson!({ "group": group.as_str(), "name": name })
+}
+
+#[async_trait]
+impl Checkpoints for MongoInbox {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        let (timeline, now) = self.timeline().await?;
+        let end = format!("{prefix}{}", char::MAX);
+        let pipeline = vec![
+            doc! { "$match": { "_id": { "$gte": key(group, prefix), "$lt": key(group, &end) } } },
+            doc! { "$project": { "name": "$_id.name", "text": 1 } },
+        ];
+        let rows: Vec<Row> = work::read(&self.0.checkpoints, by_id(), pipeline)
+            .await
+            .during("read the checkpoints")?;
+        let rows = rows.into_iter().map(|row| (row.name, row.text));
+        Ok(CheckpointRows::new(rows, now.to_system_time(), timeline))
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        let mut tx = self.begin_own().await?;
+        let is_written = tx.run(self, |work| Box::pin(write(work, group, swap))).await?;
+        // A transaction survives no change of the timeline. So if it commits, this is the timeline of its write.
+        if self.timeline().await?.0 == swap.timeline && is_written {
+            return self.commit(tx).await.map(|()| true);
+        }
+        self.rollback(tx).await.map(|()| false)
+    }
+}
+
+async fn write(work: Work<'_, '_>, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+    let (rows, session) = (&work.store.0.checkpoints, work.session);
+    let mut filter = doc! { "_id": key(group, swap.name) };
+    filter.extend(swap.expected.map(|text| ("text".to_owned(), text.into())));
+    let is_written = match (swap.expected, swap.new) {
+        (Some(_), None) => {
+            let deleted = rows.delete_one(filter).session(session).await;
+            deleted.map(|result| result.deleted_count == 1)
+        }
+        (Some(_), Some(text)) => {
+            let update = rows.update_one(filter, doc! { "$set": { "text": text } });
+            update.session(session).await.map(|result| result.matched_count == 1)
+        }
+        (None, text) => {
+            let upsert = rows.update_one(filter, doc! { "$setOnInsert": { "text": text } });
+            let upserted = upsert.upsert(true).session(session).await;
+            upserted.map(|result| result.upserted_id.is_some())
+        }
+    };
+    is_written.during("write a checkpoint")
+}
+
+impl MongoInbox {
+    /// Returns the timeline and the time.
+    ///
+    /// No failover loses what a majority has, but a restore or a forced reconfiguration can. Each of these restarts a primary,
+    /// elects one, or creates the collection of records again.
+    async fn timeline(&self) -> Result<(String, DateTime)> {
+        let (hello, records) = try_join(self.hello(), self.identity_of_records()).await?;
+        let primaries = match hello.topology()? {
+            Topology::ReplicaSet => [hello.process(), hello.election()]
+                .iter()
+                .flatten()
+                .map(|id| id.to_hex())
+                .collect(),
+            Topology::Cluster => self.primaries_of_shards().await?,
+        };
+        Ok((format!("{records} {}", primaries.join(" ")), hello.now()?))
+    }
+
+    /// Returns the UUID of the collection of records. Fails if that of checkpoints is missing.
+    async fn identity_of_records(&self) -> Result<String> {
+        const ACTION: &str = "use listCollections, which checkpoints need";
+        let names = [self.0.records.name(), self.0.checkpoints.name()];
+        let list = doc! { "listCollections": 1, "filter": { "name": { "$in": names.as_slice() } } };
+        let list = self.database().run_cursor_command(list).selection_criteria(primary());
+        let found: Vec<Document> = list.await.during(ACTION)?.try_collect().await.during(ACTION)?;
+        let [records, checkpoints] = names.map(|name| {
+            let collection = found
+                .iter()
+                .find(|found| found.get_str("name").is_ok_and(|own| own == name));
+            let uuid = collection.and_then(|found| found.get_document("info").ok()?.get("uuid"));
+            uuid.ok_or_else(|| Meaning::Missing.error("use checkpoints", format_args!("there is no collection {name}")))
+        });
+        Ok(match checkpoints.and(records)? {
+            Bson::Binary(uuid) => uuid::Uuid::from_slice(&uuid.bytes).unwrap_or_default().to_string(),
+            other => other.to_string(),
+        })
+    }
+
+    /// Returns the primary of each shard with records, and the time of its start. Only the statistics of an index show these
+    /// through a router.
+    async fn primaries_of_shards(&self) -> Result<Vec<String>> {
+        const ACTION: &str = "read the timeline of the shards";
+        let pipeline = [
+            doc! { "$indexStats": {} },
+            doc! { "$match": { "name": "_id_" } },
+            doc! { "$project": { "host": 1, "since": "$accesses.since" } },
+            doc! { "$sort": { "host": 1 } },
+        ];
+        let read = self.0.records.aggregate(pipeline).read_concern(ReadConcern::local());
+        let primaries: Vec<Document> = match read.await {
+            Ok(cursor) => cursor.try_collect().await.during(ACTION)?,
+            Err(error) if Meaning::of(&error) == Meaning::Privilege => {
+                let message = format!(
+                    "the user lacks indexStats on {}, which checkpoints need in a cluster; grant it",
+                    self.0.records.namespace()
+                );
+                return Err(Error::new(ErrorKind::Denied, message).with_source(cause_of(&error)));
+            }
+            Err(error) => return Err(convert(ACTION, &error)),
+        };
+        let describe = |primary: &Document| {
+            let since = primary
+                .get_datetime("since")
+                .map_or(0, |since| since.timestamp_millis());
+            format!("{}@{since}", primary.get_str("host").unwrap_or_default())
+        };
+        Ok(primaries.iter().map(describe).collect())
+    }
+}

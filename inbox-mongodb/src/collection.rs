@@ -1,0 +1,184 @@
+//! [`TxCollection`].
+
+use std::borrow::Borrow;
+use std::fmt;
+
+use futures_util::TryStreamExt;
+use mongodb::bson::Document;
+use mongodb::error::{Error, Result};
+use mongodb::options::UpdateModifications;
+use mongodb::results::{DeleteResult, InsertManyResult, InsertOneResult, UpdateResult};
+use mongodb::{ClientSession, Collection};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::MongoTx;
+use crate::error::{Meaning, code_of, convert};
+
+/// A collection whose operations all run in one [`MongoTx`], so that you cannot forget the session.
+///
+/// The methods are those of `mongodb::Collection`. For other options, use [`MongoTx::session`].
+///
+/// # Errors
+///
+/// All methods return the driver's errors. After an error of the server or the network, the transaction cannot be
+/// committed. Return the error from your handler, and the inbox runs it again if the cause is temporary.
+pub struct TxCollection<'t, T: Send + Sync> {
+    tx: &'t mut MongoTx,
+    collection: Collection<T>,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type describes them")]
+impl<'t, T: Send + Sync> TxCollection<'t, T> {
+    pub(crate) const fn new(tx: &'t mut MongoTx, collection: Collection<T>) -> Self {
+        Self { tx, collection }
+    }
+
+    async fn enter(&mut self) -> Result<(&Collection<T>, &mut ClientSession)> {
+        let entered = self.tx.enter().await;
+        entered.map_err(|ended| Error::custom(ended.to_string()))?;
+        Ok((&self.collection, self.tx.session.get()))
+    }
+
+    /// Remembers an error that ends the transaction, in case the handler ignores or hides it.
+    fn leave<R>(&mut self, result: Result<R>) -> Result<R> {
+        result.inspect_err(|error| {
+            if code_of(error).is_some() || Meaning::of(error) == Meaning::NoAnswer {
+                let action = format!("use the collection {}", self.collection.name());
+                self.tx.failure.get_or_insert(convert(&action, error));
+            }
+        })
+    }
+
+    /// Changes the first document that matches `filter`.
+    pub async fn update_one(
+        &mut self,
+        filter: Document,
+        update: impl Into<UpdateModifications>,
+    ) -> Result<UpdateResult> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.update_one(filter, update).session(session).await;
+        self.leave(result)
+    }
+
+    /// Changes the first document that matches `filter`, or inserts one.
+    pub async fn upsert_one(
+        &mut self,
+        filter: Document,
+        update: impl Into<UpdateModifications>,
+    ) -> Result<UpdateResult> {
+        let (collection, session) = self.enter().await?;
+        let result = collection
+            .update_one(filter, update)
+            .upsert(true)
+            .session(session)
+            .await;
+        self.leave(result)
+    }
+
+    /// Changes all documents that match `filter`.
+    pub async fn update_many(
+        &mut self,
+        filter: Document,
+        update: impl Into<UpdateModifications>,
+    ) -> Result<UpdateResult> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.update_many(filter, update).session(session).await;
+        self.leave(result)
+    }
+
+    /// Deletes the first document that matches `filter`.
+    pub async fn delete_one(&mut self, filter: Document) -> Result<DeleteResult> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.delete_one(filter).session(session).await;
+        self.leave(result)
+    }
+
+    /// Deletes all documents that match `filter`.
+    pub async fn delete_many(&mut self, filter: Document) -> Result<DeleteResult> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.delete_many(filter).session(session).await;
+        self.leave(result)
+    }
+
+    /// Counts the documents that match `filter`.
+    pub async fn count_documents(&mut self, filter: Document) -> Result<u64> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.count_documents(filter).session(session).await;
+        self.leave(result)
+    }
+
+    /// Runs a pipeline, and returns all its results.
+    pub async fn aggregate(&mut self, pipeline: impl IntoIterator<Item = Document>) -> Result<Vec<Document>> {
+        let (collection, session) = self.enter().await?;
+        let result = match collection.aggregate(pipeline).session(&mut *session).await {
+            Ok(mut cursor) => cursor.stream(session).try_collect().await,
+            Err(error) => Err(error),
+        };
+        self.leave(result)
+    }
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type describes them")]
+impl<T: Serialize + Send + Sync> TxCollection<'_, T> {
+    /// Inserts a document.
+    pub async fn insert_one(&mut self, document: impl Borrow<T>) -> Result<InsertOneResult> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.insert_one(document).session(session).await;
+        self.leave(result)
+    }
+
+    /// Inserts documents. There must be at least one.
+    pub async fn insert_many(
+        &mut self,
+        documents: impl IntoIterator<Item = impl Borrow<T>>,
+    ) -> Result<InsertManyResult> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.insert_many(documents).session(session).await;
+        self.leave(result)
+    }
+
+    /// Replaces the first document that matches `filter`.
+    pub async fn replace_one(&mut self, filter: Document, replacement: impl Borrow<T>) -> Result<UpdateResult> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.replace_one(filter, replacement).session(session).await;
+        self.leave(result)
+    }
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type describes them")]
+impl<T: DeserializeOwned + Send + Sync> TxCollection<'_, T> {
+    /// Returns the first document that matches `filter`. This takes no lock.
+    pub async fn find_one(&mut self, filter: Document) -> Result<Option<T>> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.find_one(filter).session(session).await;
+        self.leave(result)
+    }
+
+    /// Returns all documents that match `filter`. This takes no lock.
+    pub async fn find(&mut self, filter: Document) -> Result<Vec<T>> {
+        let (collection, session) = self.enter().await?;
+        let result = match collection.find(filter).session(&mut *session).await {
+            Ok(mut cursor) => cursor.stream(session).try_collect().await,
+            Err(error) => Err(error),
+        };
+        self.leave(result)
+    }
+
+    /// Changes the first document that matches `filter`, and returns it as it was **before**, like the driver.
+    pub async fn find_one_and_update(
+        &mut self,
+        filter: Document,
+        update: impl Into<UpdateModifications>,
+    ) -> Result<Option<T>> {
+        let (collection, session) = self.enter().await?;
+        let result = collection.find_one_and_update(filter, update).session(session).await;
+        self.leave(result)
+    }
+}
+
+impl<T: Send + Sync> fmt::Debug for TxCollection<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TxCollection").field(&self.collection.name()).finish()
+    }
+}

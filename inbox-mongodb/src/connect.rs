@@ -1,0 +1,76 @@
+//! Creates a store from a URL.
+
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use mongodb::Client;
+use mongodb::options::{ClientOptions, ConnectionString};
+
+use crate::MongoInbox;
+use crate::error::{During, Meaning, convert};
+use crate::server::require_majority;
+
+const FORM: &str = "write it as mongodb://USER:PASSWORD@HOST:27017,HOST:27017/DATABASE?OPTION=VALUE, and percent-encode \
+                    special characters";
+
+impl MongoInbox {
+    /// Connects to the database that `url` names, such as `mongodb://a,b,c/shop?replicaSet=main`.
+    ///
+    /// Unless the URL has `serverSelectionTimeoutMS`, each operation waits up to 5 seconds for a primary.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`parse_url`](Self::parse_url) and [`connect_with`](Self::connect_with).
+    pub async fn connect(url: &str) -> Result<Self> {
+        Self::connect_with(Self::parse_url(url).await?).await
+    }
+
+    /// Reads a URL, so that you can change its options. Unlike those of the driver, the errors never show a password.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, and [`ErrorKind::Unavailable`] if the hosts of a
+    /// `mongodb+srv://` URL cannot be looked up.
+    pub async fn parse_url(url: &str) -> Result<ClientOptions> {
+        // The driver panics on some other characters after a `%`.
+        if !url.is_ascii() {
+            return Err(invalid_url("it has characters that are not ASCII"));
+        }
+        let options = ClientOptions::parse(url).await;
+        options.map_err(|error| match Meaning::of(&error) {
+            Meaning::NoAnswer => convert("look up the servers of the URL", &error),
+            _ => invalid_url(&wrong_option(url).unwrap_or_else(|| "it cannot be read".into())),
+        })
+    }
+
+    /// Like [`connect`](Self::connect), with the driver's options.
+    ///
+    /// # Errors
+    ///
+    /// Returns:
+    ///
+    /// - [`ErrorKind::InvalidInput`] if there is no default database, if the write concern is not `majority`, or if the
+    ///   server is a standalone one.
+    /// - [`ErrorKind::Unavailable`] if no primary or router answers.
+    /// - [`ErrorKind::Denied`] if the login fails.
+    pub async fn connect_with(mut options: ClientOptions) -> Result<Self> {
+        require_majority(options.write_concern.as_ref())?;
+        options.server_selection_timeout.get_or_insert(Duration::from_secs(5));
+        let client = Client::with_options(options).during("use the options of the MongoDB URL")?;
+        let database = client.default_database();
+        let store = Self::new(database.ok_or_else(|| invalid_url("it names no database"))?);
+        store.hello().await?.topology()?;
+        Ok(store)
+    }
+}
+
+fn invalid_url(why: &str) -> Error {
+    Error::new(ErrorKind::InvalidInput, format!("invalid MongoDB URL: {why}; {FORM}"))
+}
+
+/// Returns what the driver says about the options alone, unless they may be a part of the password.
+fn wrong_option(url: &str) -> Option<String> {
+    let (_, options) = url.rsplit_once('?').filter(|(_, options)| !options.contains('@'))?;
+    let error = ConnectionString::parse(format!("mongodb://localhost/?{options}")).err()?;
+    Some(error.kind.to_string())
+}

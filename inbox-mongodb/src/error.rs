@@ -1,0 +1,136 @@
+//! Converts the errors of the driver.
+
+use inbox_core::{Error, ErrorKind, Result};
+use mongodb::error::{Error as DriverError, ErrorKind as Cause, TRANSIENT_TRANSACTION_ERROR, WriteFailure};
+
+pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
+pub(crate) const DUPLICATE_KEY: i32 = 11_000;
+
+/// Returns the server's code of an error.
+pub(crate) fn code_of(error: &DriverError) -> Option<i32> {
+    match &*error.kind {
+        Cause::Command(error) => Some(error.code),
+        Cause::Write(WriteFailure::WriteError(error)) => Some(error.code),
+        Cause::Write(WriteFailure::WriteConcernError(error)) => Some(error.code),
+        Cause::InsertMany(error) => {
+            let first = error.write_errors.iter().flatten().next().map(|error| error.code);
+            first.or_else(|| error.write_concern_error.as_ref().map(|error| error.code))
+        }
+        _ => None,
+    }
+}
+
+/// What an error of the driver means for the inbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Meaning {
+    Conflict,
+    /// The server no longer has the transaction.
+    Aborted,
+    NoAnswer,
+    Login,
+    Privilege,
+    TooLarge,
+    Invalid,
+    Missing,
+    Other,
+}
+
+impl Meaning {
+    pub(crate) fn of(error: &DriverError) -> Self {
+        let meaning = match &*error.kind {
+            Cause::Io(_)
+            | Cause::ServerSelection { .. }
+            | Cause::ConnectionPoolCleared { .. }
+            | Cause::DnsResolve { .. } => Self::NoAnswer,
+            Cause::Authentication { .. } => Self::Login,
+            Cause::InvalidArgument { .. } | Cause::InvalidTlsConfig { .. } => Self::Invalid,
+            _ => code_of(error).map_or(Self::Other, Self::of_code),
+        };
+        // Such as a chunk that has moved.
+        if meaning == Self::Other && error.contains_label(TRANSIENT_TRANSACTION_ERROR) {
+            return Self::Conflict;
+        }
+        meaning
+    }
+
+    pub(crate) const fn of_code(code: i32) -> Self {
+        match code {
+            // LockTimeout, WriteConflict
+            24 | 112 => Self::Conflict,
+            // TransactionTooOld, NoSuchTransaction, TransactionExceededLifetimeLimitSeconds
+            225 | 251 | 290 => Self::Aborted,
+            // A server or shard is unreachable, shuts down, is no primary, or has no majority.
+            6 | 7 | 64 | 89 | 91 | 133 | 134 | 189 | 9_001 | 10_058 | 10_107 | 11_600 | 11_602 | 13_435 | 13_436
+            // The operation was interrupted, or ran out of time.
+            | 43 | 50 | 175 | 202 | 237 | 262 | 11_601 => Self::NoAnswer,
+            18 => Self::Login,
+            13 => Self::Privilege,
+            // The transaction or a document.
+            257 | 388 | 10_334 | 17_419 | 17_420 => Self::TooLarge,
+            NAMESPACE_NOT_FOUND => Self::Missing,
+            _ => Self::Other,
+        }
+    }
+
+    pub(crate) const fn kind(self) -> ErrorKind {
+        match self {
+            Self::Conflict => ErrorKind::Conflict,
+            Self::Aborted | Self::NoAnswer => ErrorKind::Unavailable,
+            Self::Login | Self::Privilege => ErrorKind::Denied,
+            Self::TooLarge | Self::Invalid => ErrorKind::InvalidInput,
+            Self::Missing => ErrorKind::Schema,
+            Self::Other => ErrorKind::Store,
+        }
+    }
+
+    const fn advice(self) -> &'static str {
+        match self {
+            Self::Conflict => "it conflicts with another transaction, so run it again",
+            Self::Aborted => {
+                "the server has aborted the transaction, so run it again; if this repeats, look for a handler that ignores \
+                 a failed write, or that takes longer than the server's transactionLifetimeLimitSeconds"
+            }
+            Self::NoAnswer => "check the hosts in the URL, and that a majority of each replica set is running",
+            Self::Login => "check the user, the password and `authSource` in the URL",
+            Self::Privilege => {
+                "log in as a user with the role readWrite on this database; `inbox check` names what is missing"
+            }
+            Self::TooLarge => "write less in one document or transaction",
+            Self::Invalid => "check the arguments, and that a session is from the store's client",
+            Self::Missing => "call `setup` or run `inbox setup`",
+            Self::Other => "see the server's log",
+        }
+    }
+
+    /// Creates the error that `action` has failed because of `cause`.
+    pub(crate) fn error(self, action: &str, cause: impl std::fmt::Display) -> Error {
+        Error::new(self.kind(), format!("cannot {action}: {cause}; {}", self.advice()))
+    }
+}
+
+pub(crate) fn convert(action: &str, error: &DriverError) -> Error {
+    Meaning::of(error)
+        .error(action, &error.kind)
+        .with_source(cause_of(error))
+}
+
+pub(crate) fn cause_of(error: &DriverError) -> Cause {
+    (*error.kind).clone()
+}
+
+/// Returns whether an error is from the driver, so that its transaction cannot continue.
+pub(crate) fn is_from_the_driver(error: &Error) -> bool {
+    error.downcast_ref::<Cause>().is_some()
+}
+
+/// Converts the results of the driver.
+pub(crate) trait During<T> {
+    /// `action` completes "cannot ...".
+    fn during(self, action: &str) -> Result<T>;
+}
+
+impl<T> During<T> for mongodb::error::Result<T> {
+    fn during(self, action: &str) -> Result<T> {
+        self.map_err(|error| convert(action, &error))
+    }
+}

@@ -1,0 +1,40 @@
+//! Claims and parks new messages.
+
+use std::time::Duration;
+
+use inbox_core::{Claim, Delivery, Enqueued, Error, Key, MessageId, PendingMessage, Result};
+
+use super::park::rows_of;
+use super::row::Stage;
+use crate::work::Work;
+
+impl Work<'_, '_> {
+    /// A handler may ignore an error and commit. So no error leaves a record without its message, unless it ends the
+    /// transaction.
+    pub(crate) async fn enqueue(&mut self, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<Result<Enqueued>>> {
+        let Some(&(PendingMessage { group, .. }, _)) = messages.first() else {
+            return Ok(Vec::new());
+        };
+        let rows = rows_of(messages)?;
+        let deliveries: Vec<Delivery> = messages.iter().map(|(message, _)| message.delivery()).collect();
+        let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
+        let before = self.look(group, &ids).await?;
+        let mut held = ids.iter().filter_map(|id| before.held(*id));
+        if let Some(leased) = held.find(|row| row.state == Stage::Leased) {
+            return Err(Error::not_enqueued(&Key::new(group.clone(), leased.id())));
+        }
+
+        // Nothing waits for a lock, so the order of the ids cannot cause a deadlock.
+        let claims = self.claim(group, &deliveries).await?;
+        let new = rows.into_iter().zip(&claims).filter(|(_, claim)| claim.is_new());
+        let new = new.map(|(row, _)| row).collect();
+        self.insert(group, new, &before).await?;
+
+        let answer = |(&(message, _), claim): (&(&PendingMessage, Duration), Claim)| match claim {
+            Claim::New => Ok(Ok(Enqueued::New)),
+            Claim::Duplicate(record) => Ok(Enqueued::duplicate_of(message, record)),
+            Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
+        };
+        messages.iter().zip(claims).map(answer).collect()
+    }
+}

@@ -1,0 +1,204 @@
+//! Acquires, renews and ends leases.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use inbox_core::{
+    Acquired, ConsumerGroup, InFlight, Key, Lease, Message, MessageId, PendingMessage, PendingState, Result,
+};
+use mongodb::bson::{Bson, Document, bson, doc};
+
+use super::WRITE;
+use super::row::{Brief, Row, Stage, stored_error};
+use crate::MongoInbox;
+use crate::error::During;
+use crate::record::{self, IDS_PER_COMMAND, some_records};
+use crate::schema::by_id;
+use crate::time::{age, from_now, to_micros};
+use crate::work::Work;
+
+/// How a lease ends without its message being processed.
+#[derive(Clone, Copy)]
+pub(super) enum Ending<'a> {
+    Failed { error: &'a str, delay: Duration },
+    Dead { error: &'a str },
+    Blocking { error: &'a str },
+    Released,
+    Postponed { reason: &'a str, delay: Duration },
+}
+
+impl Ending<'_> {
+    fn fields(self) -> Document {
+        let blocking = || bson!({ "$cond": ["$queue", Stage::Blocking, Stage::Dead] });
+        let (state, available_at, error) = match self {
+            Self::Failed { error, delay } | Self::Postponed { reason: error, delay } => {
+                (Stage::Waiting.into(), from_now(delay), Some(error))
+            }
+            Self::Released => (Stage::Waiting.into(), from_now(Duration::ZERO), None),
+            Self::Dead { error } => (Stage::Dead.into(), Bson::Null, Some(error)),
+            Self::Blocking { error } => (blocking(), Bson::Null, Some(error)),
+        };
+        // A message that the broker still has keeps its state, and must become due again.
+        let is_leased = bson!({ "$eq": ["$state", Stage::Leased] });
+        let mut fields = revocation();
+        fields.extend(doc! {
+            "state": { "$cond": [&is_leased, "$state", state] },
+            "available_at": { "$ifNull": [available_at, { "$cond": [is_leased, "$$NOW", null] }] },
+        });
+        if let Some(error) = error {
+            fields.insert("error", doc! { "$literal": stored_error(error) });
+        }
+        if matches!(self, Self::Released | Self::Postponed { .. }) {
+            fields.insert("attempts", doc! { "$max": [0_i64, { "$subtract": ["$attempts", 1] }] });
+        }
+        fields
+    }
+}
+
+/// Returns the fields that make a lease invalid.
+pub(super) fn revocation() -> Document {
+    doc! { "token": { "$add": ["$token", 1] }, "holds": "$$REMOVE" }
+}
+
+impl Work<'_, '_> {
+    /// Returns the stage of each message whose lease is valid.
+    async fn valid(&mut self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<Option<Stage>>> {
+        let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
+        let rows = self.rows(group, &ids).await?;
+        let rows: HashMap<MessageId, &Brief> = rows.iter().map(|row| (row.id(), row)).collect();
+        let stage = |lease: &Lease| {
+            rows.get(&lease.id)
+                .filter(|row| row.is_under(lease))
+                .map(|row| row.state)
+        };
+        Ok(leases.iter().map(stage).collect())
+    }
+
+    pub(super) async fn settle(
+        &mut self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        let stages = self.valid(group, leases).await?;
+        self.delete_rows(group, &ids_where(leases, &stages, Stage::has_lease))
+            .await?;
+        let running = ids_where(leases, &stages, |stage| stage == Stage::Running);
+        for ids in running.chunks(IDS_PER_COMMAND) {
+            let change = doc! { "$currentDate": { "at": true }, "$set": { "by": self.stamp().0 } };
+            let update = self.store.0.records.update_many(some_records(group, ids), change);
+            let updated = update.hint(by_id()).session(&mut *self.session).await;
+            // Somebody may have deleted a record by hand.
+            if updated.during("update the record of a retry")?.matched_count == ids.len() as u64 {
+                self.has_written(group, ids[0]);
+            }
+        }
+        Ok(stages.into_iter().map(|stage| stage.map(Stage::state)).collect())
+    }
+
+    async fn set_where_valid(
+        &mut self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        fields: &Document,
+    ) -> Result<Vec<bool>> {
+        let stages = self.valid(group, leases).await?;
+        self.set(group, &ids_where(leases, &stages, Stage::has_lease), fields)
+            .await?;
+        Ok(stages.iter().map(Option::is_some).collect())
+    }
+
+    /// Returns `None` if the message has a record.
+    async fn lease(&mut self, key: &Key, duration: Duration) -> Result<Option<Acquired>> {
+        let (group, id) = (key.group(), key.id());
+        // In this order, because the record can be on another shard. If the last lease is gone, its record is there. If it
+        // goes later, the write below conflicts.
+        let before = self.look(group, &[id]).await?;
+        if !self.records(group, &[id]).await?.is_empty() {
+            return Ok(None);
+        }
+        let last = before.rows.get(&id);
+        if let Some(row) = last.filter(|row| row.state != Stage::Leased || !row.is_due(before.now)) {
+            let rest = age(before.now, row.available_at.unwrap_or(before.now));
+            return Ok(Some(Acquired::InFlight(InFlight::new().retry_after(rest))));
+        }
+        let mut message = Message::new(id, []);
+        message.token = to_micros(before.now.into()).max(last.map_or(0, |row| row.token + 1));
+        message.attempt = u32::try_from(last.map_or(0, |row| row.attempts) + 1).unwrap_or(u32::MAX);
+        let lease = message.lease();
+        if last.is_some() {
+            let fields =
+                doc! { "token": lease.token, "attempts": i64::from(lease.attempt), "available_at": from_now(duration) };
+            self.set(group, &[id], &fields).await?;
+        } else {
+            let row = Row::new(&PendingMessage::new(group.clone(), message, PendingState::Leased))?;
+            self.insert(group, vec![(row, duration)], &before).await?;
+        }
+        Ok(Some(Acquired::Leased(lease)))
+    }
+}
+
+fn ids_where(leases: &[Lease], stages: &[Option<Stage>], is_meant: impl Fn(Stage) -> bool) -> Vec<MessageId> {
+    let meant = leases
+        .iter()
+        .zip(stages)
+        .filter(|(_, stage)| stage.is_some_and(&is_meant));
+    meant.map(|(lease, _)| lease.id).collect()
+}
+
+impl MongoInbox {
+    pub(super) async fn lease(&self, key: &Key, duration: Duration) -> Result<Acquired> {
+        // The commit waits for a majority even if nothing was written, so a record is durable by then.
+        let leased = self.try_transact(|mut work| Box::pin(async move { work.lease(key, duration).await }));
+        let in_flight = Acquired::InFlight(InFlight::new());
+        Ok(match leased.await? {
+            Some(Some(answer)) => answer,
+            Some(None) => {
+                let records = self.durable_records(key.group(), &[key.id()]).await?;
+                records
+                    .first()
+                    .map_or(in_flight, |record| Acquired::Duplicate(record.processed()))
+            }
+            None => in_flight,
+        })
+    }
+
+    /// Returns `None` if another transaction has written one of the messages.
+    pub(super) async fn try_renew(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        duration: Duration,
+    ) -> Result<Option<Vec<bool>>> {
+        let fields = &doc! { "available_at": from_now(duration) };
+        self.try_transact(|mut work| Box::pin(async move { work.set_where_valid(group, leases, fields).await }))
+            .await
+    }
+
+    pub(super) async fn end_leases(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        ending: Ending<'_>,
+    ) -> Result<Vec<bool>> {
+        let fields = &ending.fields();
+        self.transact(|mut work| Box::pin(async move { work.set_where_valid(group, leases, fields).await }))
+            .await
+    }
+
+    /// Deletes messages without a transaction. No handler has them, and no line changes.
+    pub(crate) async fn finish(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        // The messages of one take usually have the same token.
+        let mut by_token: HashMap<i64, Vec<MessageId>> = HashMap::new();
+        for lease in leases {
+            by_token.entry(lease.token).or_default().push(lease.id);
+        }
+        for (token, ids) in by_token {
+            for ids in ids.chunks(IDS_PER_COMMAND) {
+                let mut filter = record::some(group, ids);
+                filter.extend(doc! { "token": token, "state": Stage::any_of(&[Stage::Running, Stage::Leased]) });
+                self.0.pending.delete_many(filter).hint(by_id()).await.during(WRITE)?;
+            }
+        }
+        Ok(())
+    }
+}

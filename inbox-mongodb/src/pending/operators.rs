@@ -1,0 +1,168 @@
+//! Reads and changes pending messages for operators.
+
+use std::collections::HashMap;
+
+use inbox_core::{
+    ConsumerGroup, KeyQueue, MessageId, PendingChange, PendingCounts, PendingMessage, PendingState, Result, Revision,
+    ScanPage, Scanned,
+};
+use mongodb::bson::{Document, doc};
+use serde::Deserialize;
+
+use super::READ;
+use super::row::{self, Brief, Row, Stage, queue_of};
+use crate::MongoInbox;
+use crate::error::During;
+use crate::record::Id;
+use crate::schema::{by_position, by_queue};
+use crate::time::from_micros;
+use crate::work::{self, Work};
+
+fn fields_of(change: PendingChange) -> Document {
+    match change {
+        PendingChange::Retry => {
+            doc! { "state": Stage::Waiting, "available_at": "$$NOW", "attempts": { "$literal": 0_i64 } }
+        }
+        PendingChange::Discard => doc! { "state": Stage::Discarded, "available_at": "$$NOW" },
+        PendingChange::Restore => doc! { "state": Stage::Dead, "available_at": null },
+    }
+}
+
+impl Work<'_, '_> {
+    pub(super) async fn change(
+        &mut self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        seen: &[Revision],
+    ) -> Result<Vec<bool>> {
+        let ids: Vec<MessageId> = seen.iter().map(|seen| seen.id).collect();
+        let rows = self.rows(group, &ids).await?;
+        let rows: HashMap<MessageId, &Brief> = rows.iter().map(|row| (row.id(), row)).collect();
+        let unchanged = |seen: &Revision| {
+            let row = rows.get(&seen.id).copied();
+            row.filter(|row| change.starts_from(seen.state) && seen.matches(row.state.state(), row.token))
+        };
+        let changed: Vec<&Brief> = seen.iter().filter_map(unchanged).collect();
+        let ids: Vec<MessageId> = changed.iter().map(|row| row.id()).collect();
+        self.set(group, &ids, &fields_of(change)).await?;
+        if change == PendingChange::Discard {
+            self.hand_over(group, &changed).await?;
+        }
+        Ok(seen.iter().map(|seen| unchanged(seen).is_some()).collect())
+    }
+
+    pub(super) async fn repair(&mut self, repaired: &PendingMessage) -> Result<bool> {
+        let (new, group, ids) = (Row::new(repaired)?, &repaired.group, [repaired.message.id]);
+        let is_unchanged = |row: &Brief| (row.state.state(), row.token) == (repaired.state, repaired.message.token);
+        if !PendingChange::Retry.applies_to(repaired) || !self.rows(group, &ids).await?.iter().any(is_unchanged) {
+            return Ok(false);
+        }
+        let mut fields = fields_of(PendingChange::Retry);
+        fields.extend(doc! {
+            "token": { "$add": ["$token", 1] },
+            "headers": { "$literal": new.headers },
+            "payload": { "$literal": new.payload },
+        });
+        self.set(group, &ids, &fields).await.map(|()| true)
+    }
+}
+
+#[derive(Deserialize)]
+struct Count {
+    #[serde(rename = "_id")]
+    stage: Stage,
+    messages: u64,
+    first_position: i64,
+}
+
+#[derive(Deserialize)]
+struct Queue {
+    first: Id,
+    length: u64,
+}
+
+impl MongoInbox {
+    pub(super) async fn scan(
+        &self,
+        group: &ConsumerGroup,
+        page: ScanPage<'_>,
+        after: Option<(i64, MessageId)>,
+    ) -> Result<Vec<Scanned>> {
+        self.require_setup().await?;
+        if page.limit == 0 {
+            return Ok(Vec::new());
+        }
+        let mut filter = doc! { "_id.group": group.as_str(), "state": Stage::matching(page.state) };
+        filter.extend(after.map(row::after).unwrap_or_default());
+        let bytes = doc! { "$add": [{ "$binarySize": "$headers" }, { "$binarySize": "$payload" }] };
+        let if_small = |field| doc! { "$cond": [{ "$lt": [&bytes, i64::from(page.whole_below)] }, field, "$$REMOVE"] };
+        let pipeline = vec![
+            doc! { "$match": filter },
+            doc! { "$sort": { "position": 1, "_id.id": 1 } },
+            doc! { "$limit": i64::from(page.limit) },
+            doc! { "$set": { "headers": if_small("$headers"), "payload": if_small("$payload") } },
+        ];
+        let rows: Vec<Row> = work::read(&self.0.pending, by_position(), pipeline)
+            .await
+            .during(READ)?;
+        let scanned = |row: Row| {
+            Ok(Scanned {
+                is_whole: row.payload.is_some(),
+                position: row.position,
+                pending: row.into_message(group)?,
+            })
+        };
+        rows.into_iter().map(scanned).collect()
+    }
+
+    pub(super) async fn count_by_state(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        self.require_setup().await?;
+        let pipeline = vec![
+            doc! { "$match": { "_id.group": group.as_str() } },
+            doc! { "$group": { "_id": "$state", "messages": { "$sum": 1 }, "first_position": { "$min": "$position" } } },
+        ];
+        let found: Vec<Count> = work::read(&self.0.pending, by_position(), pipeline)
+            .await
+            .during(READ)?;
+        let mut counts = PendingCounts::default();
+        for state in PendingState::ALL {
+            let stages = found.iter().filter(|count| count.stage.state() == state);
+            let oldest = stages.clone().map(|count| from_micros(count.first_position)).min();
+            counts.set(state, stages.map(|count| count.messages).sum(), oldest);
+        }
+        Ok(counts)
+    }
+
+    pub(super) async fn longest_queues(
+        &self,
+        group: &ConsumerGroup,
+        key: Option<&str>,
+        limit: u32,
+    ) -> Result<Vec<KeyQueue>> {
+        self.require_setup().await?;
+        if limit == 0 {
+            return Ok(Vec::new());
+        }
+        // The next character after the line break ends the range.
+        let all = || doc! { "$gte": queue_of(group, ""), "$lt": format!("{group}\u{b}") };
+        let queue = key.map_or_else(all, |key| doc! { "$eq": queue_of(group, key) });
+        let pipeline = vec![
+            doc! { "$match": { "queue": queue, "state": Stage::any_of(&Stage::QUEUED) } },
+            doc! { "$group": {
+                "_id": "$queue",
+                "length": { "$sum": 1 },
+                "first": { "$min": { "position": "$position", "id": "$_id.id" } },
+            } },
+            doc! { "$match": { "length": { "$gt": 1 } } },
+            doc! { "$project": { "length": 1, "first": "$first.id" } },
+            doc! { "$sort": { "length": -1, "first": 1 } },
+            doc! { "$limit": i64::from(limit) },
+        ];
+        let queues: Vec<Queue> = work::read(&self.0.pending, by_queue(), pipeline).await.during(READ)?;
+        let queue = |queue: Queue| KeyQueue {
+            first: queue.first.0,
+            length: queue.length,
+        };
+        Ok(queues.into_iter().map(queue).collect())
+    }
+}

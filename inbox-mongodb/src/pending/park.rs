@@ -1,0 +1,114 @@
+//! Stores pending messages.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use inbox_core::{ConsumerGroup, MessageId, PendingMessage, PendingState, Result};
+use mongodb::bson::{DateTime, doc};
+use serde::Deserialize;
+
+use super::row::{Brief, Row, Stage};
+use super::{READ, WRITE};
+use crate::error::During;
+use crate::record::{IDS_PER_COMMAND, some};
+use crate::schema::by_id;
+use crate::time::{later, to_micros};
+use crate::work::{Work, only};
+
+/// What the store has of some messages before it writes them.
+pub(super) struct Before {
+    pub(super) now: DateTime,
+    pub(super) rows: HashMap<MessageId, Brief>,
+    /// The time orders transactions that do not see each other. The last position keeps the order if the clock goes back.
+    next_position: i64,
+}
+
+impl Before {
+    /// Returns the row of a message if its lease lasts.
+    pub(super) fn held(&self, id: MessageId) -> Option<&Brief> {
+        self.rows.get(&id).filter(|row| row.is_held(self.now))
+    }
+}
+
+#[derive(Deserialize)]
+struct Found {
+    now: DateTime,
+    rows: Vec<Brief>,
+    last_position: Option<i64>,
+}
+
+/// Converts messages, and fails if one is too large.
+pub(super) fn rows_of(messages: &[(&PendingMessage, Duration)]) -> Result<Vec<(Row, Duration)>> {
+    let row = |&(message, delay): &(&PendingMessage, Duration)| Ok((Row::new(message)?, delay));
+    messages.iter().map(row).collect()
+}
+
+impl Work<'_, '_> {
+    pub(super) async fn park(&mut self, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        let Some(&(PendingMessage { group, .. }, _)) = messages.first() else {
+            return Ok(Vec::new());
+        };
+        let mut rows = rows_of(messages)?;
+        let ids: Vec<MessageId> = rows.iter().map(|(row, _)| row.id()).collect();
+        let before = self.look(group, &ids).await?;
+        rows.retain(|(row, _)| before.held(row.id()).is_none());
+        self.insert(group, rows, &before).await?;
+        Ok(ids.iter().map(|id| before.held(*id).is_none()).collect())
+    }
+
+    pub(super) async fn look(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Before> {
+        let (first, rest) = ids.split_at(ids.len().min(IDS_PER_COMMAND));
+        let pending = &self.store.0.pending;
+        let last = [
+            doc! { "$match": { "_id.group": group.as_str(), "state": Stage::matching(None) } },
+            doc! { "$sort": { "position": -1, "_id.id": -1 } },
+            doc! { "$limit": 1 },
+            doc! { "$project": { "_id": 0, "position": 1 } },
+        ];
+        let pipeline = vec![
+            doc! { "$match": some(group, first) },
+            doc! { "$facet": { "rows": [{ "$project": Brief::fields() }] } },
+            doc! { "$lookup": { "from": pending.name(), "pipeline": last.as_slice(), "as": "last" } },
+            doc! { "$project": { "now": "$$NOW", "rows": 1, "last_position": { "$first": "$last.position" } } },
+        ];
+        let found: Found = only(self.read(pending, by_id(), pipeline).await.during(READ)?)?;
+        let rows = found.rows.into_iter().chain(self.rows(group, rest).await?);
+        Ok(Before {
+            now: found.now,
+            rows: rows.map(|row| (row.id(), row)).collect(),
+            next_position: to_micros(found.now.into()).max(found.last_position.unwrap_or(0) + 1),
+        })
+    }
+
+    /// Stores messages in this order, in place of the rows that they had before.
+    pub(super) async fn insert(
+        &mut self,
+        group: &ConsumerGroup,
+        rows: Vec<(Row, Duration)>,
+        before: &Before,
+    ) -> Result<()> {
+        let replaced: Vec<&Brief> = rows.iter().filter_map(|(row, _)| before.rows.get(&row.id())).collect();
+        let ids: Vec<MessageId> = replaced.iter().map(|row| row.id()).collect();
+        self.delete_rows(group, &ids).await?;
+        self.hand_over(group, &replaced).await?;
+
+        let mut lines = HashSet::new();
+        let mut placed = Vec::with_capacity(rows.len());
+        for ((mut row, delay), position) in rows.into_iter().zip(before.next_position..) {
+            row.position = position;
+            row.available_at = (row.state.state() != PendingState::Dead).then(|| later(before.now, delay));
+            row.token = row.token.max(before.rows.get(&row.id()).map_or(0, |old| old.token + 1));
+            let line = row.queue.clone().filter(|_| row.state.is_in_line());
+            if line.is_some_and(|line| !lines.insert(line)) && row.state == Stage::Waiting {
+                row.state = Stage::Behind;
+            }
+            placed.push(row);
+        }
+        if !placed.is_empty() {
+            let pending = self.store.0.pending.clone_with_type::<Row>();
+            let insert = pending.insert_many(placed);
+            insert.session(&mut *self.session).await.during(WRITE)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,101 @@
+//! The queues of ordering keys.
+//!
+//! The messages of a queue that have no lease are its *line*. A take finds a queue through its messages that are `waiting`,
+//! and marks those that follow another one as `behind`, so that nobody reads them again. One rule keeps this exact:
+//!
+//! **The first message in a line is never `behind`.**
+//!
+//! A message joins a line as `waiting`, or behind one of its own batch. Settling touches no line. So the transactions of
+//! handlers and enqueues have nothing to hand over, and never conflict with each other. Whoever marks a message, or removes
+//! one from a line, also writes the first that remains. Two such transactions cannot both commit if one relies on a message
+//! that the other takes away.
+
+use std::collections::HashSet;
+
+use inbox_core::{ConsumerGroup, MessageId, Result};
+use mongodb::bson::{Document, doc};
+use serde::Deserialize;
+
+use super::READ;
+use super::row::{Brief, Stage, queue_of};
+use crate::error::During;
+use crate::schema::by_queue;
+use crate::work::Work;
+
+/// The name of a queue has up to 2,256 bytes.
+const QUEUES_PER_COMMAND: usize = 1_000;
+
+/// The front of a queue.
+#[derive(Deserialize)]
+pub(super) struct Front {
+    pub(super) queue: String,
+    /// In no order.
+    pub(super) rows: Vec<Brief>,
+}
+
+/// Returns the fields that make a message the first in its line. The counter makes it a write in any case.
+pub(super) fn as_first() -> Document {
+    doc! {
+        "state": { "$cond": [{ "$eq": ["$state", Stage::Behind] }, Stage::Waiting, "$state"] },
+        "turns": { "$add": [{ "$ifNull": ["$turns", 0_i64] }, 1] },
+    }
+}
+
+/// Returns the steps that select the first `depth` messages in some stages.
+pub(super) fn first(depth: u32, stages: &[Stage]) -> Vec<Document> {
+    vec![
+        doc! { "$match": { "state": Stage::any_of(stages) } },
+        doc! { "$sort": { "position": 1, "_id.id": 1 } },
+        doc! { "$limit": depth },
+    ]
+}
+
+impl Work<'_, '_> {
+    /// Returns the messages that each of `selections` finds in each queue. Leaves out some or all empty queues.
+    pub(super) async fn fronts(&mut self, queues: &[&str], selections: &[Vec<Document>]) -> Result<Vec<Front>> {
+        let pending = &self.store.0.pending;
+        let mut fields = Brief::fields();
+        fields.remove("queue");
+        let mut fronts = Vec::new();
+        for queues in queues.chunks(QUEUES_PER_COMMAND) {
+            // Any one message is replaced by the names of the queues.
+            let mut pipeline = vec![
+                doc! { "$match": { "queue": { "$in": queues }, "state": Stage::any_of(&Stage::QUEUED) } },
+                doc! { "$limit": 1 },
+                doc! { "$project": { "_id": 0, "queue": { "$literal": queues }, "rows": { "$literal": [] } } },
+                doc! { "$unwind": "$queue" },
+            ];
+            for selection in selections {
+                let steps = [selection.as_slice(), &[doc! { "$project": &fields }]].concat();
+                pipeline.push(doc! { "$lookup": {
+                    "from": pending.name(), "localField": "queue", "foreignField": "queue", "pipeline": steps, "as": "found",
+                } });
+                pipeline.push(doc! { "$project": { "queue": 1, "rows": { "$concatArrays": ["$rows", "$found"] } } });
+            }
+            let found: Vec<Front> = self.read(pending, by_queue(), pipeline).await.during(READ)?;
+            fronts.extend(found);
+        }
+        Ok(fronts)
+    }
+
+    pub(super) async fn blocked_keys(&mut self, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+        let queues: Vec<String> = keys.iter().map(|key| queue_of(group, key)).collect();
+        let names: Vec<&str> = queues.iter().map(String::as_str).collect();
+        let fronts = self.fronts(&names, &[first(1, &Stage::QUEUED)]).await?;
+        let blocked = fronts.iter().filter(|front| !front.rows.is_empty());
+        let blocked: HashSet<&String> = blocked.map(|front| &front.queue).collect();
+        let keys = keys.iter().zip(&queues).filter(|(_, queue)| blocked.contains(queue));
+        Ok(keys.map(|(key, _)| key.clone()).collect())
+    }
+
+    /// Keeps the rule after this transaction has removed messages, given as they were before.
+    pub(super) async fn hand_over(&mut self, group: &ConsumerGroup, removed: &[&Brief]) -> Result<()> {
+        let in_line = removed.iter().filter(|row| row.state.is_in_line());
+        let queues: HashSet<&str> = in_line.filter_map(|row| row.queue.as_deref()).collect();
+        let fronts = self
+            .fronts(&Vec::from_iter(queues), &[first(1, &Stage::IN_LINE)])
+            .await?;
+        let firsts: Vec<MessageId> = fronts.iter().flat_map(|front| &front.rows).map(Brief::id).collect();
+        self.set(group, &firsts, &as_first()).await
+    }
+}

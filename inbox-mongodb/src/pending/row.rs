@@ -1,0 +1,243 @@
+//! The stored form of pending messages.
+
+use std::time::SystemTime;
+
+use inbox_core::{
+    ConsumerGroup, Error, ErrorKind, Headers, Lease, Message, MessageId, PendingMessage, PendingState, Result,
+    stored_ordering_key,
+};
+use mongodb::bson::{Binary, Bson, DateTime, Document, bson, doc};
+use serde::{Deserialize, Serialize};
+
+use crate::record::{StoredKey, binary};
+use crate::time::{from_micros, to_micros};
+
+/// A document has at most 16 MiB. The rest is for the error of a later attempt, and for the other fields.
+const MAX_MESSAGE_BYTES: usize = 15 << 20;
+const MAX_ERROR_BYTES: usize = 256 << 10;
+
+/// The field `state`. It tells more cases apart than [`PendingState`], so that each is a range of an index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Stage {
+    Waiting,
+    /// Waiting for an earlier message with the same key, so that a take need not look at it.
+    Behind,
+    Running,
+    Dead,
+    /// A dead letter that keeps its place in its queue.
+    Blocking,
+    Discarded,
+    Leased,
+}
+
+impl Stage {
+    /// The messages of a queue that have no lease.
+    pub(crate) const IN_LINE: [Self; 3] = [Self::Waiting, Self::Behind, Self::Blocking];
+    /// The messages that hold later ones back.
+    pub(crate) const QUEUED: [Self; 4] = [Self::Waiting, Self::Behind, Self::Blocking, Self::Running];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Waiting,
+        Self::Behind,
+        Self::Running,
+        Self::Dead,
+        Self::Blocking,
+        Self::Discarded,
+        Self::Leased,
+    ];
+
+    /// Returns the stage in which a message is parked.
+    fn of(message: &PendingMessage) -> Self {
+        match message.state {
+            PendingState::Waiting => Self::Waiting,
+            PendingState::Running => Self::Running,
+            PendingState::Dead if message.blocks_key && message.ordering_key.is_some() => Self::Blocking,
+            PendingState::Dead => Self::Dead,
+            PendingState::Discarded => Self::Discarded,
+            PendingState::Leased => Self::Leased,
+        }
+    }
+
+    pub(crate) const fn state(self) -> PendingState {
+        match self {
+            Self::Waiting | Self::Behind => PendingState::Waiting,
+            Self::Running => PendingState::Running,
+            Self::Dead | Self::Blocking => PendingState::Dead,
+            Self::Discarded => PendingState::Discarded,
+            Self::Leased => PendingState::Leased,
+        }
+    }
+
+    /// Returns the condition for a state, or for all. A list lets the server merge the ranges of an index in their order.
+    pub(crate) fn matching(state: Option<PendingState>) -> Bson {
+        let is_meant = |stage: &Self| state.is_none_or(|state| state == stage.state());
+        Self::any_of(&Self::ALL.into_iter().filter(is_meant).collect::<Vec<_>>())
+    }
+
+    pub(crate) fn any_of(stages: &[Self]) -> Bson {
+        bson!({ "$in": stages })
+    }
+
+    pub(crate) const fn is_in_line(self) -> bool {
+        matches!(self, Self::Waiting | Self::Behind | Self::Blocking)
+    }
+
+    pub(crate) const fn has_lease(self) -> bool {
+        matches!(self, Self::Running | Self::Leased)
+    }
+}
+
+impl From<Stage> for Bson {
+    fn from(stage: Stage) -> Self {
+        match stage {
+            Stage::Behind => "behind".into(),
+            Stage::Blocking => "blocking".into(),
+            _ => stage.state().as_str().into(),
+        }
+    }
+}
+
+/// Returns the name of the queue of an ordering key. No group has a line break.
+pub(crate) fn queue_of(group: &ConsumerGroup, ordering_key: &str) -> String {
+    format!("{group}\n{}", stored_ordering_key(ordering_key))
+}
+
+pub(crate) fn stored_error(error: &str) -> &str {
+    let end = (0..=error.len().min(MAX_ERROR_BYTES)).rfind(|end| error.is_char_boundary(*end));
+    &error[..end.unwrap_or(0)]
+}
+
+/// A whole pending message. While it is the first of those that a take has leased from a queue, it also has the field `holds`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Row {
+    #[serde(rename = "_id")]
+    pub(crate) key: StoredKey,
+    pub(crate) state: Stage,
+    /// When it was parked, in microseconds since 1970, but after all messages of the group that its transaction saw.
+    pub(crate) position: i64,
+    pub(crate) available_at: Option<DateTime>,
+    pub(crate) token: i64,
+    pub(crate) attempts: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) queue: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ordering_key: Option<String>,
+    message_id: String,
+    subject: String,
+    origin: String,
+    /// In microseconds since 1970.
+    published_at: Option<i64>,
+    error: String,
+    /// The headers and the payload are missing if a read has left them out.
+    pub(crate) headers: Option<String>,
+    pub(crate) payload: Option<Binary>,
+}
+
+impl Row {
+    /// Converts a message, which has no position and no time yet.
+    pub(crate) fn new(pending: &PendingMessage) -> Result<Self> {
+        let (group, message) = (&pending.group, &pending.message);
+        let (headers, key) = (message.headers.to_json(), pending.ordering_key.as_deref());
+        let texts = [&headers, &message.original_id, &message.subject, &message.origin];
+        let bytes = message.payload.len() + key.map_or(0, str::len) + texts.map(String::len).iter().sum::<usize>();
+        if bytes > MAX_MESSAGE_BYTES {
+            let text = format!(
+                "cannot store {}: it has {bytes} bytes, and a MongoDB document has room for {MAX_MESSAGE_BYTES}; keep large \
+                 payloads elsewhere, and send a reference",
+                pending.key()
+            );
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        }
+        Ok(Self {
+            key: StoredKey::new(group, message.id),
+            state: Stage::of(pending),
+            position: 0,
+            available_at: None,
+            token: message.token,
+            attempts: message.attempt.into(),
+            queue: key.map(|key| queue_of(group, key)),
+            ordering_key: pending.ordering_key.clone(),
+            message_id: message.original_id.clone(),
+            subject: message.subject.clone(),
+            origin: message.origin.clone(),
+            published_at: message.published_at.map(to_micros),
+            error: stored_error(&pending.error).to_owned(),
+            headers: Some(headers),
+            payload: Some(binary(message.payload.as_slice())),
+        })
+    }
+
+    pub(crate) const fn id(&self) -> MessageId {
+        self.key.id.0
+    }
+
+    pub(crate) fn into_message(self, group: &ConsumerGroup) -> Result<PendingMessage> {
+        let mut message = Message::new(self.id(), self.payload.map(|payload| payload.bytes).unwrap_or_default());
+        message.headers = self.headers.as_deref().map_or(Ok(Headers::new()), Headers::from_json)?;
+        (message.original_id, message.subject, message.origin) = (self.message_id, self.subject, self.origin);
+        message.published_at = self.published_at.map(from_micros);
+        (message.attempt, message.token) = (u32::try_from(self.attempts).unwrap_or(u32::MAX), self.token);
+
+        let mut pending = PendingMessage::new(group.clone(), message, self.state.state());
+        (pending.ordering_key, pending.error) = (self.ordering_key, self.error);
+        pending.created_at = from_micros(self.position);
+        pending.available_at = self.available_at.map(SystemTime::from);
+        pending.blocks_key = self.state == Stage::Blocking;
+        Ok(pending)
+    }
+}
+
+/// What decides whether a message can be leased or changed.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Brief {
+    #[serde(rename = "_id")]
+    key: StoredKey,
+    pub(crate) state: Stage,
+    pub(crate) position: i64,
+    pub(crate) available_at: Option<DateTime>,
+    pub(crate) token: i64,
+    pub(crate) attempts: i64,
+    pub(crate) queue: Option<String>,
+    /// The size of the payload.
+    pub(crate) bytes: usize,
+}
+
+impl Brief {
+    pub(crate) fn fields() -> Document {
+        doc! {
+            "state": 1, "position": 1, "available_at": 1, "token": 1, "attempts": 1, "queue": 1,
+            "bytes": { "$binarySize": "$payload" },
+        }
+    }
+
+    pub(crate) const fn id(&self) -> MessageId {
+        self.key.id.0
+    }
+
+    /// The order in a queue. Transactions that overlap can choose the same position.
+    pub(crate) const fn place(&self) -> (i64, MessageId) {
+        (self.position, self.id())
+    }
+
+    pub(crate) fn is_due(&self, now: DateTime) -> bool {
+        self.available_at.is_some_and(|at| at <= now)
+    }
+
+    /// Returns whether a lease on this message lasts.
+    pub(crate) fn is_held(&self, now: DateTime) -> bool {
+        self.state.has_lease() && !self.is_due(now)
+    }
+
+    pub(crate) const fn is_under(&self, lease: &Lease) -> bool {
+        self.state.has_lease() && self.token == lease.token
+    }
+}
+
+/// Returns the condition for the messages after a place.
+pub(crate) fn after((position, id): (i64, MessageId)) -> Document {
+    let later = [
+        doc! { "position": { "$gt": position } },
+        doc! { "_id.id": { "$gt": crate::record::Id(id) } },
+    ];
+    doc! { "position": { "$gte": position }, "$or": later.as_slice() }
+}

@@ -1,0 +1,103 @@
+//! Finds the due messages that are not marked as behind another one.
+
+use futures_util::future::try_join;
+use inbox_core::{ConsumerGroup, Result};
+use mongodb::bson::{Bson, DateTime, doc};
+use serde::Deserialize;
+
+use super::Search;
+use super::plan::Name;
+use crate::MongoInbox;
+use crate::error::During;
+use crate::pending::READ;
+use crate::pending::row::Stage;
+use crate::record::Id;
+use crate::schema::by_time;
+use crate::work;
+
+#[derive(Deserialize)]
+pub(super) struct Candidate {
+    pub(super) id: Id,
+    pub(super) queue: Option<String>,
+}
+
+impl Candidate {
+    pub(super) fn name(&self) -> Name {
+        self.queue.clone().map_or(Name::Alone(self.id.0), Name::Queue)
+    }
+}
+
+/// Only a hint where to look, because they are read outside a transaction.
+pub(super) struct Candidates {
+    pub(super) now: DateTime,
+    /// Those with an expired lease, and then the others, each in the order in which they became due.
+    pub(super) all: Vec<Candidate>,
+    /// Whether there may be more.
+    pub(super) fill_the_window: bool,
+}
+
+#[derive(Deserialize)]
+struct Earliest {
+    now: DateTime,
+    available_at: DateTime,
+}
+
+impl Candidates {
+    /// Returns `None` after one look at an index if nothing is due.
+    pub(super) async fn find(store: &MongoInbox, group: &ConsumerGroup, search: &Search) -> Result<Option<Self>> {
+        let stages = Stage::any_of(&[Stage::Waiting, Stage::Running]);
+        let pipeline = vec![
+            doc! { "$match": { "_id.group": group.as_str(), "state": stages } },
+            doc! { "$sort": { "available_at": 1 } },
+            doc! { "$limit": 1 },
+            doc! { "$project": { "_id": 0, "available_at": 1, "now": "$$NOW" } },
+        ];
+        let earliest: Vec<Earliest> = work::read(&store.0.pending, by_time(), pipeline).await.during(READ)?;
+        let Some(&Earliest { now, .. }) = earliest.first().filter(|first| first.available_at <= first.now) else {
+            return Ok(None);
+        };
+        let due = |stage| due(store, group, search, stage, now);
+        let (mut all, waiting) = try_join(due(Stage::Running), due(Stage::Waiting)).await?;
+        let fill_the_window = all.len().max(waiting.len()) >= search.window as usize;
+        all.extend(waiting);
+        Ok(Some(Self {
+            now,
+            all,
+            fill_the_window,
+        }))
+    }
+
+    pub(super) fn len(&self) -> u32 {
+        u32::try_from(self.all.len()).unwrap_or(u32::MAX)
+    }
+}
+
+async fn due(
+    store: &MongoInbox,
+    group: &ConsumerGroup,
+    search: &Search,
+    stage: Stage,
+    now: DateTime,
+) -> Result<Vec<Candidate>> {
+    if stage == Stage::Running && !search.takes_expired() {
+        return Ok(Vec::new());
+    }
+    let mut filter = doc! { "_id.group": group.as_str(), "state": stage, "available_at": { "$lte": now } };
+    if !search.passed.is_empty() {
+        let (mut queues, mut ids) = (Vec::<Bson>::new(), Vec::<Bson>::new());
+        for name in &search.passed {
+            match name {
+                Name::Queue(queue) => queues.push(queue.into()),
+                Name::Alone(id) => ids.push(Id(*id).into()),
+            }
+        }
+        filter.extend(doc! { "queue": { "$nin": queues }, "_id.id": { "$nin": ids } });
+    }
+    let pipeline = vec![
+        doc! { "$match": filter },
+        doc! { "$sort": { "available_at": 1, "position": 1 } },
+        doc! { "$limit": search.window },
+        doc! { "$project": { "_id": 0, "id": "$_id.id", "queue": 1 } },
+    ];
+    work::read(&store.0.pending, by_time(), pipeline).await.during(READ)
+}

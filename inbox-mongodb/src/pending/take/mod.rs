@@ -1,0 +1,117 @@
+//! Leases due messages.
+//!
+//! A take works in rounds. Each finds *candidates* without a transaction, and then reads the front of their queues, chooses
+//! and writes in one. It needs another round if it has met a lock, or if marks let it look further.
+
+mod candidates;
+mod plan;
+mod write;
+
+use std::collections::HashSet;
+
+use inbox_core::{ConsumerGroup, ErrorKind, PendingMessage, Result, Take};
+
+use self::candidates::Candidates;
+use self::plan::{Name, Plan};
+use crate::MongoInbox;
+
+/// The most messages in one take, and the most candidates that one round marks.
+const MOST: u32 = 1_000;
+/// Most takes find some candidates that they cannot lease.
+const SPARE_CANDIDATES: u32 = 16;
+/// After this many rounds, a take is content with the queues that it has found.
+const ROUNDS_FOR_MORE_QUEUES: u32 = 4;
+/// After this many conflicts, a take leaves expired leases alone, because a slow transaction may have a whole batch of them.
+const CONFLICTS_FOR_EXPIRED: u32 = 4;
+const MOST_CONFLICTS: u32 = 32;
+
+/// What one take has learned in its rounds so far.
+struct Search {
+    take: Take,
+    /// How many candidates to read.
+    window: u32,
+    /// How many queues one round may write.
+    width: u32,
+    rounds: u32,
+    conflicts: u32,
+    /// The queues of the rounds that had a conflict.
+    passed: HashSet<Name>,
+    /// Whether some of these may have had no lock.
+    has_passed_too_many: bool,
+}
+
+impl Search {
+    fn new(mut take: Take) -> Self {
+        take.limit = take.limit.min(MOST);
+        Self {
+            take,
+            window: take.limit + SPARE_CANDIDATES,
+            width: u32::MAX,
+            rounds: 0,
+            conflicts: 0,
+            passed: HashSet::new(),
+            has_passed_too_many: false,
+        }
+    }
+
+    const fn takes_expired(&self) -> bool {
+        self.conflicts < CONFLICTS_FOR_EXPIRED
+    }
+
+    /// The server does not say which message is locked. Usually, another take has them all.
+    fn pass_over(&mut self, queues: Vec<Name>) {
+        self.conflicts += 1;
+        self.has_passed_too_many |= queues.len() > 1;
+        self.passed.extend(queues);
+    }
+
+    /// Returns to the queues that were passed over, one at a time. Returns `false` if that is pointless.
+    fn narrow(&mut self) -> bool {
+        (self.width, self.passed) = (1, HashSet::new());
+        std::mem::take(&mut self.has_passed_too_many)
+    }
+
+    /// Makes the next round read past the candidates that this one has left as they were.
+    fn widen(&mut self, unchanged: u32) {
+        self.rounds += 1;
+        self.window = unchanged + MOST.min(self.window * 4);
+    }
+}
+
+pub(super) async fn take(store: &MongoInbox, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    store.require_setup().await?;
+    let mut search = Search::new(take);
+    while take.limit > 0 && search.conflicts < MOST_CONFLICTS {
+        let Some(candidates) = Candidates::find(store, group, &search).await? else {
+            break;
+        };
+        let mut plan = Plan::default();
+        match round(store, group, &search, &candidates, &mut plan).await {
+            Ok(taken) if !taken.is_empty() => return Ok(taken),
+            Ok(_) if plan.leaves_more => search.widen(candidates.len().saturating_sub(plan.marked())),
+            Ok(_) if search.narrow() => {}
+            Ok(_) => break,
+            Err(error) if error.kind() == ErrorKind::Conflict => search.pass_over(plan.into_names()),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Leaves its decisions in `plan`, even if it fails.
+async fn round(
+    store: &MongoInbox,
+    group: &ConsumerGroup,
+    search: &Search,
+    candidates: &Candidates,
+    plan: &mut Plan,
+) -> Result<Vec<PendingMessage>> {
+    let mut tx = store.begin_own().await?;
+    let taken = async {
+        let mut work = tx.work(store).await?;
+        *plan = Plan::make(&mut work, group, search, candidates).await?;
+        write::write(&mut work, group, plan, search.take.lease).await
+    };
+    let taken = taken.await;
+    tx.end(taken).await
+}

@@ -1,0 +1,192 @@
+//! Chooses the messages that a round leases and marks.
+
+use std::collections::{HashMap, HashSet};
+
+use inbox_core::{ConsumerGroup, MessageId, Result};
+use mongodb::bson::{DateTime, doc};
+
+use super::candidates::Candidates;
+use super::{ROUNDS_FOR_MORE_QUEUES, Search};
+use crate::pending::queue::first;
+use crate::pending::row::{Brief, Stage};
+use crate::work::Work;
+
+/// A message without an ordering key is a queue of its own.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Name {
+    Queue(String),
+    Alone(MessageId),
+}
+
+/// The front of a queue, and what a round does with it.
+pub(super) struct Queue {
+    pub(super) name: Name,
+    /// All running messages and the beginning of the line, in order.
+    rows: Vec<Brief>,
+    candidates: Vec<MessageId>,
+    /// How many of the rows to lease.
+    leases: usize,
+}
+
+impl Queue {
+    pub(super) fn leased(&self) -> &[Brief] {
+        &self.rows[..self.leases]
+    }
+
+    /// Returns the messages whose expired leases become invalid. Writing them conflicts with a transaction that settles them.
+    pub(super) fn revoked(&self) -> impl Iterator<Item = &Brief> {
+        let rest = self.rows[self.leases..].iter();
+        rest.filter(|row| self.leases > 0 && row.state == Stage::Running)
+    }
+
+    /// Returns the message that is first in the line afterwards.
+    pub(super) fn next(&self) -> Option<&Brief> {
+        self.rows[self.leases..].iter().find(|row| row.state.is_in_line())
+    }
+
+    /// Returns the candidates that may follow the next message.
+    pub(super) fn marks(&self) -> Vec<MessageId> {
+        let Some(next) = self.next() else { return Vec::new() };
+        let stays = |row: &&Brief| row.state == Stage::Running || row.place() <= next.place();
+        let stay: HashSet<MessageId> = self.rows.iter().filter(stays).map(Brief::id).collect();
+        self.candidates
+            .iter()
+            .copied()
+            .filter(|id| !stay.contains(id))
+            .collect()
+    }
+
+    fn can_be_taken(&self, search: &Search, now: DateTime) -> bool {
+        // A message that was parked as running has no holder, and no token.
+        let is_busy =
+            |row: &Brief| (row.is_held(now) && row.token != 0) || (row.state.has_lease() && !search.takes_expired());
+        self.rows.first().is_some_and(|first| first.is_due(now)) && !self.rows.iter().any(is_busy)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Plan {
+    /// Only those that the round writes.
+    pub(super) queues: Vec<Queue>,
+    /// Whether another round can find more.
+    pub(super) leaves_more: bool,
+}
+
+impl Plan {
+    pub(super) async fn make(
+        work: &mut Work<'_, '_>,
+        group: &ConsumerGroup,
+        search: &Search,
+        candidates: &Candidates,
+    ) -> Result<Self> {
+        let (mut queues, depth) = read(work, group, search, candidates).await?;
+        let (take, now) = (search.take, candidates.now);
+        let is_isolated = |row: &Brief| take.isolates_interrupted && row.state == Stage::Running;
+        let mut free: Vec<&mut Queue> = queues
+            .iter_mut()
+            .filter(|queue| queue.can_be_taken(search, now))
+            .collect();
+        let wanted = take.limit.min(search.width) as usize;
+        // The messages of one busy key can fill the window, and must not hold the other keys up.
+        let looks_further = candidates.fill_the_window && free.len() < wanted && search.rounds < ROUNDS_FOR_MORE_QUEUES;
+
+        if let Some(interrupted) = free.iter_mut().find(|queue| is_isolated(&queue.rows[0])) {
+            interrupted.leases = 1;
+        } else if !looks_further {
+            free.truncate(wanted);
+            let mut room = Room {
+                messages: take.limit,
+                bytes: take.bytes,
+            };
+            for queue in &mut free {
+                queue.leases = usize::from(room.admits(&queue.rows[0]));
+            }
+            for queue in &mut free {
+                let followers = queue.rows.iter().take(depth as usize).skip(1);
+                queue.leases += followers
+                    .take_while(|row| row.is_due(now) && !is_isolated(row) && room.admits(row))
+                    .count();
+            }
+        }
+
+        queues.retain(|queue| queue.leases > 0 || !queue.marks().is_empty());
+        queues.sort_by_key(|queue| queue.leases == 0);
+        queues.truncate(search.width as usize);
+        Ok(Self {
+            queues,
+            leaves_more: candidates.fill_the_window,
+        })
+    }
+
+    pub(super) fn marked(&self) -> u32 {
+        let marked: usize = self.queues.iter().map(|queue| queue.marks().len()).sum();
+        u32::try_from(marked).unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn into_names(self) -> Vec<Name> {
+        self.queues.into_iter().map(|queue| queue.name).collect()
+    }
+}
+
+/// What is left of the limits of a take.
+struct Room {
+    messages: u32,
+    bytes: usize,
+}
+
+impl Room {
+    fn admits(&mut self, row: &Brief) -> bool {
+        let fits = self.messages > 0 && self.bytes > 0;
+        if fits {
+            (self.messages, self.bytes) = (self.messages - 1, self.bytes.saturating_sub(row.bytes));
+        }
+        fits
+    }
+}
+
+/// Reads the queues of the candidates, in their order. Also returns how many messages of each may be leased.
+async fn read(
+    work: &mut Work<'_, '_>,
+    group: &ConsumerGroup,
+    search: &Search,
+    candidates: &Candidates,
+) -> Result<(Vec<Queue>, u32)> {
+    let mut queues: Vec<Queue> = Vec::new();
+    let mut places = HashMap::new();
+    for candidate in &candidates.all {
+        let place = *places.entry(candidate.name()).or_insert(queues.len());
+        if place == queues.len() {
+            queues.push(Queue {
+                name: candidate.name(),
+                rows: Vec::new(),
+                candidates: Vec::new(),
+                leases: 0,
+            });
+        }
+        queues[place].candidates.push(candidate.id.0);
+    }
+    let (mut keyed, mut alone) = (Vec::new(), Vec::new());
+    for name in places.keys() {
+        match name {
+            Name::Queue(queue) => keyed.push(queue.as_str()),
+            Name::Alone(id) => alone.push(*id),
+        }
+    }
+    // Enough to fill the take if half of the queues are busy or short.
+    let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.len().max(1)).unwrap_or(u32::MAX));
+    let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
+    let running = vec![doc! { "$match": { "state": Stage::Running } }];
+    let fronts = work
+        .fronts(&keyed, &[running, first(depth + 1, &Stage::IN_LINE)])
+        .await?;
+    let fronts = fronts.into_iter().map(|front| (Name::Queue(front.queue), front.rows));
+    let mut alone = work.rows(group, &alone).await?;
+    alone.retain(|row| row.queue.is_none() && Stage::QUEUED.contains(&row.state));
+    for (name, mut rows) in fronts.chain(alone.into_iter().map(|row| (Name::Alone(row.id()), vec![row]))) {
+        rows.sort_by_key(Brief::place);
+        if let Some(place) = places.get(&name) {
+            queues[*place].rows = rows;
+        }
+    }
+    Ok((queues, depth))
+}

@@ -1,0 +1,113 @@
+//! Writes what a round has chosen, in one command.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result};
+use mongodb::bson::{Bson, Document, doc};
+
+use super::plan::{Name, Plan, Queue};
+use crate::error::{DUPLICATE_KEY, During, Meaning};
+use crate::pending::lease::revocation;
+use crate::pending::queue::as_first;
+use crate::pending::row::{self, Brief, Row, Stage};
+use crate::record::some;
+use crate::schema::by_id;
+use crate::time::from_now;
+use crate::work::Work;
+
+const ACTION: &str = "take pending messages";
+
+/// Returns the leased messages, each with its previous state.
+pub(super) async fn write(
+    work: &mut Work<'_, '_>,
+    group: &ConsumerGroup,
+    plan: &Plan,
+    lease: Duration,
+) -> Result<Vec<PendingMessage>> {
+    let (updates, pending) = (updates(group, plan, lease), &work.store.0.pending);
+    if updates.is_empty() {
+        return Ok(Vec::new());
+    }
+    let update = work
+        .store
+        .database()
+        .run_command(doc! { "update": pending.name(), "updates": updates });
+    require_written(&update.session(&mut *work.session).await.during(ACTION)?)?;
+
+    let leased: Vec<&Brief> = plan.queues.iter().flat_map(Queue::leased).collect();
+    if leased.is_empty() {
+        return Ok(Vec::new());
+    }
+    let ids: Vec<MessageId> = leased.iter().map(|row| row.id()).collect();
+    let rows = work.read(pending, by_id(), vec![doc! { "$match": some(group, &ids) }]);
+    let rows: Vec<Row> = rows.await.during(ACTION)?;
+    let mut rows: HashMap<MessageId, Row> = rows.into_iter().map(|row| (row.id(), row)).collect();
+    let taken = leased.into_iter().filter_map(|before| {
+        let mut row = rows.remove(&before.id())?;
+        row.state = before.state;
+        Some(row.into_message(group))
+    });
+    taken.collect()
+}
+
+fn updates(group: &ConsumerGroup, plan: &Plan, lease: Duration) -> Vec<Document> {
+    let (mut revoked, mut followers, mut heads, mut next) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut marks = Vec::new();
+    for queue in &plan.queues {
+        revoked.extend(queue.revoked().map(Brief::id));
+        heads.extend(queue.leased().first().map(Brief::id));
+        followers.extend(queue.leased().iter().skip(1).map(Brief::id));
+        next.extend(queue.next().map(Brief::id));
+        marks.extend(mark(group, queue));
+    }
+    // Two takes with different snapshots can choose different messages of one queue. The unique index of `holds` lets only
+    // one of them commit. It also needs the old holder to go first.
+    let changes = [
+        (revoked, revocation()),
+        (followers, leasing(lease, "$$REMOVE")),
+        (heads, leasing(lease, "$queue")),
+        (next, as_first()),
+    ];
+    let changes = changes.into_iter().filter(|(ids, _)| !ids.is_empty());
+    let changes = changes.map(|(ids, fields)| statement(some(group, &ids), fields));
+    changes.chain(marks).collect()
+}
+
+fn leasing(lease: Duration, holds: &str) -> Document {
+    doc! {
+        "state": Stage::Running,
+        "available_at": from_now(lease),
+        "token": { "$max": [{ "$add": ["$token", 1] }, { "$multiply": [{ "$toLong": "$$NOW" }, 1_000] }] },
+        "attempts": { "$add": ["$attempts", 1] },
+        "holds": holds,
+    }
+}
+
+fn mark(group: &ConsumerGroup, queue: &Queue) -> Option<Document> {
+    let (Name::Queue(name), ids) = (&queue.name, queue.marks()) else {
+        return None;
+    };
+    // The candidates may have changed since they were read.
+    let mut filter = row::after(queue.next().filter(|_| !ids.is_empty())?.place());
+    filter.extend(some(group, &ids));
+    filter.extend(doc! { "queue": name, "state": Stage::Waiting });
+    Some(statement(filter, doc! { "state": Stage::Behind }))
+}
+
+fn statement(filter: Document, fields: Document) -> Document {
+    doc! { "q": filter, "u": [{ "$set": fields }], "multi": true, "hint": "_id_" }
+}
+
+/// The driver does not look for failed statements in the answer to a raw command.
+fn require_written(answer: &Document) -> Result<()> {
+    let errors = answer.get_array("writeErrors").ok();
+    let Some(error) = errors.and_then(|errors| errors.first()).and_then(Bson::as_document) else {
+        return Ok(());
+    };
+    let meaning = match error.get_i32("code").unwrap_or_default() {
+        DUPLICATE_KEY => Meaning::Conflict,
+        code => Meaning::of_code(code),
+    };
+    Err(meaning.error(ACTION, error.get_str("errmsg").unwrap_or_default()))
+}

@@ -1,0 +1,65 @@
+//! Finds the privileges that the user lacks.
+
+use inbox_core::{Error, ErrorKind, Result};
+use mongodb::Namespace;
+use mongodb::bson::{Bson, Document, doc};
+
+use crate::MongoInbox;
+use crate::error::During;
+use crate::schema::Part;
+
+const ACTIONS: [&str; 5] = ["find", "insert", "update", "remove", "listIndexes"];
+
+/// The user's privileges, or `None` if nobody is logged in. Then either everything is allowed, or nothing.
+pub(crate) struct Privileges(Option<Vec<Bson>>);
+
+impl Privileges {
+    pub(crate) fn require(&self, namespace: &Namespace) -> Result<()> {
+        let Some(privileges) = &self.0 else { return Ok(()) };
+        let granted: Vec<&str> = privileges
+            .iter()
+            .filter_map(Bson::as_document)
+            .filter(|privilege| privilege.get_document("resource").is_ok_and(|on| covers(on, namespace)))
+            .filter_map(|privilege| privilege.get_array("actions").ok())
+            .flatten()
+            .filter_map(Bson::as_str)
+            .collect();
+        let missing: Vec<&str> = ACTIONS.into_iter().filter(|action| !granted.contains(action)).collect();
+        if missing.is_empty() || granted.contains(&"anyAction") {
+            return Ok(());
+        }
+        let message = format!(
+            "the user lacks {} on {namespace}; grant that, or the role readWrite on {}",
+            missing.join(" and "),
+            namespace.db
+        );
+        Err(Error::new(ErrorKind::Denied, message))
+    }
+}
+
+/// An empty name in a resource stands for all.
+fn covers(resource: &Document, namespace: &Namespace) -> bool {
+    let names = |field, name: &str| resource.get_str(field).is_ok_and(|own| own.is_empty() || own == name);
+    resource.contains_key("anyResource") || (names("db", &namespace.db) && names("collection", &namespace.coll))
+}
+
+impl MongoInbox {
+    pub(crate) async fn privileges(&self) -> Result<Privileges> {
+        let ask = doc! { "connectionStatus": 1, "showPrivileges": true };
+        let status = self
+            .database()
+            .run_command(ask)
+            .await
+            .during("read the user's privileges")?;
+        let list = |name| status.get_document("authInfo").ok()?.get_array(name).ok();
+        let is_logged_in = list("authenticatedUsers").is_some_and(|users| !users.is_empty());
+        let privileges = list("authenticatedUserPrivileges").filter(|_| is_logged_in);
+        Ok(Privileges(privileges.cloned()))
+    }
+
+    pub(crate) async fn require_privileges(&self) -> Result<()> {
+        let privileges = self.privileges().await?;
+        let mut parts = Part::REQUIRED.into_iter();
+        parts.try_for_each(|part| privileges.require(&part.of(self).namespace()))
+    }
+}

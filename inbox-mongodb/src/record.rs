@@ -1,0 +1,122 @@
+//! The stored form of records, and of the key that they share with pending messages.
+
+use inbox_core::{ConsumerGroup, Fingerprint, Key, MessageId, Processed};
+use mongodb::bson::spec::BinarySubtype;
+use mongodb::bson::{self, Binary, Bson, DateTime, Document, bson, doc};
+use serde::{Deserialize, Serialize};
+
+/// The most ids in one command, which keeps it far below the size of a document.
+pub(crate) const IDS_PER_COMMAND: usize = 2_000;
+
+/// A [`MessageId`] as a BSON UUID, which has the same order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "bson::Uuid", into = "bson::Uuid")]
+pub(crate) struct Id(pub(crate) MessageId);
+
+impl TryFrom<bson::Uuid> for Id {
+    type Error = inbox_core::Error;
+
+    fn try_from(uuid: bson::Uuid) -> Result<Self, Self::Error> {
+        MessageId::from_uuid(uuid::Uuid::from_bytes(uuid.bytes())).map(Self)
+    }
+}
+
+impl From<Id> for bson::Uuid {
+    fn from(id: Id) -> Self {
+        Self::from_bytes(*id.0.as_bytes())
+    }
+}
+
+impl From<Id> for Bson {
+    fn from(id: Id) -> Self {
+        bson::Uuid::from(id).into()
+    }
+}
+
+/// The `_id` of a record or a pending message. The server compares the fields in this order.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct StoredKey {
+    pub(crate) id: Id,
+    pub(crate) group: String,
+}
+
+impl StoredKey {
+    pub(crate) fn new(group: &ConsumerGroup, id: MessageId) -> Self {
+        Self {
+            id: Id(id),
+            group: group.as_str().to_owned(),
+        }
+    }
+}
+
+fn key_of(group: &ConsumerGroup, id: MessageId) -> Bson {
+    bson!({ "id": Id(id), "group": group.as_str() })
+}
+
+/// Returns the filter for one message.
+pub(crate) fn one(key: &Key) -> Document {
+    doc! { "_id": key_of(key.group(), key.id()) }
+}
+
+/// Returns the filter for some messages.
+pub(crate) fn some(group: &ConsumerGroup, ids: &[MessageId]) -> Document {
+    let keys: Vec<Bson> = ids.iter().map(|id| key_of(group, *id)).collect();
+    doc! { "_id": { "$in": keys } }
+}
+
+/// Like [`some`], for records. A router needs the shard key in the filter, or it asks every shard.
+pub(crate) fn some_records(group: &ConsumerGroup, ids: &[MessageId]) -> Document {
+    let mut filter = some(group, ids);
+    let ids: Vec<Bson> = ids.iter().map(|id| Id(*id).into()).collect();
+    filter.insert("_id.id", doc! { "$in": ids });
+    filter
+}
+
+pub(crate) fn binary(bytes: impl Into<Vec<u8>>) -> Binary {
+    Binary {
+        subtype: BinarySubtype::Generic,
+        bytes: bytes.into(),
+    }
+}
+
+/// A random number that tells which transaction has written a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Stamp(pub(crate) i64);
+
+impl Stamp {
+    pub(crate) fn random() -> Self {
+        let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+        Self((high ^ low).cast_signed())
+    }
+}
+
+/// A record without its answer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StoredRecord {
+    #[serde(rename = "_id")]
+    pub(crate) key: StoredKey,
+    pub(crate) at: Option<DateTime>,
+    pub(crate) by: Option<Stamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fingerprint: Option<Binary>,
+}
+
+impl StoredRecord {
+    pub(crate) fn fields() -> Document {
+        doc! { "at": 1, "by": 1, "fingerprint": 1 }
+    }
+
+    pub(crate) const fn id(&self) -> MessageId {
+        self.key.id.0
+    }
+
+    pub(crate) fn processed(&self) -> Processed {
+        let fingerprint = self.fingerprint.as_ref();
+        let fingerprint = fingerprint.and_then(|stored| stored.bytes.as_slice().try_into().ok());
+        Processed::new(
+            self.at.map(DateTime::to_system_time),
+            fingerprint.map(Fingerprint::from_bytes),
+        )
+    }
+}

@@ -1,0 +1,109 @@
+//! The indexes of the store's collections. The documents are described in `record` and `pending::row`.
+
+use inbox_core::SchemaVersion;
+use mongodb::Collection;
+use mongodb::bson::{Document, doc};
+use mongodb::options::Hint;
+
+use crate::MongoInbox;
+use crate::server::Topology;
+
+const BY_AGE: &str = "by_age";
+const BY_TIME: &str = "by_time";
+/// Its name ends with the schema version, which so needs no collection or privilege of its own.
+const BY_POSITION: &str = "by_position_v3";
+const VERSION_PREFIX: &str = "by_position_v";
+const BY_QUEUE: &str = "by_queue";
+
+pub(crate) fn by_id() -> Hint {
+    Hint::Name("_id_".into())
+}
+
+/// Records by group, time and id.
+pub(crate) fn by_age() -> Hint {
+    Hint::Name(BY_AGE.into())
+}
+
+/// Pending messages by group, state, `available_at` and position.
+pub(crate) fn by_time() -> Hint {
+    Hint::Name(BY_TIME.into())
+}
+
+/// Pending messages by group, state, position and id.
+pub(crate) fn by_position() -> Hint {
+    Hint::Name(BY_POSITION.into())
+}
+
+/// Pending messages by queue, state, position and id.
+pub(crate) fn by_queue() -> Hint {
+    Hint::Name(BY_QUEUE.into())
+}
+
+/// Returns the version that the name of an index states.
+pub(crate) fn version_in(name: &str) -> Option<SchemaVersion> {
+    name.strip_prefix(VERSION_PREFIX)?.parse().ok().map(SchemaVersion::new)
+}
+
+/// One of the store's collections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    Records,
+    Pending,
+    Checkpoints,
+}
+
+impl Part {
+    pub(crate) const ALL: [Self; 3] = [Self::Records, Self::Pending, Self::Checkpoints];
+    /// Consumers can work without checkpoints.
+    pub(crate) const REQUIRED: [Self; 2] = [Self::Records, Self::Pending];
+
+    pub(crate) fn of(self, store: &MongoInbox) -> &Collection<Document> {
+        match self {
+            Self::Records => &store.0.records,
+            Self::Pending => &store.0.pending,
+            Self::Checkpoints => &store.0.checkpoints,
+        }
+    }
+
+    /// Returns the indexes as `createIndexes` takes them.
+    ///
+    /// An `_id` is unique only within a shard. But a cluster refuses every shard key with which it cannot keep the other
+    /// unique indexes. So each collection has one there.
+    pub(crate) fn indexes(self, topology: Topology) -> Vec<Document> {
+        let unique = |key: Document| doc! { "name": "unique_key", "key": key, "unique": true };
+        match (self, topology) {
+            (Self::Records, _) => {
+                let by_age = doc! { "name": BY_AGE, "key": { "_id.group": 1, "at": 1, "_id.id": 1 } };
+                let shard_key = (topology == Topology::Cluster).then(|| unique(doc! { "_id.id": 1, "_id.group": 1 }));
+                [by_age].into_iter().chain(shard_key).collect()
+            }
+            (Self::Pending, _) => vec![
+                doc! { "name": BY_TIME, "key": { "_id.group": 1, "state": 1, "available_at": 1, "position": 1 } },
+                doc! { "name": BY_POSITION, "key": { "_id.group": 1, "state": 1, "position": 1, "_id.id": 1 } },
+                doc! {
+                    "name": BY_QUEUE,
+                    "key": { "queue": 1, "state": 1, "position": 1, "_id.id": 1 },
+                    "partialFilterExpression": { "queue": { "$exists": true } },
+                },
+                doc! {
+                    "name": "one_holder",
+                    "key": { "holds": 1 },
+                    "unique": true,
+                    "partialFilterExpression": { "holds": { "$exists": true } },
+                },
+            ],
+            (Self::Checkpoints, _) => vec![unique(doc! { "_id.group": 1, "_id.name": 1 })],
+        }
+    }
+
+    /// Says how the collection may be sharded.
+    pub(crate) const fn sharding(self) -> &'static str {
+        match self {
+            Self::Records => {
+                "its shard key must be {\"_id.id\": 1} or {\"_id.id\": \"hashed\"}, or a message could be claimed on two \
+                 shards; change it with `sh.reshardCollection`"
+            }
+            Self::Pending | Self::Checkpoints => "it must not be sharded; undo that with `sh.unshardCollection`",
+        }
+    }
+}

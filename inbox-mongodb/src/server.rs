@@ -1,0 +1,82 @@
+//! What the store needs to know about the servers: their topology, their clock and the write concern.
+
+use inbox_core::{Error, ErrorKind, Result};
+use mongodb::bson::oid::ObjectId;
+use mongodb::bson::{DateTime, Document, doc};
+use mongodb::options::{Acknowledgment, WriteConcern};
+use mongodb::{ClientSession, Database};
+
+use crate::MongoInbox;
+use crate::error::During;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Topology {
+    ReplicaSet,
+    Cluster,
+}
+
+/// The answer of a primary or a router to `hello`.
+pub(crate) struct Hello(Document);
+
+impl Hello {
+    /// Asks the server that has the session's transaction.
+    pub(crate) async fn in_session(database: &Database, session: &mut ClientSession) -> Result<Self> {
+        let answer = database.run_command(doc! { "hello": 1 }).session(session).await;
+        answer.during("reach MongoDB").map(Self)
+    }
+
+    pub(crate) fn topology(&self) -> Result<Topology> {
+        if self.0.get_str("msg").is_ok_and(|role| role == "isdbgrid") {
+            return Ok(Topology::Cluster);
+        }
+        if self.0.contains_key("setName") {
+            return Ok(Topology::ReplicaSet);
+        }
+        Err(Error::new(
+            ErrorKind::InvalidInput,
+            "the MongoDB server is not in a replica set, so it has no transactions; one server is enough for a replica \
+             set: start mongod with `--replSet main`, and run `rs.initiate()` once in mongosh",
+        ))
+    }
+
+    pub(crate) fn now(&self) -> Result<DateTime> {
+        let now = self.0.get_datetime("localTime").copied();
+        now.map_err(|_| Error::new(ErrorKind::Store, "the server does not tell its time; is it MongoDB?"))
+    }
+
+    /// Identifies one run of one server.
+    pub(crate) fn process(&self) -> Option<ObjectId> {
+        let version = self.0.get_document("topologyVersion").ok()?;
+        version.get_object_id("processId").ok()
+    }
+
+    pub(crate) fn election(&self) -> Option<ObjectId> {
+        self.0.get_object_id("electionId").ok()
+    }
+}
+
+impl MongoInbox {
+    pub(crate) async fn hello(&self) -> Result<Hello> {
+        let answer = self.database().run_command(doc! { "hello": 1 }).await;
+        answer.during("reach MongoDB").map(Hello)
+    }
+
+    pub(crate) async fn now(&self) -> Result<DateTime> {
+        self.hello().await?.now()
+    }
+}
+
+/// Refuses a write concern with which a commit can be lost. Without one, the server's default applies.
+pub(crate) fn require_majority(concern: Option<&WriteConcern>) -> Result<()> {
+    let weak = match concern.map(|concern| (&concern.w, concern.journal)) {
+        None | Some((None, None) | (Some(Acknowledgment::Majority), None | Some(true))) => return Ok(()),
+        Some((Some(Acknowledgment::Nodes(nodes)), _)) => format!("w={nodes}"),
+        Some((Some(Acknowledgment::Custom(name)), _)) => format!("w={name}"),
+        Some((_, journal)) => format!("journal={}", journal.unwrap_or_default()),
+    };
+    let message = format!(
+        "the client has the write concern {weak}, so a failover can lose the effects of acknowledged messages; use \
+         `w=majority` in the URL or the client's options, without `journal=false`"
+    );
+    Err(Error::new(ErrorKind::InvalidInput, message))
+}

@@ -1,0 +1,79 @@
+//! Claims and enqueues in a transaction that the caller has begun.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use inbox_core::{
+    Claim, ClaimIn, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, ErrorKind, PendingMessage, Result, async_trait,
+};
+use mongodb::ClientSession;
+use mongodb::bson::doc;
+use mongodb::error::ErrorKind as Cause;
+
+use crate::MongoInbox;
+use crate::server::require_majority;
+use crate::work::{Owner, Work, only};
+
+/// Returns whether the session has a running transaction. If so, nothing is sent.
+///
+/// The driver has no method for this. But in a transaction, every driver must refuse a command with a read concern.
+pub(crate) async fn is_in_transaction(session: &mut ClientSession) -> bool {
+    let admin = session.client().database("admin");
+    let ping = admin.run_command(doc! { "ping": 1, "readConcern": {} });
+    let answer = ping.session(session).await;
+    answer.is_err_and(|error| matches!(*error.kind, Cause::InvalidArgument { .. }))
+}
+
+impl MongoInbox {
+    async fn work_in<'t>(&'t self, session: &'t mut ClientSession) -> Result<Work<'t, 't>> {
+        require_majority(session.client().write_concern())?;
+        if !is_in_transaction(session).await {
+            let message = "the session has no running transaction, so the message would be recorded without its effects; \
+                           call `start_transaction` first";
+            return Err(Error::new(ErrorKind::TransactionEnded, message));
+        }
+        self.require_setup().await?;
+        Ok(Work {
+            store: self,
+            session,
+            owner: Owner::Caller,
+            borrows: PhantomData,
+        })
+    }
+}
+
+#[async_trait]
+impl ClaimIn<ClientSession> for MongoInbox {
+    async fn claim_in(&self, session: &mut ClientSession, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        only(self.work_in(session).await?.claim(group, &[delivery]).await?)
+    }
+
+    async fn claim_batch_in(
+        &self,
+        session: &mut ClientSession,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        self.work_in(session).await?.claim(group, deliveries).await
+    }
+}
+
+#[async_trait]
+impl EnqueueIn<ClientSession> for MongoInbox {
+    async fn enqueue_in(
+        &self,
+        session: &mut ClientSession,
+        message: &PendingMessage,
+        delay: Duration,
+    ) -> Result<Enqueued> {
+        only(self.work_in(session).await?.enqueue(&[(message, delay)]).await?)?
+    }
+
+    async fn enqueue_batch_in(
+        &self,
+        session: &mut ClientSession,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        self.work_in(session).await?.enqueue(messages).await
+    }
+}

@@ -1,0 +1,168 @@
+//! [`MongoTx`].
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::time::{Duration, Instant};
+
+use inbox_core::{Error, ErrorKind, Result};
+use mongodb::ClientSession;
+use mongodb::options::TransactionOptions;
+
+use crate::early_end::{Witness, has_ended};
+use crate::end::Session;
+use crate::error::{During, is_from_the_driver};
+use crate::record::Stamp;
+use crate::session::is_in_transaction;
+use crate::work::{Operation, Owner, Work};
+use crate::{MongoInbox, TxCollection};
+
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
+/// An open transaction of a [`MongoInbox`]. Dropping it rolls it back in the background.
+///
+/// By default, the server aborts a transaction after 60 seconds. It also does so after any failed write, so return such
+/// an error from your handler.
+pub struct MongoTx {
+    pub(crate) store: MongoInbox,
+    pub(crate) session: Session,
+    options: TransactionOptions,
+    pub(crate) began: Instant,
+    pub(crate) usage: Usage,
+    pub(crate) stamp: Stamp,
+    pub(crate) witness: Option<Witness>,
+    /// The first error after which the transaction must not be committed.
+    pub(crate) failure: Option<Error>,
+}
+
+/// How far a transaction has been used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Usage {
+    /// Nobody notices if it begins again.
+    Unused,
+    Used,
+    /// A handler has had the session, and may have ended the transaction.
+    Lent,
+}
+
+impl MongoTx {
+    /// Returns a collection of the store's database. All its operations run in this transaction.
+    pub fn collection<T: Send + Sync>(&mut self, name: &str) -> TxCollection<'_, T> {
+        let collection = self.store.database().collection(name);
+        self.with(&collection)
+    }
+
+    /// Like [`collection`](Self::collection), for any collection of the store's client, also in another database.
+    pub fn with<T: Send + Sync>(&mut self, collection: &mongodb::Collection<T>) -> TxCollection<'_, T> {
+        TxCollection::new(self, collection.clone())
+    }
+
+    /// Returns the session, for what [`TxCollection`] cannot do. **Pass it to every operation** with `.session(..)`.
+    ///
+    /// Do not commit or abort its transaction. The store checks that before it commits, which takes one more round trip.
+    /// The message then fails with [`ErrorKind::TransactionEnded`], and may have effects.
+    pub fn session(&mut self) -> &mut ClientSession {
+        self.usage = Usage::Lent;
+        self.session.get()
+    }
+
+    /// Sends nothing: the first operation begins the transaction on the server.
+    pub(crate) async fn begin(store: &MongoInbox, options: TransactionOptions) -> Result<Self> {
+        let session = store.database().client().start_session().await;
+        let mut tx = Self {
+            store: store.clone(),
+            session: Session::new(session.during("begin a transaction")?, store),
+            options,
+            began: Instant::now(),
+            usage: Usage::Unused,
+            stamp: Stamp::random(),
+            witness: None,
+            failure: None,
+        };
+        tx.start().await?;
+        Ok(tx)
+    }
+
+    async fn start(&mut self) -> Result<()> {
+        let start = self.session.get().start_transaction();
+        let started = start.with_options(self.options.clone()).await;
+        started.during("begin a transaction")
+    }
+
+    /// Notes that an operation follows. Fails if it would run outside the transaction.
+    pub(crate) async fn enter(&mut self) -> Result<()> {
+        if self.usage == Usage::Unused {
+            (self.usage, self.began) = (Usage::Used, Instant::now());
+        }
+        if self.usage == Usage::Lent && !is_in_transaction(self.session.get()).await {
+            return Err(has_ended());
+        }
+        Ok(())
+    }
+
+    /// Runs an operation of the store.
+    ///
+    /// The server never lets a transaction wait for another one, but aborts it. So the first operation waits by
+    /// beginning again.
+    pub(crate) async fn run<'a, T>(&mut self, store: &MongoInbox, operation: impl Operation<'a, T>) -> Result<T> {
+        let is_first = self.usage == Usage::Unused;
+        let (end, mut pause) = (Instant::now() + store.0.longest_wait, FIRST_PAUSE);
+        loop {
+            let conflict = match self.run_once(store, &operation).await {
+                Err(error) if is_first && error.kind() == ErrorKind::Conflict => error,
+                result => return result,
+            };
+            if Instant::now() >= end {
+                return Err(self.failure.insert(busy(store.0.longest_wait, conflict)).clone());
+            }
+            self.session.abort().await?;
+            tokio::time::sleep(with_jitter(pause)).await;
+            pause = LONGEST_PAUSE.min(pause * 2);
+            self.start().await?;
+            (self.usage, self.witness, self.failure) = (Usage::Unused, None, None);
+        }
+    }
+
+    pub(crate) async fn run_once<'a, T>(&mut self, store: &MongoInbox, operation: &impl Operation<'a, T>) -> Result<T> {
+        let result = operation(self.work(store).await?).await;
+        result.inspect_err(|error| self.failure = is_from_the_driver(error).then(|| error.clone()))
+    }
+
+    pub(crate) async fn work<'t, 'a: 't>(&'t mut self, store: &'t MongoInbox) -> Result<Work<'t, 'a>> {
+        self.enter().await?;
+        if let Some(failure) = &self.failure {
+            return Err(self.explain(failure.clone()));
+        }
+        Ok(Work {
+            store,
+            session: self.session.get(),
+            owner: Owner::Store {
+                stamp: self.stamp,
+                witness: &mut self.witness,
+            },
+            borrows: PhantomData,
+        })
+    }
+}
+
+/// Separates transactions that have aborted each other.
+fn with_jitter(pause: Duration) -> Duration {
+    let random = u32::from(Stamp::random().0.to_le_bytes()[0]);
+    pause / 2 + pause * random / 512
+}
+
+fn busy(waited: Duration, conflict: Error) -> Error {
+    let message = format!(
+        "another transaction has held the same message for {waited:?}, so try again later; if its process has crashed, \
+         the server aborts it after transactionLifetimeLimitSeconds"
+    );
+    Error::new(ErrorKind::Busy, message).with_source(conflict)
+}
+
+impl fmt::Debug for MongoTx {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MongoTx")
+            .field("store", &self.store)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,162 @@
+//! Finds and counts records.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use inbox_core::{
+    ConsumerGroup, Health, Key, Purge, Purged, Record, RecordAges, RecordCounts, Result, SchemaVersion, Upkeep,
+    async_trait,
+};
+use mongodb::bson::{Bson, DateTime, doc};
+use serde::Deserialize;
+
+use crate::MongoInbox;
+use crate::error::{During, code_of, convert};
+use crate::schema::{Part, by_age};
+use crate::time::age;
+use crate::work;
+
+const COUNT: &str = "count the records";
+/// The server reads this many entries of an index in less than a second.
+const COUNTED_BY_MINUTE: u32 = 200_000;
+const TIME_LIMIT_EXPIRED: i32 = 50;
+
+#[derive(Deserialize)]
+struct Minute {
+    #[serde(rename = "_id")]
+    age: i64,
+    records: u64,
+    oldest: DateTime,
+}
+
+#[derive(Deserialize)]
+struct Time {
+    at: DateTime,
+}
+
+#[derive(Clone, Copy)]
+enum End {
+    Oldest = 1,
+    Newest = -1,
+}
+
+#[async_trait]
+impl Upkeep for MongoInbox {
+    async fn setup(&self) -> Result<()> {
+        self.set_up().await
+    }
+
+    async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
+        Ok(self.indexes(Part::Pending).await?.version())
+    }
+
+    async fn check(&self) -> Result<Health> {
+        self.health().await
+    }
+
+    async fn find(&self, key: &Key) -> Result<Option<Record>> {
+        self.require_setup().await?;
+        let records = self.durable_records(key.group(), &[key.id()]).await?;
+        Ok(records
+            .first()
+            .map(|record| Record::new(key.clone(), record.processed())))
+    }
+
+    async fn forget(&self, key: &Key) -> Result<bool> {
+        self.transact(|mut work| Box::pin(async move { work.forget(key).await }))
+            .await
+    }
+
+    async fn purge(&self, purge: &Purge) -> Result<Purged> {
+        self.purge_step(purge).await
+    }
+
+    async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
+        self.count_purgeable(group, older_than).await
+    }
+
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        self.require_setup().await?;
+        let oldest = self.oldest_without_message(group).await?;
+        let newest = self.time_of(End::Newest, group).await?;
+        let now = self.now().await?;
+        let [oldest, newest] = [oldest, newest].map(|time| age(time.unwrap_or(now), now));
+        Ok(RecordAges::new(oldest, newest))
+    }
+
+    async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
+        let mut groups = self.all_groups().await?;
+        groups.retain(|group| !group.is_internal());
+        Ok(groups.into_iter().collect())
+    }
+
+    async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
+        self.require_setup().await?;
+        let now = self.now().await?;
+        let pipeline = vec![
+            doc! { "$match": { "_id.group": group.as_str(), "at": { "$gte": DateTime::MIN } } },
+            doc! { "$sort": { "at": -1 } },
+            doc! { "$limit": COUNTED_BY_MINUTE },
+            doc! { "$group": {
+                "_id": { "$toLong": { "$max": [0, { "$min": [60, { "$divide": [{ "$subtract": [now, "$at"] }, 60_000] }] }] } },
+                "records": { "$sum": 1 },
+                "oldest": { "$min": "$at" },
+            } },
+        ];
+        let minutes: Vec<Minute> = work::read(&self.0.records, by_age(), pipeline).await.during(COUNT)?;
+        let mut counts = RecordCounts::default();
+        for minute in &minutes {
+            counts.total += minute.records;
+            counts.add_minute(minute.age.unsigned_abs(), minute.records);
+        }
+        let mut oldest = minutes.iter().map(|minute| minute.oldest).min();
+        if let Some(last_counted) = oldest.filter(|_| counts.total == u64::from(COUNTED_BY_MINUTE)) {
+            oldest = self.time_of(End::Oldest, group).await?;
+            let [counted, all] = [last_counted, oldest.unwrap_or(last_counted)].map(|time| age(time, now));
+            let estimate = u128::from(counts.total) * all.as_millis() / counted.as_millis().max(1);
+            let estimate = u64::try_from(estimate).unwrap_or(u64::MAX).max(counts.total);
+            counts.total = self.count_quickly(group).await?.unwrap_or(estimate);
+            counts.is_estimate = true;
+            if counted < all.min(Duration::from_secs(3_600)) {
+                counts.continue_average();
+            }
+        }
+        counts.oldest = oldest.map(DateTime::to_system_time);
+        Ok(counts)
+    }
+}
+
+impl MongoInbox {
+    pub(crate) async fn all_groups(&self) -> Result<BTreeSet<ConsumerGroup>> {
+        self.require_setup().await?;
+        let mut groups = BTreeSet::new();
+        for part in Part::REQUIRED {
+            let names = part.of(self).distinct("_id.group", doc! {}).await;
+            let names = names.during("list the groups")?;
+            let names = names.iter().filter_map(Bson::as_str);
+            groups.extend(names.filter_map(|name| ConsumerGroup::new(name).ok()));
+        }
+        Ok(groups)
+    }
+
+    async fn time_of(&self, end: End, group: &ConsumerGroup) -> Result<Option<DateTime>> {
+        let pipeline = vec![
+            doc! { "$match": { "_id.group": group.as_str(), "at": { "$gte": DateTime::MIN } } },
+            doc! { "$sort": { "at": end as i32 } },
+            doc! { "$limit": 1 },
+            doc! { "$project": { "_id": 0, "at": 1 } },
+        ];
+        let found: Vec<Time> = work::read(&self.0.records, by_age(), pipeline).await.during(COUNT)?;
+        Ok(found.first().map(|record| record.at))
+    }
+
+    /// Returns `None` if there are too many records.
+    async fn count_quickly(&self, group: &ConsumerGroup) -> Result<Option<u64>> {
+        let count = self.0.records.count_documents(doc! { "_id.group": group.as_str() });
+        match count.hint(by_age()).max_time(Duration::from_secs(1)).await {
+            Ok(count) => Ok(Some(count)),
+            Err(error) if code_of(&error) == Some(TIME_LIMIT_EXPIRED) => Ok(None),
+            Err(error) => Err(convert(COUNT, &error)),
+        }
+    }
+}
