@@ -6,26 +6,21 @@
 //! cargo bench --all-features --bench pending -- redis --large 20000
 //! ```
 
-use std::time::{Duration, Instant};
+#[path = "support/backlog.rs"]
+mod backlog;
 
 use clap::{Parser, ValueEnum};
+use inbox::BoxError;
 use inbox::mysql::MySqlInbox;
 use inbox::postgres::PostgresInbox;
 use inbox::redis::RedisInbox;
 use inbox::sqlite::SqliteInbox;
-use inbox::{
-    BoxError, ConsumerGroup, Delivery, Lease, Message, MessageId, Pending, PendingMessage, PendingState, Take,
-    Transactions, Upkeep,
-};
-use inbox_test_servers::{mysql_url, postgres_url, redis_url, unique_name};
+use inbox_test_servers::{mysql_url, postgres_url, redis_url};
 
-type Result<T = ()> = std::result::Result<T, BoxError>;
+use crate::backlog::{BATCH, compare};
 
-const SMALL: u32 = 1_000;
-const BATCH: u32 = 100;
 /// Enough for several of SQLite's checkpoints.
 const ROUNDS: u32 = 300;
-const HOUR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Parser)]
 struct Arguments {
@@ -50,16 +45,8 @@ enum Store {
     Redis,
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Shape {
-    OneKey,
-    ManyKeys,
-    /// Keys with ten messages, of which all but the first are due. Only the newest messages can run.
-    MostKeysBlocked,
-}
-
 #[tokio::main]
-async fn main() -> Result {
+async fn main() -> Result<(), BoxError> {
     let Arguments {
         stores, large, pragmas, ..
     } = Arguments::parse();
@@ -68,7 +55,7 @@ async fn main() -> Result {
         println!("{store:?}: time to take, settle and park a message, in batches of {BATCH}");
         match store {
             Store::Sqlite => {
-                compare(large, async |name| {
+                compare(large, ROUNDS, async |name| {
                     let pragmas = pragmas.clone();
                     let builder =
                         SqliteInbox::builder().on_connect(move |connection| connection.execute_batch(&pragmas));
@@ -78,20 +65,20 @@ async fn main() -> Result {
             }
             Store::Postgres => {
                 let pool = sqlx::PgPool::connect(&postgres_url()).await?;
-                compare(large, async |name| {
+                compare(large, ROUNDS, async |name| {
                     PostgresInbox::builder(pool.clone()).table(name).build()
                 })
                 .await?;
             }
             Store::Mysql => {
                 let pool = sqlx::MySqlPool::connect(&mysql_url()).await?;
-                compare(large, async |name| {
+                compare(large, ROUNDS, async |name| {
                     MySqlInbox::builder(pool.clone()).table(name).build()
                 })
                 .await?;
             }
             Store::Redis => {
-                compare(large, async |name| {
+                compare(large, ROUNDS, async |name| {
                     RedisInbox::builder().prefix(name).connect(redis_url()).await
                 })
                 .await?;
@@ -99,125 +86,4 @@ async fn main() -> Result {
         }
     }
     Ok(())
-}
-
-/// Works on a small and a large backlog alternately, so that other load affects both. `open` opens an empty store.
-async fn compare<S: Transactions + Upkeep + Pending>(
-    size: u32,
-    open: impl AsyncFn(String) -> inbox::Result<S>,
-) -> Result {
-    for shape in [Shape::OneKey, Shape::ManyKeys, Shape::MostKeysBlocked] {
-        let mut small = Backlog::fill(open(unique_name()).await?, shape, SMALL, size).await?;
-        let mut large = Backlog::fill(open(unique_name()).await?, shape, size, size).await?;
-        // The mean, because a median would count SQLite's checkpoints either in every round or in none.
-        let (mut small_time, mut large_time) = (Duration::ZERO, Duration::ZERO);
-        for _ in 0..ROUNDS {
-            small_time += small.round().await?;
-            large_time += large.round().await?;
-        }
-        let [small, large] = [small_time, large_time].map(|time| (time / ROUNDS).as_secs_f64() * 1e6);
-        println!(
-            "  {:<16} {SMALL} pending {small:>8.1} us   {size} pending {large:>8.1} us   ratio {:.2}",
-            format!("{shape:?}"),
-            large / small
-        );
-    }
-    Ok(())
-}
-
-/// A constant number of pending messages.
-struct Backlog<S> {
-    store: S,
-    group: ConsumerGroup,
-    shape: Shape,
-    size: u32,
-    parked: u32,
-}
-
-impl<S: Transactions + Upkeep + Pending> Backlog<S> {
-    async fn fill(store: S, shape: Shape, size: u32, records: u32) -> Result<Self> {
-        store.setup().await?;
-        let mut backlog = Self {
-            store,
-            group: ConsumerGroup::new("bench")?,
-            shape,
-            size,
-            parked: 0,
-        };
-        backlog.add_records(records.saturating_sub(size)).await?;
-        while backlog.parked < size {
-            backlog.park((size - backlog.parked).min(500)).await?;
-        }
-        Ok(backlog)
-    }
-
-    /// Adds the records of processed messages.
-    async fn add_records(&self, count: u32) -> Result {
-        let ids = (0..count).map(|number| MessageId::new(format!("processed-{number}")).map(Delivery::new));
-        for batch in ids.collect::<inbox::Result<Vec<_>>>()?.chunks_mut(500) {
-            batch.sort_by_key(Delivery::id);
-            let mut tx = self.store.begin().await?;
-            self.store.try_claim_batch(&mut tx, &self.group, batch).await?;
-            self.store.commit(tx).await?;
-        }
-        Ok(())
-    }
-
-    /// Takes and settles a batch, and parks as many new messages. Returns the time per message.
-    async fn round(&mut self) -> Result<Duration> {
-        let start = Instant::now();
-        let taken = self
-            .store
-            .take_batch(&self.group, Take::new(BATCH, HOUR).per_key(BATCH))
-            .await?;
-        let leases: Vec<Lease> = taken.iter().map(|taken| taken.message.lease()).collect();
-        assert!(!leases.is_empty(), "messages are due, but the store returned none");
-        let mut tx = self.store.begin().await?;
-        assert!(
-            !self
-                .store
-                .settle_batch(&mut tx, &self.group, &leases)
-                .await?
-                .contains(&None)
-        );
-        self.store.commit(tx).await?;
-        let count = leases.len().try_into()?;
-        self.park(count).await?;
-        Ok(start.elapsed() / count)
-    }
-
-    /// Parks new messages, with the same calls as an ordered consumer.
-    async fn park(&mut self, count: u32) -> Result {
-        let numbers = self.parked..self.parked + count;
-        let messages: Vec<_> = numbers.map(|number| self.message(number)).collect::<Result<_>>()?;
-        self.parked += count;
-        let batch: Vec<_> = messages.iter().map(|(message, delay)| (message, *delay)).collect();
-        let mut deliveries: Vec<Delivery> = batch.iter().map(|(parked, _)| parked.message.id.into()).collect();
-        deliveries.sort_by_key(Delivery::id);
-        let mut keys: Vec<String> = batch
-            .iter()
-            .filter_map(|(parked, _)| parked.ordering_key.clone())
-            .collect();
-        keys.dedup();
-
-        let mut tx = self.store.begin().await?;
-        self.store.try_claim_batch(&mut tx, &self.group, &deliveries).await?;
-        self.store.blocked_keys(&mut tx, &self.group, &keys).await?;
-        assert!(!self.store.park_batch(&mut tx, &batch).await?.contains(&false));
-        Ok(self.store.commit(tx).await?)
-    }
-
-    /// Returns a message and its delay.
-    fn message(&self, number: u32) -> Result<(PendingMessage, Duration)> {
-        let (key, is_due) = match self.shape {
-            Shape::OneKey => (0, true),
-            // Half a batch can run, so the store also has to find out that there are no more.
-            Shape::MostKeysBlocked if number + BATCH / 2 < self.size => (number / 10, number % 10 != 0),
-            Shape::ManyKeys | Shape::MostKeysBlocked => (number, true),
-        };
-        let message = Message::new(MessageId::new(format!("message-{number}"))?, [0; 100]);
-        let mut message = PendingMessage::new(self.group.clone(), message, PendingState::Waiting);
-        message.ordering_key = Some(format!("key-{key}"));
-        Ok((message, if is_due { Duration::ZERO } else { HOUR }))
-    }
 }

@@ -21,8 +21,8 @@ pub(crate) struct Args {
     pub(crate) input: Option<PathBuf>,
 
     /// The database for the inbox and the invoices: `sqlite:PATH`, `postgres://USER@HOST/DATABASE`,
-    /// `mysql://USER@HOST/DATABASE`, `redis://HOST:PORT`, `redis+sentinel://HOST,HOST/NAME` or
-    /// `redis+cluster://HOST,HOST` [default: billing.db in cargo's target folder]
+    /// `mysql://USER@HOST/DATABASE`, `redis://HOST:PORT`, `redis+sentinel://HOST,HOST/NAME`,
+    /// `redis+cluster://HOST,HOST` or `mongodb://HOST,HOST/DATABASE` [default: billing.db in cargo's target folder]
     #[arg(long, value_name = "STORE")]
     pub(crate) store: Option<String>,
 

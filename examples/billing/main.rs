@@ -27,6 +27,8 @@ mod ledger;
 mod live;
 #[cfg(feature = "metrics")]
 mod metrics;
+#[cfg(feature = "mongodb")]
+mod mongodb;
 #[cfg(feature = "mysql")]
 mod mysql;
 #[cfg(feature = "postgres")]
@@ -73,9 +75,11 @@ async fn run(args: Args) -> Result<()> {
         Some(("postgres" | "postgresql", _)) => bill(postgres::PostgresLedger::connect(&store).await?, &args).await,
         #[cfg(feature = "mysql")]
         Some(("mysql" | "mariadb", _)) => bill(mysql::MySqlLedger::connect(&store).await?, &args).await,
+        #[cfg(feature = "mongodb")]
+        Some(("mongodb" | "mongodb+srv", _)) => bill(mongodb::MongoLedger::connect(&store).await?, &args).await,
         _ => Err(format!(
-            "unknown store {store:?}; use sqlite:PATH, or build with --features postgres,mysql,redis and use \
-             postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE or redis://HOST:PORT"
+            "unknown store {store:?}; use sqlite:PATH, or build with --features postgres,mysql,redis,mongodb and use \
+             postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, redis://HOST:PORT or mongodb://HOST/DATABASE"
         )
         .into()),
     }

@@ -27,7 +27,7 @@ use crate::args::{Command, Options, TIMEOUT};
 use crate::commands::{checkpoints, pause, pending, setup, show, stats, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print, print_json};
-use crate::store::{Location, Patience, TimeLimited, open_mysql, open_postgres, open_redis, open_sqlite};
+use crate::store::{Location, Patience, TimeLimited, open_mongodb, open_mysql, open_postgres, open_redis, open_sqlite};
 use crate::suggest::Suggester;
 
 fn main() -> ExitCode {
@@ -80,7 +80,7 @@ async fn run_at(location: Location, options: &Options, suggest: &Suggester) -> R
     let _log = log.as_deref().map(change_log::open).transpose().map_err(failed)?;
     match (&options.command, location) {
         (Command::Setup(setup), location) if setup.print_sql => {
-            let sql = location.setup_sql(table)?;
+            let sql = location.setup_sql(table).await?;
             if options.global.json {
                 print_json(&json!({"sql": sql}))
             } else {
@@ -101,6 +101,10 @@ async fn run_at(location: Location, options: &Options, suggest: &Suggester) -> R
         }
         (_, Location::Redis(url)) => {
             let store = open_redis(url, table, patience).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
+        (_, Location::MongoDb(url)) => {
+            let store = open_mongodb(&url, table, patience).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
     }

@@ -96,7 +96,7 @@ fn without_passwords(url: &str) -> String {
                 .to_ascii_lowercase();
             if name == "password" {
                 secrets.push((value, PASSWORD));
-            } else if ["pass", "pwd", "secret", "token"]
+            } else if ["pass", "pwd", "secret", "token", "authmechanismproperties"]
                 .iter()
                 .any(|part| name.contains(part))
             {
@@ -132,6 +132,10 @@ mod tests {
             (
                 "redis+sentinel://:a@h/m?sentinel_password=b&c=d",
                 r#"redis+sentinel://:"$INBOX_PASSWORD"'@h/m?sentinel_password='"$INBOX_OTHER_PASSWORD"'&c=d'"#,
+            ),
+            (
+                "mongodb://u:a%40@h:1,i:2/shop?authMechanismProperties=AWS_SESSION_TOKEN:b",
+                r#"mongodb://u:"$INBOX_PASSWORD"'@h:1,i:2/shop?authMechanismProperties='"$INBOX_OTHER_PASSWORD""#,
             ),
         ] {
             assert_eq!(without_passwords(url), expected);

@@ -122,6 +122,25 @@ fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
+/// Returns the packages that cargo builds for `inbox-pattern` and its examples, each with its version and features.
+fn built_with(features: &str) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args([
+            "tree",
+            "--locked",
+            "--prefix=none",
+            "--format={p} {f}",
+            "--features",
+            features,
+        ])
+        .current_dir(repository())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).unwrap();
+    tree.lines().map(|line| line.trim_end_matches(" (*)").into()).collect()
+}
+
 /// Includes the dev-dependencies, which `cargo run --example billing` compiles too.
 #[test]
 fn examples_compile_the_clients_of_kafka_and_rabbitmq_only_with_their_features() {
@@ -131,14 +150,25 @@ fn examples_compile_the_clients_of_kafka_and_rabbitmq_only_with_their_features()
         ("kafka", [true, false]),
         ("rabbitmq", [false, true]),
     ] {
-        let output = Command::new(env!("CARGO"))
-            .args(["tree", "--locked", "--prefix=none", "--features", feature])
-            .current_dir(repository())
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let tree = String::from_utf8(output.stdout).unwrap();
-        let found = ["rdkafka", "lapin"].map(|client| tree.lines().any(|line| line.starts_with(client)));
+        let built = built_with(feature);
+        let found = ["rdkafka", "lapin"].map(|client| built.iter().any(|line| line.starts_with(client)));
         assert_eq!(found, expected, "{feature:?}");
+    }
+}
+
+#[test]
+fn only_the_feature_mongodb_builds_its_driver() {
+    let (facade, _) = published()
+        .into_iter()
+        .find(|(package, _)| package["name"] == "inbox-pattern")
+        .unwrap();
+    let features = facade["features"].as_object().unwrap().keys().map(String::as_str);
+    let others: Vec<&str> = features.filter(|feature| *feature != "mongodb").collect();
+    // The driver's bson turns on `preserve_order` of serde_json, which changes the JSON of the whole application.
+    let parts = ["mongodb v", "bson v", "preserve_order"];
+    for (features, expected) in [("", false), (&others.join(","), false), ("mongodb", true)] {
+        let built = built_with(features);
+        let found = parts.map(|part| built.iter().any(|line| line.contains(part)));
+        assert_eq!(found, [expected; 3], "{features:?}");
     }
 }

@@ -106,11 +106,12 @@ Exit codes:
 #[command(next_help_heading = "Options of all commands")]
 pub(crate) struct Global {
     /// postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH, redis://HOST,
-    /// redis+sentinel://HOST,HOST/NAME or redis+cluster://HOST,HOST [default: INBOX_STORE]
+    /// redis+sentinel://HOST,HOST/NAME, redis+cluster://HOST,HOST, mongodb://HOST,HOST/DATABASE or
+    /// mongodb+srv://HOST/DATABASE [default: INBOX_STORE]
     #[arg(long, global = true, value_name = "URL")]
     pub(crate) store: Option<String>,
 
-    /// The table or SCHEMA.TABLE; on Redis, the key prefix [default: INBOX_TABLE]
+    /// The table or SCHEMA.TABLE; on Redis, the key prefix; on MongoDB, the collection [default: INBOX_TABLE]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) table: Option<String>,
 
@@ -417,7 +418,7 @@ pub(crate) struct Purge {
 
 #[derive(Args)]
 pub(crate) struct Setup {
-    /// Print the SQL instead, including the migration, for an administrator to run
+    /// Print the SQL instead, including the migration, for an administrator to run. On MongoDB, print a script for mongosh
     #[arg(long)]
     pub(crate) print_sql: bool,
 }

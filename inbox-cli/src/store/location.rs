@@ -13,7 +13,8 @@ use url::Url;
 use crate::failure::{Failure, Result};
 use crate::text::echo;
 
-const EXAMPLES: &str = "use postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH or redis://HOST";
+const EXAMPLES: &str = "use postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH, redis://HOST or \
+                        mongodb://HOST/DATABASE";
 
 /// Where a store is.
 pub(crate) enum Location {
@@ -21,6 +22,8 @@ pub(crate) enum Location {
     MySql(Box<MySqlConnectOptions>),
     Sqlite(PathBuf),
     Redis(Box<Servers>),
+    /// The store reads this URL, because that may need a name server.
+    MongoDb(String),
 }
 
 impl Location {
@@ -36,7 +39,7 @@ impl Location {
         }
         let (scheme, rest) = url.trim_start_matches("jdbc:").split_once(':').unwrap_or_default();
         let scheme = scheme.to_ascii_lowercase();
-        // After a plus comes a topology of Redis, or a driver, as in `postgresql+asyncpg`.
+        // After a plus comes a way to find the servers, or a driver, as in `postgresql+asyncpg`.
         match scheme.split('+').next().unwrap_or_default() {
             // With a driver, the URL is from SQLAlchemy, where only a fourth slash makes the path absolute.
             "sqlite" if scheme.contains('+') => sqlite_path(rest.strip_prefix("///").unwrap_or(rest)).map(Self::Sqlite),
@@ -55,6 +58,7 @@ impl Location {
                     format!("{scheme}:{rest}").parse().map_err(invalid)?,
                 )))
             }
+            "mongodb" => Ok(Self::MongoDb(format!("{scheme}:{rest}"))),
             _ => Err(invalid("this kind of store is unknown")),
         }
     }
@@ -139,6 +143,7 @@ mod tests {
             Ok(Location::Postgres(options)) => format!("{}:{}", options.get_host(), options.get_port()),
             Ok(Location::MySql(options)) => format!("{}:{}", options.get_host(), options.get_port()),
             Ok(Location::Redis(servers)) => servers.to_string(),
+            Ok(Location::MongoDb(url)) => url,
             Ok(Location::Sqlite(path)) => path.display().to_string(),
             Err(failure) => failure.message,
         }
@@ -155,6 +160,10 @@ mod tests {
             ("jdbc:postgresql://db:7/shop?user=u@example.com", "db:7"),
             (" MySQL+pymysql://u:p%23@db:7/shop", "db:7"),
             ("valkey://db:7", "db:7"),
+            (
+                "MongoDB+SRV://db.example.com/Shop\n",
+                "mongodb+srv://db.example.com/Shop",
+            ),
         ] {
             assert_eq!(read(url), expected, "{url}");
         }
@@ -201,6 +210,7 @@ mod tests {
             "postgres://u:p,q@a/db,1",
             "redis+cluster://a:1,b:2",
             "valkey+sentinel://a,b/main",
+            "mongodb://a:1,b:2/shop",
         ] {
             assert!(Location::parse(Some(url)).is_ok(), "{url}");
         }

@@ -7,6 +7,9 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
+use inbox::mongodb::MongoInbox;
+use inbox::mongodb::mongodb::options::ClientOptions;
+use inbox::mongodb::mongodb::{Client, Database};
 use inbox::mysql::MySqlInbox;
 use inbox::postgres::PostgresInbox;
 use inbox::redis::{RedisInbox, Servers, Shards, redis};
@@ -26,7 +29,7 @@ use crate::text::{echo, echo_path};
 pub(crate) struct Patience {
     /// For the first connection.
     connect: Duration,
-    /// For a further connection, a request to Redis, or a lock of SQLite.
+    /// For a further connection, a request to Redis, a lock of SQLite, or a majority of MongoDB.
     request: Duration,
 }
 
@@ -53,8 +56,8 @@ impl Patience {
 }
 
 impl Location {
-    /// Returns the SQL that creates the tables. Does not connect.
-    pub(crate) fn setup_sql(&self, table: Option<&str>) -> Result<String> {
+    /// Returns the SQL that creates the tables, or a script for `mongosh`. Does not connect.
+    pub(crate) async fn setup_sql(&self, table: Option<&str>) -> Result<String> {
         Ok(match self {
             Self::Postgres(options) => {
                 postgres_table(PgPool::connect_lazy_with((**options).clone()), table)?.setup_sql()
@@ -62,6 +65,7 @@ impl Location {
             Self::MySql(options) => mysql_table(MySqlPool::connect_lazy_with((**options).clone()), table)?.setup_sql(),
             Self::Sqlite(_) => SqliteTable::new(table.unwrap_or("inbox_events"))?.setup_sql(),
             Self::Redis(_) => "-- Redis has no tables.\n".into(),
+            Self::MongoDb(url) => mongodb_script(url, table).await?,
         })
     }
 }
@@ -161,6 +165,9 @@ pub(crate) async fn open_redis(servers: Box<Servers>, prefix: Option<&str>, pati
     /// Redis keeps the records of discarded messages and of `inbox exec` for this long. The application's own retention
     /// is unknown, and a record that is deleted too early would let a message run twice.
     const RETENTION: Duration = Duration::from_hours(365 * 24);
+    // Redis's driver uses the default cryptography of rustls, and panics if there is none. rustls chooses one only if it is
+    // built with exactly one, and newer versions of MongoDB's driver add a second.
+    let _ = rustls::crypto::ring::default_provider().install_default();
     let address = servers.to_string();
     let mut store = RedisInbox::builder().retention(RETENTION).timeout(patience.request);
     if let Some(prefix) = prefix {
@@ -175,6 +182,34 @@ pub(crate) async fn open_redis(servers: Box<Servers>, prefix: Option<&str>, pati
         Some(cause) if error.kind() != ErrorKind::InvalidInput => unreachable("Redis", &address, cause),
         _ => error.into(),
     })
+}
+
+pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, patience: Patience) -> Result<MongoInbox> {
+    let connect = async {
+        let mut options = MongoInbox::parse_url(url).await?;
+        options.app_name.get_or_insert_with(|| "inbox".into());
+        // The driver gives up first, because it can say what is wrong with each server.
+        options
+            .server_selection_timeout
+            .get_or_insert(patience.connect * 9 / 10);
+        MongoInbox::connect_with(options).await
+    };
+    let store = patience.connect("MongoDB", "the hosts in the URL", connect).await??;
+    Ok(mongodb_collection(store.database().clone(), collection, patience)?)
+}
+
+async fn mongodb_script(url: &str, collection: Option<&str>) -> Result<String> {
+    let name = MongoInbox::parse_url(url).await?.default_database;
+    let name = name.ok_or_else(|| Failure::usage("the URL names no database; use mongodb://HOST/DATABASE"))?;
+    // A client with hosts would connect to them in the background.
+    let client = Client::with_options(ClientOptions::builder().hosts(Vec::new()).build());
+    let client = client.map_err(|error| Failure::new(code::FAILED, error.to_string()))?;
+    Ok(mongodb_collection(client.database(&name), collection, Patience::new(None))?.setup_script())
+}
+
+fn mongodb_collection(database: Database, collection: Option<&str>, patience: Patience) -> inbox::Result<MongoInbox> {
+    let store = MongoInbox::builder(database).longest_wait(patience.request);
+    store.collection(collection.unwrap_or("inbox_events")).build()
 }
 
 fn unreachable(what: &str, address: &str, cause: &dyn Display) -> Failure {

@@ -71,7 +71,7 @@ fn wrong_values_are_explained() {
 fn wrong_stores_are_explained() {
     let fails = |url: &str, code, text| Store::new(url.into()).run(["stats"]).fails(code, text);
     fails("", 2, "no store is given; set INBOX_STORE or --store");
-    fails("mongodb://host/db", 2, "this kind of store is unknown; use postgres://");
+    fails("oracle://host/db", 2, "this kind of store is unknown; use postgres://");
     fails("postgres://host:port/db", 2, "invalid port number");
     fails("sqlite:", 2, "the path of the SQLite database is missing");
     fails(

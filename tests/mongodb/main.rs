@@ -1,0 +1,21 @@
+//! Tests `billing`, the command, the page and the HTTP layer on MongoDB. `scripts/test-mongodb` runs this test, after it
+//! has built the programs.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod billing;
+mod command;
+mod http;
+#[allow(dead_code, reason = "the tests in that folder use the rest")]
+#[path = "../system/program.rs"]
+mod program;
+
+use std::sync::LazyLock;
+
+use inbox_test_servers::{MongoDb, unique_name};
+
+/// Returns the URL of a new database on a server that the tests share. Its password is `secret`.
+fn new_database() -> String {
+    static SERVER: LazyLock<MongoDb> = LazyLock::new(MongoDb::with_users);
+    SERVER.url(&unique_name())
+}
