@@ -109,10 +109,16 @@ pub(crate) enum Store {
     Postgres,
     Mysql,
     Redis,
+    /// MongoDB as a replica set of one node.
+    Mongodb,
     PostgresStandby,
     Galera,
     RedisSentinel,
     RedisCluster,
+    /// MongoDB with three nodes.
+    MongodbReplicaSet,
+    /// MongoDB with two shards of three nodes, and two routers.
+    MongodbCluster,
     /// PostgreSQL with an asynchronous standby, so that a failover loses commits.
     PostgresAsync,
     /// The same behind PgBouncer, which hides the failover from its clients.
@@ -160,8 +166,14 @@ pub(crate) enum Fault {
     DropCommitAnswer,
     /// Crashes a server of the store, and starts it again.
     RestartStore,
-    /// Promotes a replica. An asynchronous one lacks the last seconds.
+    /// Promotes a replica. An asynchronous one lacks the last seconds. On MongoDB, the primary is killed.
     FailOver,
+    /// Makes a primary of MongoDB step down.
+    StepDown,
+    /// Kills a router of MongoDB, and starts it again some seconds later.
+    KillRouter,
+    /// Moves a chunk of each of MongoDB's sharded collections to the other shard.
+    MoveChunks,
     /// Moves the hash slot of a shard to another primary.
     MoveSlot,
     /// Backs up a single server, and restores it some seconds later.

@@ -12,6 +12,8 @@ pub(crate) enum Tolerance {
     NoLaterWrites,
     /// That commit would store effects without their records.
     NoCommitAfterRollback,
+    /// That commit would store records without their effects, and after a crash, nobody would notice.
+    NoCommitBeforeEffects,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,9 +51,13 @@ pub(crate) struct EarlyEnd {
 impl Tolerance {
     /// Returns whether the transactions of a process may continue after this statement. A deadlock also rolls back.
     pub(crate) fn allows(self, statement: Statement, process: usize) -> bool {
-        // The handlers of a batch share a transaction, so a process with batches keeps to one statement.
-        let only = [Statement::Rollback, Statement::Commit][process % 2];
-        self != Self::NoCommitAfterRollback || BATCHES[process] == 1 || statement == only
+        // The handlers of a batch share a transaction, so a process with batches may have to keep to one statement.
+        let only = match self {
+            Self::Anything | Self::NoLaterWrites => return true,
+            Self::NoCommitAfterRollback => [Statement::Rollback, Statement::Commit][process % 2],
+            Self::NoCommitBeforeEffects => Statement::Rollback,
+        };
+        BATCHES[process] == 1 || statement == only
     }
 
     pub(crate) fn choose(self, process: usize, crashes: bool, rng: &mut Rng) -> EarlyEnd {
@@ -69,10 +75,14 @@ impl Tolerance {
             (Self::NoCommitAfterRollback, _) => Sequel::Continues,
             _ => Sequel::IgnoresErrors,
         };
+        let needs_effect = matches!(
+            (self, statement),
+            (Self::NoLaterWrites, _) | (Self::NoCommitBeforeEffects, Statement::Commit)
+        );
         EarlyEnd {
             statement,
             // A crash is worst if there is a record, but no effect yet.
-            is_before_effect: self != Self::NoLaterWrites && (crashes || rng.bool()),
+            is_before_effect: !needs_effect && (crashes || rng.bool()),
             sequel,
         }
     }

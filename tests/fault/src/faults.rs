@@ -1,7 +1,7 @@
 //! Chooses faults by the seed, and injects them. The next one often begins before the consumers have recovered.
 
 use std::collections::BTreeMap;
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
@@ -77,7 +77,7 @@ impl System {
         let store = &mut self.stores[one / PROCESSES];
         let victims = &mut self.processes[victims];
         let to_broker: Vec<Proxy> = victims.iter().flat_map(|process| process.to_broker.clone()).collect();
-        let to_store: Vec<Proxy> = victims.iter().filter_map(|process| process.to_store.clone()).collect();
+        let to_store: Vec<Proxy> = victims.iter().flat_map(|process| process.to_store.clone()).collect();
         match fault {
             Fault::Kill => victims.iter_mut().try_for_each(Process::kill_and_restart)?,
             Fault::CrashInHandler => crash_in_handlers(victims)?,
@@ -109,13 +109,13 @@ impl System {
             Fault::CutStore if to_store.is_empty() => store.disconnect_clients(key)?,
             Fault::CutStore => cut(&to_store),
             Fault::SilenceStore => in_silence(&to_store, || sleep(duration)),
-            Fault::DropCommitAnswer => {
-                let drop_answer = |proxy: &&Proxy| proxy.drop_answer_to(store.commit(), Duration::from_secs(3));
-                return Ok(to_store.iter().filter(drop_answer).count() > 0);
-            }
+            Fault::DropCommitAnswer => return Ok(drop_answers(&to_store, store.commit())),
             Fault::RestartStore => store.restart(rng),
-            Fault::FailOver if !store.is_asynchronous() => store.fail_over(key, crash),
+            Fault::FailOver if !store.is_asynchronous() => store.fail_over(key, crash, rng),
             Fault::FailOver | Fault::Restore => self.losses.inflict(one / PROCESSES, store, duration)?,
+            Fault::StepDown => store.mongodb().step_down(rng),
+            Fault::KillRouter => store.mongodb().kill_router(duration, rng),
+            Fault::MoveChunks => store.mongodb().move_chunks(rng),
             Fault::MoveSlot => store.move_slot(key),
             Fault::LoseOffsets => self.lose_offsets(crash)?,
         }
@@ -147,6 +147,15 @@ fn crash_in_handlers(victims: &mut [Process]) -> Result<(), BoxError> {
     happens_within(Duration::from_secs(3), || victims.iter_mut().all(Process::has_ended));
     victims.iter_mut().try_for_each(Process::kill_and_restart)?;
     has_crashed.then_some(()).ok_or("no handler runs any more".into())
+}
+
+/// Lets each proxy drop the answer to its next commit. Returns whether any of them has seen one in time.
+fn drop_answers(proxies: &[Proxy], commit: &'static [u8]) -> bool {
+    thread::scope(|scope| {
+        let drop_answer = |proxy: Proxy| scope.spawn(move || proxy.drop_answer_to(commit, Duration::from_secs(3)));
+        let threads: Vec<_> = proxies.iter().cloned().map(drop_answer).collect();
+        threads.into_iter().any(|thread| thread.join().unwrap_or(false))
+    })
 }
 
 /// Cuts connections after a moment of silence, so that some data is lost.

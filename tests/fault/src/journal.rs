@@ -29,7 +29,7 @@ pub(crate) fn history<'a>(journal: &'a str, subject: &str) -> Vec<&'a str> {
         .lines()
         .filter(|line| {
             is_about(line)
-                || ["fault_test::faults", "fault_test::losses"]
+                || ["fault_test::faults", "fault_test::losses", "fault_test::mongodb"]
                     .iter()
                     .any(|module| line.contains(module))
         })

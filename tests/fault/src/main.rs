@@ -14,6 +14,7 @@ mod handler;
 mod journal;
 mod ledger;
 mod losses;
+mod mongodb;
 mod process;
 mod run;
 mod topology;
@@ -40,6 +41,9 @@ async fn main() -> Result<ExitCode, BoxError> {
         Store::Mysql | Store::Galera | Store::MariadbAsync => start::<inbox::mysql::MySqlInbox>(&arguments).await,
         Store::Redis | Store::RedisSentinel | Store::RedisCluster | Store::RedisAsync => {
             start::<inbox::redis::RedisInbox>(&arguments).await
+        }
+        Store::Mongodb | Store::MongodbReplicaSet | Store::MongodbCluster => {
+            start::<inbox::mongodb::MongoInbox>(&arguments).await
         }
     }
 }

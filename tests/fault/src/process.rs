@@ -23,7 +23,7 @@ pub(crate) struct Process {
     unexpected_end: Option<ExitStatus>,
     may_crash: bool,
     pub(crate) to_broker: Vec<Proxy>,
-    pub(crate) to_store: Option<Proxy>,
+    pub(crate) to_store: Vec<Proxy>,
 }
 
 impl Process {

@@ -12,6 +12,7 @@ use inbox_test_servers::{
 };
 
 use crate::arguments::{Fault, Store};
+use crate::mongodb;
 
 pub(crate) enum Topology {
     Sqlite(PathBuf),
@@ -26,6 +27,7 @@ pub(crate) enum Topology {
     PostgresAsync(ReplicatedPostgres, Option<PgBouncer>),
     MariadbAsync(ReplicatedMariaDb),
     RedisAsync(ReplicatedRedis),
+    Mongodb(mongodb::Servers),
 }
 
 impl Topology {
@@ -48,6 +50,9 @@ impl Topology {
             }
             Store::MariadbAsync => Self::MariadbAsync(ReplicatedMariaDb::start()),
             Store::RedisAsync => Self::RedisAsync(ReplicatedRedis::start()),
+            Store::Mongodb => Self::Mongodb(mongodb::Servers::single()),
+            Store::MongodbReplicaSet => Self::Mongodb(mongodb::Servers::replica_set()),
+            Store::MongodbCluster => Self::Mongodb(mongodb::Servers::cluster()),
         }
     }
 
@@ -61,6 +66,7 @@ impl Topology {
             Self::PostgresStandby(servers) | Self::PostgresAsync(servers, _) => servers.url(),
             Self::MariadbAsync(servers) => servers.url(),
             Self::RedisAsync(servers) => servers.url(),
+            Self::Mongodb(servers) => servers.url(),
             Self::Galera(servers) => servers.url(process),
             Self::RedisSentinel(servers) => format!("{}?replicas=1", servers.url()),
             Self::RedisCluster(servers) => format!("{}?replicas=1", servers.url()),
@@ -72,19 +78,20 @@ impl Topology {
         !matches!(self, Self::Sqlite(_) | Self::RedisSentinel(_) | Self::RedisCluster(_))
     }
 
-    /// Returns a proxy for a consumer process if there can be one, and the URL to use.
-    pub(crate) fn link(&self, process: usize) -> (Option<Proxy>, String) {
+    /// Returns the proxies of a consumer process, if it can have any, and the URL to use.
+    pub(crate) fn link(&self, process: usize) -> (Vec<Proxy>, String) {
         let url = match self {
+            Self::Mongodb(servers) => return servers.link(),
             Self::PostgresAsync(_, Some(pooler)) => pooler.url(),
             _ => self.url(process),
         };
         let port = url.rsplit([':', '/']).find_map(|part| part.parse::<u16>().ok());
         let Some(port) = port.filter(|_| self.has_proxies()) else {
-            return (None, url);
+            return (Vec::new(), url);
         };
         let proxy = Proxy::before("127.0.0.1", port);
         let url = url.replace(&format!(":{port}"), &format!(":{}", proxy.port()));
-        (Some(proxy), url)
+        (vec![proxy], url)
     }
 
     pub(crate) const fn allows(&self, fault: Fault) -> bool {
@@ -102,11 +109,17 @@ impl Topology {
             Fault::SilenceStore | Fault::DropCommitAnswer => self.has_proxies(),
             Fault::FailOver => {
                 self.is_asynchronous()
+                    || self.allows(Fault::StepDown)
                     || matches!(
                         self,
                         Self::PostgresStandby(_) | Self::RedisSentinel(_) | Self::RedisCluster(_)
                     )
             }
+            Fault::StepDown => matches!(
+                self,
+                Self::Mongodb(mongodb::Servers::ReplicaSet(_) | mongodb::Servers::Cluster(_))
+            ),
+            Fault::KillRouter | Fault::MoveChunks => matches!(self, Self::Mongodb(mongodb::Servers::Cluster(_))),
             Fault::MoveSlot => matches!(self, Self::RedisCluster(_)),
             Fault::Restore => matches!(self, Self::Postgres(_) | Self::Mysql(_) | Self::Redis(_)),
         }
@@ -124,6 +137,7 @@ impl Topology {
         match self {
             Self::Redis(_) | Self::RedisAsync(_) => b"\nEXEC\r",
             Self::Mysql(_) | Self::Galera(_) | Self::MariadbAsync(_) => b" COMMIT",
+            Self::Mongodb(_) => b"commitTransaction",
             _ => b"; COMMIT",
         }
     }
@@ -158,6 +172,7 @@ impl Topology {
             Self::PostgresStandby(servers) | Self::PostgresAsync(servers, _) => servers.restart_primary(),
             Self::MariadbAsync(servers) => servers.restart_primary(),
             Self::RedisAsync(servers) => servers.restart_primary(),
+            Self::Mongodb(servers) => servers.restart(rng),
             Self::Galera(servers) => {
                 let node = rng.usize(..3);
                 servers.stop(node, Stop::Immediate);
@@ -178,7 +193,7 @@ impl Topology {
         }
     }
 
-    pub(crate) fn fail_over(&mut self, key: &str, crash: bool) {
+    pub(crate) fn fail_over(&mut self, key: &str, crash: bool, rng: &mut Rng) {
         match self {
             // The worst case: for a while, the primary shows commits that the standby never gets.
             Self::PostgresStandby(servers) => {
@@ -210,6 +225,7 @@ impl Topology {
                 }
                 servers.wait_until_healthy();
             }
+            Self::Mongodb(servers) => servers.fail_over(rng),
             _ => unreachable!("there is no replica to promote"),
         }
     }
@@ -244,6 +260,14 @@ impl Topology {
             Self::RedisAsync(servers) => servers.fail_over(),
             _ => unreachable!("these servers lose nothing"),
         }
+    }
+
+    /// Returns the servers for the faults that only MongoDB has.
+    pub(crate) fn mongodb(&mut self) -> &mut mongodb::Servers {
+        let Self::Mongodb(servers) = self else {
+            unreachable!("the store is not MongoDB")
+        };
+        servers
     }
 
     pub(crate) fn move_slot(&self, key: &str) {

@@ -1,5 +1,6 @@
 //! [`Ledger`]: how handlers write effects to each store, and how the check reads them.
 
+mod mongodb;
 mod redis;
 mod sql;
 

@@ -1,0 +1,13 @@
+//! Runs each fault once on MongoDB. `scripts/test-mongodb` runs this test.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod support;
+
+#[test]
+fn the_guarantee_holds_on_a_replica_set_and_on_a_sharded_cluster() {
+    support::assert_no_violation([
+        "--rate 5 --store mongodb-replica-set --chain",
+        "--rate 5 --store mongodb-cluster",
+    ]);
+}
