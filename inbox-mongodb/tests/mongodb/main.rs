@@ -1,1 +1,14 @@
 //! Tests the store on real servers.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "helpers of tests")]
+
+mod cluster;
+mod conformance;
+mod consumer;
+mod majority;
+mod place;
+mod privileges;
+mod queues;
+mod sessions;
+mod settings;
+mod transactions;

@@ -1,0 +1,83 @@
+//! Runs the conformance suite.
+
+use std::time::Duration;
+
+use inbox_conformance::{Fixture, Law, async_trait};
+use inbox_core::{Error, ErrorKind, Result};
+use inbox_mongodb::mongodb::bson::doc;
+use inbox_mongodb::{MongoInbox, MongoTx, mongodb};
+
+use crate::place::{PATIENCE, Place, open, write_effect};
+
+mod replica_set {
+    use inbox_test_servers::unique_name;
+
+    use crate::place::{Place, REPLICA_SET};
+
+    inbox_conformance::laws!(Place::at(REPLICA_SET.url(&unique_name())).await);
+}
+
+mod cluster {
+    inbox_conformance::laws!(crate::place::Place::in_cluster().await);
+}
+
+/// The laws run a transaction again if its error is retryable.
+fn of_driver(store: &MongoInbox, error: mongodb::error::Error) -> Error {
+    let kind = inbox_core::Transactions::classify(store, &error).unwrap_or(ErrorKind::Store);
+    Error::new(kind, "the fixture has failed").with_source(error)
+}
+
+#[async_trait]
+impl Fixture for Place {
+    type Store = MongoInbox;
+
+    async fn connect(&self) -> Result<MongoInbox> {
+        MongoInbox::builder(open(&self.url).await)
+            .longest_wait(PATIENCE)
+            .build()
+    }
+
+    async fn connect_named(&self, name: &str) -> Option<Result<MongoInbox>> {
+        Some(MongoInbox::builder(self.database.clone()).collection(name).build())
+    }
+
+    async fn write_effect(&self, store: &MongoInbox, tx: &mut MongoTx, name: &str) -> Result<()> {
+        write_effect(tx, name).await.map_err(|error| of_driver(store, error))
+    }
+
+    async fn count_effects(&self, name: &str) -> Result<u64> {
+        let effects = self.collection("effects");
+        Ok(effects.count_documents(doc! { "name": name }).await.unwrap())
+    }
+
+    fn cannot(&self, law: Law) -> Option<String> {
+        (law == Law::Clock).then(|| "the server's clock cannot be set".into())
+    }
+
+    fn promises(&self, law: Law) -> bool {
+        law != Law::Listen
+    }
+
+    async fn end_in_handler(&self, _: &MongoInbox, tx: &mut MongoTx) -> Result<bool> {
+        tx.session().commit_transaction().await.unwrap();
+        Ok(true)
+    }
+
+    /// Moves all stored times back instead.
+    async fn advance_clock(&self, _: &MongoInbox, by: Duration) -> Result<()> {
+        let millis = i64::try_from(by.as_millis()).unwrap();
+        let records = doc! { "at": { "$subtract": ["$at", millis] } };
+        let pending = doc! {
+            "available_at": { "$subtract": ["$available_at", millis] },
+            "position": { "$subtract": ["$position", millis * 1_000] },
+        };
+        for (name, fields) in [("inbox_events", records), ("inbox_pending", pending)] {
+            let collection = self.collection(name);
+            collection
+                .update_many(doc! {}, vec![doc! { "$set": fields }])
+                .await
+                .unwrap();
+        }
+        Ok(())
+    }
+}

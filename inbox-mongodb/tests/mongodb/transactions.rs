@@ -1,0 +1,241 @@
+//! Transactions that fail, that a handler ends, or that are left open.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use inbox_core::{EarlyEnd, ErrorKind, Inbox, NewMessage, Outcome, RetryPolicy, Transactions};
+use inbox_mongodb::MongoInbox;
+use inbox_mongodb::mongodb;
+use inbox_mongodb::mongodb::bson::{Document, doc};
+use inbox_test_servers::{MongoDb, unique_name};
+
+use crate::place::{HasRun, Place, SINGLE, assert_says, eventually, id, process, write_effect};
+
+/// Makes the server fail its next commands of one kind.
+async fn fail(place: &Place, command: &str, times: i32, mut how: Document) {
+    how.insert("failCommands", vec![command]);
+    let fail = doc! { "configureFailPoint": "failCommand", "mode": { "times": times }, "data": how };
+    place.admin(fail).await.unwrap();
+}
+
+async fn open_transactions(place: &Place) -> i64 {
+    let status = place.admin(doc! { "serverStatus": 1 }).await.unwrap();
+    status
+        .get_document("transactions")
+        .unwrap()
+        .get_i64("currentOpen")
+        .unwrap()
+}
+
+#[tokio::test]
+async fn write_conflict_runs_the_handler_again_even_if_it_hides_the_error() {
+    let place = Place::new().await;
+    let (inbox, accounts) = (place.inbox().await, place.collection("accounts"));
+    accounts.insert_one(doc! { "_id": 1, "balance": 0 }).await.unwrap();
+    let add = || doc! { "$inc": { "balance": 1 } };
+    for reaction in ["returns", "replaces", "ignores"] {
+        let runs = AtomicU32::new(0);
+        let outcome = inbox.process(id(reaction), async |tx| {
+            if runs.fetch_add(1, Ordering::SeqCst) == 0 {
+                accounts.update_one(doc! {}, add()).await.unwrap();
+            }
+            match (tx.with(&accounts).update_one(doc! {}, add()).await, reaction) {
+                (Err(error), "returns") => Err(inbox_core::BoxError::from(error)),
+                (Err(_), "replaces") => Err("something is wrong".into()),
+                _ => Ok(()),
+            }
+        });
+        assert!(outcome.await.unwrap().has_run(), "{reaction}");
+        assert_eq!(runs.into_inner(), 2, "{reaction}");
+    }
+    let account = accounts.find_one(doc! {}).await.unwrap().unwrap();
+    assert_eq!(account.get_i32("balance"), Ok(6));
+}
+
+#[tokio::test]
+async fn ignored_failure_of_a_write_stores_nothing_and_is_not_retried() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    let outcome = inbox.process(id("a"), async |tx| {
+        tx.collection("effects").insert_one(doc! { "_id": 1 }).await?;
+        tx.collection("effects")
+            .insert_one(doc! { "_id": 1 })
+            .await
+            .unwrap_err();
+        Ok::<_, mongodb::error::Error>(())
+    });
+    let error = outcome.await.unwrap_err();
+    assert_eq!(
+        (error.kind(), error.early_end()),
+        (ErrorKind::TransactionEnded, Some(EarlyEnd::RolledBack))
+    );
+    assert_says(error, &["upsert", "E11000"]);
+    assert_eq!(place.counts().await, (0, 0));
+}
+
+#[tokio::test]
+async fn handler_that_ends_the_transaction_is_reported_even_if_it_begins_another() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    for (commits, expected) in [(true, EarlyEnd::PartlyCommitted), (false, EarlyEnd::PartlyRolledBack)] {
+        for (begins_again, succeeds) in [(false, false), (false, true), (true, false), (true, true)] {
+            let name = format!("{commits} {begins_again} {succeeds}");
+            let outcome = inbox.process(id(&name), async |tx| {
+                if commits {
+                    tx.session().commit_transaction().await.unwrap();
+                } else {
+                    tx.session().abort_transaction().await.unwrap();
+                }
+                if begins_again {
+                    tx.session().start_transaction().await.unwrap();
+                }
+                assert_eq!(write_effect(tx, &name).await.is_ok(), begins_again);
+                if succeeds { Ok(()) } else { Err("it fails") }
+            });
+            let error = outcome.await.unwrap_err();
+            assert_eq!(error.early_end(), Some(expected), "{name}: {error:#}");
+            assert!(error.may_have_effects(), "{name}");
+        }
+    }
+    assert_eq!(place.counts().await, (4, 0));
+}
+
+#[tokio::test]
+async fn handler_can_use_the_session() {
+    let place = Place::new().await;
+    let (inbox, effects) = (place.inbox().await, place.collection("effects"));
+    let outcome = inbox.process(id("a"), async |tx| {
+        effects.insert_one(doc! {}).session(tx.session()).await
+    });
+    assert!(outcome.await.unwrap().has_run());
+    assert_eq!(place.counts().await, (1, 1));
+}
+
+#[tokio::test]
+async fn collection_has_all_its_operations_in_the_transaction() {
+    let place = Place::new().await;
+    let store = place.inbox().await.store().clone();
+    let mut tx = store.begin().await.unwrap();
+    let mut effects = tx.collection::<Document>("effects");
+    let (all, set) = (Document::new, |n: i32| doc! { "$set": { "n": n } });
+    effects
+        .insert_many([1, 2, 3].map(|id| doc! { "_id": id }))
+        .await
+        .unwrap();
+    effects.upsert_one(doc! { "_id": 4 }, set(0)).await.unwrap();
+    assert_eq!(effects.update_many(all(), set(1)).await.unwrap().modified_count, 4);
+    effects.replace_one(doc! { "_id": 1 }, doc! { "n": 5 }).await.unwrap();
+    let before = effects.find_one_and_update(doc! { "_id": 1 }, set(6)).await.unwrap();
+    assert_eq!(before, Some(doc! { "_id": 1, "n": 5 }));
+    effects.delete_one(doc! { "_id": 2 }).await.unwrap();
+    assert_eq!(effects.count_documents(all()).await.unwrap(), 3);
+    assert_eq!(effects.delete_many(doc! { "n": 1 }).await.unwrap().deleted_count, 2);
+    let left = [doc! { "_id": 1, "n": 6 }];
+    assert_eq!(effects.find(all()).await.unwrap(), left);
+    assert_eq!(effects.aggregate([]).await.unwrap(), left);
+    assert_eq!(effects.find_one(all()).await.unwrap().as_slice(), left);
+    store.rollback(tx).await.unwrap();
+    assert_eq!(place.counts().await, (0, 0));
+}
+
+#[tokio::test]
+async fn claim_gives_up_waiting_for_another_transaction() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    let mut tx = inbox.store().begin().await.unwrap();
+    assert!(inbox.try_claim(&mut tx, id("a")).await.unwrap().is_new());
+
+    let hasty = MongoInbox::builder(place.database.clone()).longest_wait(Duration::from_millis(20));
+    let hasty = Inbox::new(hasty.build().unwrap(), "billing").unwrap();
+    let error = process(&hasty.with_retry(RetryPolicy::never()), "a").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Busy, "{error:#}");
+}
+
+#[tokio::test]
+async fn message_that_fits_no_document_is_refused_before_its_claim() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    let mut tx = inbox.store().begin().await.unwrap();
+    let error = inbox
+        .enqueue(&mut tx, NewMessage::new("a", vec![0; 15 << 20]).unwrap())
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+    assert_says(error, &["document", "reference"]);
+    inbox.store().commit(tx).await.unwrap();
+    assert_eq!(place.counts().await, (0, 0));
+}
+
+/// These cases change or count things of a whole server.
+#[tokio::test]
+async fn interrupted_transactions_leave_no_locks_and_no_second_effect() {
+    let server = MongoDb::start();
+    let place = Place::at(server.url("shop")).await;
+    let inbox = place.inbox().await;
+
+    // The server holds the command while its future is dropped.
+    for command in ["update", "insert", "commitTransaction"] {
+        let hold = doc! { "failCommands": [command], "blockConnection": true, "blockTimeMS": 1_500 };
+        let hold = doc! { "configureFailPoint": "failCommand", "mode": { "times": 1 }, "data": hold };
+        let entered = place.admin(hold).await.unwrap().get_i64("count").unwrap();
+        let is_held = doc! { "waitForFailPoint": "failCommand", "timesEntered": entered + 1, "maxTimeMS": 45_000 };
+        tokio::select! {
+            _ = Box::pin(process(&inbox, command)) => {}
+            answer = place.admin(is_held) => drop(answer.unwrap()),
+        }
+        // Another client, because the next transaction of the same session would also end the old one.
+        let other = Inbox::new(MongoInbox::connect(&place.url).await.unwrap(), "billing").unwrap();
+        eventually(command, async || {
+            process(&other, command).await.is_ok_and(|done| done.may_acknowledge())
+        })
+        .await;
+        eventually("all have ended", async || open_transactions(&place).await == 0).await;
+    }
+    assert_eq!(place.counts().await, (3, 3));
+
+    // The driver repeats a commit once.
+    let once = inbox.clone().with_retry(RetryPolicy::never());
+    let shutdown = doc! { "writeConcernError": { "code": 91, "errmsg": "shutting down" } };
+    for (name, how, stored) in [
+        ("lost", doc! { "closeConnection": true }, 3),
+        ("unconfirmed", shutdown, 5),
+    ] {
+        fail(&place, "commitTransaction", 2, how).await;
+        assert_eq!(
+            process(&once, name).await.unwrap_err().kind(),
+            ErrorKind::OutcomeUnknown
+        );
+        place
+            .admin(doc! { "configureFailPoint": "failCommand", "mode": "off" })
+            .await
+            .unwrap();
+        eventually("it has ended", async || open_transactions(&place).await == 0).await;
+        assert_eq!(place.counts().await, (stored, stored));
+        eventually(name, async || process(&inbox, name).await.unwrap().may_acknowledge()).await;
+    }
+    assert_eq!(place.counts().await, (5, 5));
+
+    place
+        .admin(doc! { "setParameter": 1, "transactionLifetimeLimitSeconds": 1 })
+        .await
+        .unwrap();
+    let slow = once.process(id("slow"), async |tx| {
+        eventually("the server aborts it", async || open_transactions(&place).await == 0).await;
+        write_effect(tx, "slow").await
+    });
+    assert_says(slow.await.unwrap_err(), &["aborted"]);
+    assert_eq!(place.counts().await, (5, 5));
+}
+
+#[tokio::test]
+async fn transaction_reads_from_the_primary_whatever_the_url_prefers() {
+    let url = format!(
+        "{}?readPreference=secondary&readConcernLevel=snapshot",
+        SINGLE.url(&unique_name())
+    );
+    let inbox = Inbox::new(MongoInbox::connect(&url).await.unwrap(), "billing").unwrap();
+    inbox.setup().await.unwrap();
+    assert!(process(&inbox, "a").await.unwrap().has_run());
+    assert!(matches!(process(&inbox, "a").await.unwrap(), Outcome::Duplicate(_)));
+    assert_eq!(inbox.check().await.unwrap().findings(), []);
+}
