@@ -38,7 +38,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N")]
     pub(crate) batch: Option<NonZeroUsize>,
 
-    /// Kills this process (SIGKILL) in the transaction of the Nth delivery, before the commit
+    /// Kills this process (SIGKILL) in the transaction of the Nth delivery, before the commit. MongoDB keeps that
+    /// transaction open for 60 to 90 seconds, and the next run waits for it
     #[arg(long, value_name = "N")]
     pub(crate) crash_at: Option<NonZeroUsize>,
 
