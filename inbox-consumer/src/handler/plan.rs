@@ -2,15 +2,17 @@
 
 use std::any::Any;
 use std::sync::Arc;
+use std::time::Duration;
 
 use inbox_core::Message;
 
-use crate::options::{Options, Selector, Step};
+use crate::options::{Options, Selector, Step, YEAR};
 
 /// What routes need of their consumer.
 #[derive(Debug, Default)]
 pub struct Plan {
     pub(crate) has_steps: bool,
+    pub(crate) lease: Option<Duration>,
     /// Set if a route has its own ordering key, or none.
     pub(crate) order: Option<Selector<Order>>,
     pub(crate) has_keys: bool,
@@ -30,7 +32,9 @@ pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 
 impl Plan {
     pub(crate) fn apply_to(self, options: &mut Options) {
-        if self.has_steps {
+        if let Some(lease) = self.lease {
+            (options.step, options.lease) = (Step::Leased, lease.min(YEAR));
+        } else if self.has_steps {
             options.step = Step::Plain;
         }
         let Some(order) = self.order.filter(|_| self.has_keys || options.ordering_key.is_some()) else {

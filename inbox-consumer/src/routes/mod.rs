@@ -7,6 +7,7 @@ mod route;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 
@@ -74,6 +75,7 @@ pub struct Routes<Tx, State = ()> {
     wrappers: Vec<Box<dyn for<'a> WrapperFn<'a, Tx>>>,
     ignores_unknown: bool,
     has_steps: bool,
+    lease: Option<Duration>,
 }
 
 impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
@@ -85,6 +87,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             wrappers: Vec::new(),
             ignores_unknown: false,
             has_steps: false,
+            lease: None,
         }
     }
 
@@ -102,7 +105,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// Adds a handler with a step that runs **before** its transaction. Use it for slow work, such as a call to another
     /// service. The step takes the payload, and the handler takes the step's result in its place.
     ///
-    /// As with [`Consumer::prepare`](crate::Consumer::prepare), the step runs again in each attempt, and also for duplicates.
+    /// As with [`Consumer::prepare`](crate::Consumer::prepare), the step runs again in each attempt. Without a
+    /// [lease](Self::leased), it also runs for duplicates, and before its ordering key is free.
     ///
     /// ```
     /// # use inbox_consumer::Routes;
@@ -127,6 +131,13 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         let endpoint = WithStep::new(step, handler, Arc::clone(&self.state));
         self.table.push((route.into(), Some(Box::new(endpoint))));
         self.has_steps = true;
+        self
+    }
+
+    /// Runs all routes under a lease, like [`Prepared::leased`](crate::Prepared::leased). A step then runs in one consumer at a
+    /// time, not for duplicates, and only when its message has its turn. Each message costs two more transactions.
+    pub const fn leased(mut self, lease: Duration) -> Self {
+        self.lease = Some(lease);
         self
     }
 
@@ -208,6 +219,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
         };
         Ok(Plan {
             has_steps: self.has_steps,
+            lease: self.lease,
             order: has_order.then(|| Selector(Arc::new(order))),
             has_keys,
         })

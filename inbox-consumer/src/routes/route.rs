@@ -92,12 +92,14 @@ impl Route {
     }
 
     pub(super) fn matches(&self, message: &Message) -> bool {
-        let has = |name: &str, value: &str| message.headers.get(name) == Some(value);
         match &self.matcher {
             Matcher::Subject(subject) => *subject == message.subject,
             Matcher::Pattern(pattern) => fits(pattern, &message.subject),
-            Matcher::Header { name, value } => has(name, value),
-            Matcher::CloudEvent(event_type) => CLOUD_EVENT_TYPES.iter().any(|name| has(name, event_type)),
+            Matcher::Header { name, value } => message.headers.get(name) == Some(value),
+            Matcher::CloudEvent(event_type) => message.headers.iter().any(|(name, value)| {
+                // Bridges from HTTP write `Ce-Type`.
+                value == event_type.as_bytes() && CLOUD_EVENT_TYPES.iter().any(|known| known.eq_ignore_ascii_case(name))
+            }),
         }
     }
 
@@ -139,8 +141,17 @@ impl Route {
         match &self.ordering {
             Ordering::OfTheConsumer => Order::OfTheConsumer,
             Ordering::None => Order::None,
-            // The handler reports a payload that cannot be decoded.
-            Ordering::By(key) => key.0(message).map_or(Order::OfTheConsumer, Order::Key),
+            Ordering::By(key) => key.0(message).map_or_else(
+                || {
+                    tracing::warn!(
+                        message_id = %message.id, route = %self,
+                        "cannot decode the payload for its ordering key, so later messages with that key do not wait for this \
+                         one; read the key with a type that has only its field"
+                    );
+                    Order::OfTheConsumer
+                },
+                Order::Key,
+            ),
         }
     }
 }

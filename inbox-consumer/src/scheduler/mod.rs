@@ -4,11 +4,13 @@
 //!
 //! - the jobs of an ordering key and source start in the order of their arrival;
 //! - a key is in at most one running batch;
+//! - no batch has to wait for the claim of a [copy](copies) in another one;
 //! - a job that must run [alone](Company::Alone) does so;
 //! - the broker and the store share the workers evenly while both have jobs;
 //! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
 //! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room_with`].
 
+mod copies;
 mod key_queue;
 mod load;
 mod ready;
@@ -20,8 +22,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::mem;
 use std::time::Duration;
 
+use inbox_core::MessageId;
 use tokio::time::Instant;
 
+use self::copies::Copies;
 use self::key_queue::KeyQueue;
 use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
@@ -50,6 +54,7 @@ pub(crate) struct Scheduler<T> {
     delayed: BTreeMap<(Instant, u64), Entry<Job<T>>>,
     draining: Draining,
     running: Running,
+    copies: Copies<T>,
     /// How long each source has used workers while the other one waited.
     worked: BySource<Duration>,
     solo: Solo<T>,
@@ -81,6 +86,7 @@ pub(crate) struct Turn {
     pub(crate) source: Source,
     pub(crate) shard: usize,
     keys: Vec<Key>,
+    ids: Vec<MessageId>,
     load: Load,
     company: Company,
 }
@@ -146,6 +152,7 @@ impl<T> Scheduler<T> {
             delayed: BTreeMap::new(),
             draining: Draining::default(),
             running: Running::default(),
+            copies: Copies::new(options.batch, options.concurrency),
             worked: BySource::default(),
             solo: Solo::None,
         }
@@ -254,6 +261,7 @@ impl<T> Scheduler<T> {
         let Turn {
             source,
             keys,
+            ids,
             load,
             company,
             shard,
@@ -271,6 +279,9 @@ impl<T> Scheduler<T> {
 
         for job in finished.again {
             self.insert(job);
+        }
+        for copy in self.copies.finish(&ids) {
+            self.offer(Entry::Job(copy));
         }
         let mut followers = Vec::new();
         for place in &finished.unsettled {
@@ -380,7 +391,7 @@ impl<T> Scheduler<T> {
                 break;
             }
             match ready.pop()? {
-                Entry::Job(job) => batch.push(job),
+                Entry::Job(job) => self.copies.admit(job).into_iter().for_each(|job| batch.push(job)),
                 Entry::Key(key) => {
                     let queue = self.keys.get_mut(&key)?;
                     while queue.first(source).is_some_and(|job| batch.accepts(job, now)) {
@@ -393,6 +404,10 @@ impl<T> Scheduler<T> {
         if ready.first().is_none() {
             self.ready[source].remove(&shard);
         }
+        if batch.jobs.is_empty() {
+            return self.collect(self.next_source()?, now);
+        }
+        batch.turn.ids = self.copies.start(&batch.jobs);
         Some(batch)
     }
 }
@@ -403,6 +418,7 @@ impl<T> Batch<T> {
             source,
             shard,
             keys: Vec::new(),
+            ids: Vec::new(),
             load: Load::default(),
             company: Company::AtMost(usize::MAX),
         };

@@ -12,7 +12,9 @@ use crate::job::{DeliveryNumber, Origin, Parking};
 const LARGEST: usize = 40;
 
 fn job(source: Source, key: Option<usize>, bytes: usize, batch: usize) -> Job<()> {
-    let message = Message::new(MessageId::new("any").unwrap(), vec![0; bytes]);
+    // Messages of the same size are copies.
+    let id = MessageId::new(format!("{key:?} {bytes}")).unwrap();
+    let message = Message::new(id, vec![0; bytes]);
     let mut pending = PendingMessage::new("billing".try_into().unwrap(), message, PendingState::Waiting);
     pending.ordering_key = key.map(|key| key.to_string());
     let origin = match source {
@@ -110,8 +112,17 @@ impl Model {
             .flat_map(|batch| &batch.jobs)
             .filter_map(Job::key)
             .collect();
+        let claimed = self.running.iter().filter(|batch| batch.turn.source == Source::Broker);
+        let claimed: HashSet<_> = claimed
+            .flat_map(|batch| &batch.jobs)
+            .map(|job| job.message().id)
+            .collect();
         let mut before = BTreeSet::new();
         for job in &batch.jobs {
+            assert!(
+                self.options.batch == 1 || !claimed.contains(&job.message().id),
+                "a copy waits"
+            );
             assert_eq!((Source::of(job), job.shard), (batch.turn.source, batch.turn.shard));
             assert!(job.not_before.is_none_or(|time| time <= self.now));
             if let Some(key) = job.key() {

@@ -180,7 +180,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         }
         if runs.never_end() {
             return Err(invalid(
-                "a message has run 1,000 times; give the consumer fewer attempts, or let the handler succeed",
+                "a message has run 1,000 times; let the handler succeed or stop postponing it, or allow fewer attempts",
             ));
         }
         Ok(counts)

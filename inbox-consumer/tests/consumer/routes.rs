@@ -1,10 +1,11 @@
 //! Typed routes.
 
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use inbox_consumer::{Json, Next, Route, Routes};
-use inbox_core::{BoxError, ErrorKind, Headers, Message};
+use inbox_consumer::{Consumer, Json, Next, Route, Routes, TestKit};
+use inbox_core::{BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, MemoryTx, Message, NewMessage};
 use serde::Deserialize;
 use tokio::time::sleep;
 
@@ -48,7 +49,7 @@ async fn first_matching_route_gets_the_message_and_others_are_dead_at_once() {
     for subject in subjects {
         setup.broker.publish(subject, subject, "text");
     }
-    for (id, header) in [("1", "ce_type"), ("2", "ce-type"), ("3", "Type")] {
+    for (id, header) in [("1", "ce_type"), ("2", "Ce-Type"), ("3", "Type")] {
         setup
             .broker
             .publish_with_headers("events", Headers::from_iter([("Message-Id", id), (header, "paid")]), id);
@@ -120,6 +121,39 @@ async fn step_runs_before_the_transaction_and_wrappers_inside() {
         setup.store().effects(),
         ["before a", "before a", "0 open", "after", "after"]
     );
+}
+
+#[tokio::test]
+async fn leased_step_runs_neither_for_a_duplicate_nor_behind_a_blocking_dead_letter() {
+    type Calls = Arc<Mutex<Vec<String>>>;
+    async fn call(text: String, calls: &Calls) -> Result<String> {
+        calls.lock().unwrap().push(text.clone());
+        if text == "bad" {
+            return Err(Error::poison("refused").into());
+        }
+        Ok(text)
+    }
+    let (inbox, calls) = (
+        Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap(),
+        Calls::default(),
+    );
+    let route = Route::subject("orders").in_order_of(|_: String| "one key");
+    let routes = Routes::new(Arc::clone(&calls))
+        .on_prepared(
+            route,
+            call,
+            async |tx: &mut MemoryTx<Vec<String>>, text: String| -> Result {
+                tx.apply(|effects| effects.push(text));
+                Ok(())
+            },
+        )
+        .leased(Duration::from_secs(30));
+    let kit = TestKit::new(&inbox, routes).friendly();
+    let messages = ["good", "good", "bad", "behind"].map(|text| NewMessage::new(text, text).unwrap().subject("orders"));
+    let delivered = kit.consumer(Consumer::dead_letters_block_keys).deliver(messages).await;
+    assert_eq!(delivered.unwrap().dead_letters.len(), 1);
+    assert_eq!(*calls.lock().unwrap(), ["good", "bad"]);
+    assert_eq!(inbox.store().state(Vec::clone), ["good"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -56,6 +56,7 @@ fn compiles() {
 #[cfg(mistakes)]
 fn does_not_compile() {
     let _ = routes().on("a", no_async); // write `async` before `fn`
+    let _ = routes().on("a", |_: &mut Tx, _: Json<u64>| Done::Ok(())); // write `async` before
     let _ = routes().on("a", no_json); // write `Json(value): Json<YourType>`
     let _ = routes().on("a", no_deserialize); // derive `serde::Deserialize`
     let _ = routes().on("a", owned_tx); // take the transaction first, as `&mut`

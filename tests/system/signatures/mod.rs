@@ -72,5 +72,5 @@ fn the_error_for_each_mistake_names_the_fix() {
         assert!(said.contains(fix), "{line}\n{said}");
         checked += 1;
     }
-    assert!(checked >= 9);
+    assert!(checked >= 10);
 }
