@@ -38,6 +38,7 @@ pages! {
     MySql: "stores/mysql.md",
     Sqlite: "stores/sqlite.md",
     Redis: "stores/redis.md",
+    MongoDb: "stores/mongodb.md",
     Replication: "replication.md",
     Checkpoints: "checkpoints.md",
     Retention: "retention.md",

@@ -3,22 +3,23 @@
 //! A transaction sees commits that only the primary has. Its own commit would wait for them, but there is none after a
 //! duplicate. So a duplicate needs a record that a majority has, or that this transaction has written.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
+use futures_util::TryStreamExt;
 use inbox_core::{Claim, ConsumerGroup, InFlight, MessageId, Result};
+use mongodb::ServerType;
 use mongodb::bson::{Document, doc};
+use mongodb::options::{ReadConcern, SelectionCriteria};
+use parking_lot::Mutex;
 
 use crate::MongoInbox;
 use crate::error::During;
 use crate::record::{StoredRecord, some_records};
 use crate::schema::by_id;
-use crate::server::Hello;
 use crate::work::{self, Owner, Work};
 
 const ACTION: &str = "read the record of a duplicate";
-
-/// The driver chooses a router at random.
-const TRIES_FOR_THE_SAME_ROUTER: usize = 50;
 
 fn records_of(group: &ConsumerGroup, ids: &[MessageId]) -> Vec<Document> {
     vec![
@@ -32,6 +33,46 @@ impl MongoInbox {
     pub(crate) async fn durable_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<StoredRecord>> {
         let records = work::read(&self.0.records, by_id(), records_of(group, ids)).await;
         records.during(ACTION)
+    }
+
+    /// Returns the ids whose records a primary has committed. During a failover, routers can disagree about the primary, so
+    /// this asks each of them. Returns `None` if a load balancer hides them.
+    async fn committed_anywhere(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Option<HashSet<MessageId>>> {
+        let read = async |server: SelectionCriteria| {
+            let records = self.0.records.clone_with_type::<StoredRecord>();
+            let find = records
+                .find(some_records(group, ids))
+                .projection(StoredRecord::fields());
+            let found = find
+                .read_concern(ReadConcern::local())
+                .selection_criteria(server)
+                .await?;
+            found.map_ok(|record| record.id()).try_collect::<Vec<_>>().await
+        };
+        // The driver shows its servers only while it chooses one.
+        let servers = Arc::new(Mutex::new(HashMap::new()));
+        let seen = Arc::clone(&servers);
+        let any = SelectionCriteria::Predicate(Arc::new(move |server| {
+            let kind = server.server_type();
+            seen.lock().insert(server.address().clone(), kind);
+            matches!(
+                kind,
+                ServerType::RsPrimary | ServerType::Mongos | ServerType::LoadBalancer
+            )
+        }));
+        let mut committed = HashSet::from_iter(read(any).await.during(ACTION)?);
+        let servers = servers.lock().clone();
+        for (address, kind) in servers {
+            match kind {
+                ServerType::LoadBalancer => return Ok(None),
+                ServerType::Mongos => {
+                    let router = SelectionCriteria::Predicate(Arc::new(move |server| *server.address() == address));
+                    committed.extend(read(router).await.during(ACTION)?);
+                }
+                _ => {}
+            }
+        }
+        Ok(Some(committed))
     }
 }
 
@@ -67,38 +108,13 @@ impl Work<'_, '_> {
             records.retain(|record| record.by == Some(stamp));
             return Ok(records);
         }
-        // A record is the caller's own if nobody else sees it on the same primary. The transaction reads after the other
-        // side, which proves that there was no failover in between.
-        let Some(committed) = self.committed_on_the_same_server(group, ids).await? else {
+        // A record is the caller's own if nobody else sees it on the same primary. The transaction reads after the others,
+        // which proves that there was no failover in between.
+        let Some(committed) = self.store.committed_anywhere(group, ids).await? else {
             return Ok(Vec::new());
         };
         let mut records = self.records(group, ids).await?;
-        records.retain(|record| committed.iter().all(|other| other.id() != record.id()));
+        records.retain(|record| !committed.contains(&record.id()));
         Ok(records)
-    }
-
-    /// Reads records in another transaction, through the same server as this one. Another router may know another primary.
-    async fn committed_on_the_same_server(
-        &mut self,
-        group: &ConsumerGroup,
-        ids: &[MessageId],
-    ) -> Result<Option<Vec<StoredRecord>>> {
-        let (store, database) = (self.store, self.store.database());
-        let own_server = Hello::in_session(database, self.session).await?.process();
-        for _ in 0..TRIES_FOR_THE_SAME_ROUTER {
-            let mut other = store.begin_own().await?;
-            let read = other.run(store, |mut work| {
-                Box::pin(async move {
-                    let records = work.records(group, ids).await?;
-                    Ok((records, Hello::in_session(database, work.session).await?.process()))
-                })
-            });
-            // Dropping it does not wait for a majority.
-            let (records, server) = read.await?;
-            if server == own_server {
-                return Ok(Some(records));
-            }
-        }
-        Ok(None)
     }
 }

@@ -4,7 +4,6 @@ use inbox_core::{Error, ErrorKind, Result};
 use mongodb::bson::oid::ObjectId;
 use mongodb::bson::{DateTime, Document, doc};
 use mongodb::options::{Acknowledgment, WriteConcern};
-use mongodb::{ClientSession, Database};
 
 use crate::MongoInbox;
 use crate::error::During;
@@ -19,12 +18,6 @@ pub(crate) enum Topology {
 pub(crate) struct Hello(Document);
 
 impl Hello {
-    /// Asks the server that has the session's transaction.
-    pub(crate) async fn in_session(database: &Database, session: &mut ClientSession) -> Result<Self> {
-        let answer = database.run_command(doc! { "hello": 1 }).session(session).await;
-        answer.during("reach MongoDB").map(Self)
-    }
-
     pub(crate) fn topology(&self) -> Result<Topology> {
         if self.0.get_str("msg").is_ok_and(|role| role == "isdbgrid") {
             return Ok(Topology::Cluster);

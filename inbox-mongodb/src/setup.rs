@@ -139,11 +139,28 @@ impl MongoInbox {
         let verified = async {
             let indexes = try_join_all(Part::REQUIRED.map(|part| self.indexes(part)));
             let (topology, indexes) = try_join(async { self.hello().await?.topology() }, indexes).await?;
-            indexes.iter().try_for_each(|found| found.require_suitable(topology))
+            indexes.iter().try_for_each(|found| found.require_suitable(topology))?;
+            match topology {
+                Topology::ReplicaSet => Ok(()),
+                Topology::Cluster => self.prepare_lookups().await,
+            }
         };
         let verified = verified.await;
         *self.0.verified_at.lock() = verified.is_ok().then(Instant::now);
         verified
+    }
+
+    /// For a `$lookup`, a shard must know where the pending messages are. If it first has to ask in a transaction, it aborts
+    /// that.
+    async fn prepare_lookups(&self) -> Result<()> {
+        let (pending, nothing) = (&self.0.pending, doc! { "$match": { "_id": 0 } });
+        let pipeline = [
+            nothing.clone(),
+            doc! { "$facet": { "none": [&nothing] } },
+            doc! { "$lookup": { "from": pending.name(), "pipeline": [&nothing], "as": "none" } },
+        ];
+        let action = format!("read {}", pending.namespace());
+        pending.aggregate(pipeline).await.during(&action).map(drop)
     }
 
     pub(crate) async fn set_up(&self) -> Result<()> {

@@ -17,7 +17,7 @@ async fn wrong_shard_key_is_refused_before_and_after_setup() {
     assert_eq!(error.kind(), ErrorKind::Schema, "{error:#}");
     assert_says(error, &words);
     assert_says(process(&inbox, "a").await.unwrap_err(), &words);
-    assert_says(inbox.check().await.unwrap(), &words);
+    assert_says(inbox.store().check().await.unwrap(), &words);
 
     let place = Place::at(CLUSTER.url(&unique_name())).await;
     place.shard("inbox_pending", doc! { "state": 1 }).await.unwrap();
@@ -34,7 +34,7 @@ async fn wrong_shard_key_is_refused_before_and_after_setup() {
         assert_says(place.shard(collection, key).await.unwrap_err().kind, &["unique"]);
     }
     place.shard("inbox_events", doc! { "_id.id": 1 }).await.unwrap();
-    assert_eq!(inbox.check().await.unwrap().findings(), []);
+    assert_eq!(inbox.store().check().await.unwrap().findings(), []);
 }
 
 /// Returns how many transactions the routers have committed, and how many of them on one shard.

@@ -94,6 +94,6 @@ async fn message_that_can_never_succeed_stops_no_other_and_does_not_run_for_ever
     let dead = inbox.list_pending(PendingState::Dead, None, 9).await.unwrap();
     let letter = |name: &str| dead.iter().find(|dead| dead.message.original_id == name).unwrap();
     assert!(letter("commits").may_have_effects());
-    assert_says(&letter("effect too large").error, &["size"]);
+    assert_says(&letter("effect too large").error, &["16777216 bytes"]);
     assert_says(&letter("ignores a failure").error, &["ignores a failed write"]);
 }

@@ -88,7 +88,7 @@ async fn consumer_stops_with_the_cause_or_waits_for_the_repair() {
         let has_effects = async |count| user.place.counts().await.1 == count;
 
         revoke().await;
-        let health = inbox.check().await.unwrap();
+        let health = inbox.store().check().await.unwrap();
         assert!(!health.is_healthy(), "{case}");
         assert_says(health, &[action, collection, "grant"]);
         publish("before");
@@ -97,7 +97,7 @@ async fn consumer_stops_with_the_cause_or_waits_for_the_repair() {
         assert_eq!(error.kind(), ErrorKind::Denied, "{case}: {error:#}");
         assert_says(error, &[collection]);
         grant().await;
-        assert_eq!(inbox.check().await.unwrap().findings(), [], "{case}");
+        assert_eq!(inbox.store().check().await.unwrap().findings(), [], "{case}");
 
         let gauge = OutageGauge::default();
         let work = async {

@@ -1,6 +1,6 @@
 //! Claims and enqueues in the caller's own session.
 
-use inbox_core::{Enqueued, ErrorKind, Inbox, NewMessage};
+use inbox_core::{Enqueued, ErrorKind, Inbox, NewMessage, Upkeep};
 use inbox_mongodb::MongoInbox;
 use inbox_mongodb::mongodb::bson::doc;
 
@@ -99,5 +99,5 @@ async fn client_with_a_weak_write_concern_cannot_claim_in_its_sessions() {
     let error = inbox.try_claim(&mut session, id("a")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
     assert_says(error, &["w=1", "w=majority"]);
-    assert_says(inbox.check().await.unwrap(), &["warning", "w=1", "w=majority"]);
+    assert_says(inbox.store().check().await.unwrap(), &["warning", "w=1", "w=majority"]);
 }

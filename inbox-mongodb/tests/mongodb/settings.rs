@@ -66,7 +66,7 @@ async fn standalone_server_is_refused_with_the_way_to_a_replica_set() {
     let inbox = Inbox::new(MongoInbox::new(open(&url).await), "billing").unwrap();
     assert_says(inbox.setup().await.unwrap_err(), &words);
     assert_says(process(&inbox, "a").await.unwrap_err(), &words);
-    assert_says(inbox.check().await.unwrap(), &words);
+    assert_says(inbox.store().check().await.unwrap(), &words);
 }
 
 #[tokio::test]
@@ -74,11 +74,11 @@ async fn weak_defaults_of_the_servers_are_reported() {
     let server = MongoDb::start();
     let place = Place::at(server.url("shop")).await;
     let inbox = place.inbox().await;
-    assert_eq!(inbox.check().await.unwrap().findings(), []);
+    assert_eq!(inbox.store().check().await.unwrap().findings(), []);
 
     let weak = doc! { "setDefaultRWConcern": 1, "defaultWriteConcern": { "w": 1 } };
     place.admin(weak).await.unwrap();
-    assert_says(inbox.check().await.unwrap(), &["warning", "w=1", "w=majority"]);
+    assert_says(inbox.store().check().await.unwrap(), &["warning", "w=1", "w=majority"]);
 
     let config = place.admin(doc! { "replSetGetConfig": 1 }).await.unwrap();
     let mut config = config.get_document("config").unwrap().clone();
@@ -86,7 +86,7 @@ async fn weak_defaults_of_the_servers_are_reported() {
     config.insert("writeConcernMajorityJournalDefault", false);
     place.admin(doc! { "replSetReconfig": config }).await.unwrap();
     assert_says(
-        inbox.check().await.unwrap(),
+        inbox.store().check().await.unwrap(),
         &["fault", "writeConcernMajorityJournalDefault"],
     );
 }

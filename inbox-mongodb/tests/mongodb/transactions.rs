@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use inbox_core::{EarlyEnd, ErrorKind, Inbox, NewMessage, Outcome, RetryPolicy, Transactions};
+use inbox_core::{EarlyEnd, ErrorKind, Inbox, NewMessage, Outcome, RetryPolicy, Transactions, Upkeep};
 use inbox_mongodb::MongoInbox;
 use inbox_mongodb::mongodb;
 use inbox_mongodb::mongodb::bson::{Document, doc};
@@ -177,7 +177,8 @@ async fn interrupted_transactions_leave_no_locks_and_no_second_effect() {
     for command in ["update", "insert", "commitTransaction"] {
         let hold = doc! { "failCommands": [command], "blockConnection": true, "blockTimeMS": 1_500 };
         let hold = doc! { "configureFailPoint": "failCommand", "mode": { "times": 1 }, "data": hold };
-        let entered = place.admin(hold).await.unwrap().get_i64("count").unwrap();
+        let entered = place.admin(hold).await.unwrap();
+        let entered = entered.get_i32("count").unwrap();
         let is_held = doc! { "waitForFailPoint": "failCommand", "timesEntered": entered + 1, "maxTimeMS": 45_000 };
         tokio::select! {
             _ = Box::pin(process(&inbox, command)) => {}
@@ -237,5 +238,5 @@ async fn transaction_reads_from_the_primary_whatever_the_url_prefers() {
     inbox.setup().await.unwrap();
     assert!(process(&inbox, "a").await.unwrap().has_run());
     assert!(matches!(process(&inbox, "a").await.unwrap(), Outcome::Duplicate(_)));
-    assert_eq!(inbox.check().await.unwrap().findings(), []);
+    assert_eq!(inbox.store().check().await.unwrap().findings(), []);
 }
