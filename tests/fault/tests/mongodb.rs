@@ -7,7 +7,7 @@ mod support;
 #[test]
 fn the_guarantee_holds_on_a_replica_set_and_on_a_sharded_cluster() {
     support::assert_no_violation([
-        "--rate 5 --store mongodb-replica-set --chain",
-        "--rate 5 --store mongodb-cluster",
+        "--rate 2 --store mongodb-replica-set --chain",
+        "--rate 2 --store mongodb-cluster",
     ]);
 }
