@@ -23,6 +23,10 @@ use crate::error::{Meaning, code_of, convert};
 ///
 /// All methods return the driver's errors. After an error of the server or the network, the transaction cannot be
 /// committed. Return the error from your handler, and the inbox runs it again if the cause is temporary.
+///
+/// # Cancel safety
+///
+/// If you drop the future of a method, the transaction can only be rolled back.
 pub struct TxCollection<'t, T: Send + Sync> {
     tx: &'t mut MongoTx,
     collection: Collection<T>,
@@ -42,12 +46,12 @@ impl<'t, T: Send + Sync> TxCollection<'t, T> {
 
     /// Remembers an error that ends the transaction, in case the handler ignores or hides it.
     fn leave<R>(&mut self, result: Result<R>) -> Result<R> {
-        result.inspect_err(|error| {
-            if code_of(error).is_some() || Meaning::of(error) == Meaning::NoAnswer {
-                let action = format!("use the collection {}", self.collection.name());
-                self.tx.failure.get_or_insert(convert(&action, error));
-            }
-        })
+        let is_final = |error: &&Error| code_of(error).is_some() || Meaning::of(error) == Meaning::NoAnswer;
+        let failure = result.as_ref().err().filter(is_final);
+        let name = self.collection.name();
+        self.tx
+            .leave(failure.map(|error| convert(&format!("use the collection {name}"), error)));
+        result
     }
 
     /// Changes the first document that matches `filter`.

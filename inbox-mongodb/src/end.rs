@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::error::{During, cause_of, convert};
+use crate::tx::Usage;
 use crate::{MongoInbox, MongoTx};
 
 /// The default of the server's `transactionLifetimeLimitSeconds`, which few users may read.
@@ -20,6 +21,7 @@ const ABORT_PATIENCE: Duration = Duration::from_secs(1);
 
 impl MongoTx {
     pub(crate) async fn commit(mut self) -> Result<()> {
+        self.note_cancellation();
         self.require_intact().await?;
         if let Some(failure) = self.failure.clone() {
             let _ = self.abort().await;
@@ -38,22 +40,24 @@ impl MongoTx {
     }
 
     pub(crate) async fn roll_back(mut self) -> Result<()> {
+        let known = self.failure.clone();
         self.require_intact().await?;
         self.abort().await?;
-        match self.failure.clone() {
-            Some(failure) if matches!(failure.kind(), ErrorKind::Conflict | ErrorKind::Unavailable) => {
-                Err(self.explain(failure))
-            }
-            _ => Ok(()),
-        }
+        // That check finds an aborted transaction after any failed write. The handler's error then says more, unless the
+        // transaction was too old.
+        let failure = known.or_else(|| self.failure.clone().filter(|_| self.began.elapsed() >= LIFETIME));
+        let is_the_cause = |failure: &Error| matches!(failure.kind(), ErrorKind::Conflict | ErrorKind::Unavailable);
+        failure
+            .filter(is_the_cause)
+            .map_or(Ok(()), |failure| Err(self.explain(failure)))
     }
 
-    /// Commits if `result` is `Ok`, and otherwise rolls back.
+    /// Ends an operation and the transaction: commits if `result` is `Ok`, and otherwise rolls back.
     pub(crate) async fn end<T>(mut self, result: Result<T>) -> Result<T> {
+        self.leave(result.as_ref().err().cloned());
         match result {
             Ok(value) => self.commit().await.map(|()| value),
             Err(error) => {
-                self.failure = Some(error.clone());
                 let _ = self.abort().await;
                 Err(error)
             }
@@ -62,8 +66,9 @@ impl MongoTx {
 
     async fn abort(&mut self) -> Result<()> {
         self.session.abort().await?;
-        // The driver hides whether its abort has arrived. After an outage, it may have gone to another router.
-        if self.failure.as_ref().map(Error::kind) != Some(ErrorKind::Unavailable) {
+        // The driver sends no abort after a cancelled first operation. After an outage, it may send it to another router.
+        let may_be_cancelled = self.is_in_operation || (self.usage == Usage::Lent && self.witness.is_none());
+        if !may_be_cancelled && self.failure.as_ref().map(Error::kind) != Some(ErrorKind::Unavailable) {
             self.session.close();
         }
         Ok(())

@@ -61,8 +61,8 @@ impl Meaning {
             225 | 251 | 290 => Self::Aborted,
             // A server or shard is unreachable, shuts down, is no primary, or has no majority.
             6 | 7 | 64 | 89 | 91 | 133 | 134 | 189 | 9_001 | 10_058 | 10_107 | 11_600 | 11_602 | 13_435 | 13_436
-            // The operation was interrupted, or ran out of time.
-            | 43 | 50 | 175 | 202 | 237 | 262 | 11_601 => Self::NoAnswer,
+            // The operation was interrupted, or ran out of time or cache.
+            | 43 | 50 | 175 | 202 | 237 | 262 | 365 | 11_601 => Self::NoAnswer,
             18 => Self::Login,
             13 => Self::Privilege,
             // The transaction or a document.
@@ -85,7 +85,10 @@ impl Meaning {
 
     const fn advice(self) -> &'static str {
         match self {
-            Self::Conflict => "it conflicts with another transaction, so run it again",
+            Self::Conflict => {
+                "it conflicts with another transaction, so run it again; if this repeats with large documents, give the \
+                 server a larger cache"
+            }
             Self::Aborted => {
                 "the server has aborted the transaction, so run it again; if this repeats, look for a handler that ignores \
                  a failed write, or that takes longer than the server's transactionLifetimeLimitSeconds"

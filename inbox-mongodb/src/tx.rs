@@ -33,6 +33,8 @@ pub struct MongoTx {
     pub(crate) witness: Option<Witness>,
     /// The first error after which the transaction must not be committed.
     pub(crate) failure: Option<Error>,
+    /// Stays set if the future of an operation is dropped.
+    pub(crate) is_in_operation: bool,
 }
 
 /// How far a transaction has been used.
@@ -78,6 +80,7 @@ impl MongoTx {
             stamp: Stamp::random(),
             witness: None,
             failure: None,
+            is_in_operation: false,
         };
         tx.start().await?;
         Ok(tx)
@@ -89,15 +92,31 @@ impl MongoTx {
         started.during("begin a transaction")
     }
 
-    /// Notes that an operation follows. Fails if it would run outside the transaction.
+    /// Notes that an operation begins. Fails if it would run outside the transaction.
     pub(crate) async fn enter(&mut self) -> Result<()> {
+        self.note_cancellation();
         if self.usage == Usage::Unused {
             (self.usage, self.began) = (Usage::Used, Instant::now());
         }
         if self.usage == Usage::Lent && !is_in_transaction(self.session.get()).await {
             return Err(has_ended());
         }
+        self.is_in_operation = true;
         Ok(())
+    }
+
+    /// Notes that an operation has ended, and the error with which it has ended the transaction.
+    pub(crate) fn leave(&mut self, failure: Option<Error>) {
+        self.is_in_operation = false;
+        self.failure = self.failure.take().or(failure);
+    }
+
+    /// A cancelled operation may be half done, such as an enqueue that has written only the record.
+    pub(crate) fn note_cancellation(&mut self) {
+        if self.is_in_operation {
+            let message = "an operation was cancelled, so its transaction cannot be committed; run it again";
+            self.failure.get_or_insert(Error::new(ErrorKind::TimedOut, message));
+        }
     }
 
     /// Runs an operation of the store.
@@ -125,14 +144,17 @@ impl MongoTx {
 
     pub(crate) async fn run_once<'a, T>(&mut self, store: &MongoInbox, operation: &impl Operation<'a, T>) -> Result<T> {
         let result = operation(self.work(store).await?).await;
-        result.inspect_err(|error| self.failure = is_from_the_driver(error).then(|| error.clone()))
+        self.leave(result.as_ref().err().filter(|error| is_from_the_driver(error)).cloned());
+        result
     }
 
+    /// Begins an operation of the store. [`leave`](Self::leave) or [`end`](Self::end) must follow.
     pub(crate) async fn work<'t, 'a: 't>(&'t mut self, store: &'t MongoInbox) -> Result<Work<'t, 'a>> {
-        self.enter().await?;
+        self.note_cancellation();
         if let Some(failure) = &self.failure {
             return Err(self.explain(failure.clone()));
         }
+        self.enter().await?;
         Ok(Work {
             store,
             session: self.session.get(),

@@ -129,6 +129,51 @@ async fn slow_transaction_with_expired_leases_holds_up_no_other_message() {
     queues.expect(&["a2"], HOUR).await;
 }
 
+/// A full cache causes conflicts.
+#[tokio::test]
+async fn largest_messages_can_be_taken_fail_and_be_repaired() {
+    let server = MongoDb::start();
+    let place = Place::at(server.url("shop")).await;
+    let cache = doc! { "setParameter": 1, "wiredTigerEngineRuntimeConfig": "cache_size=2G" };
+    place.admin(cache).await.unwrap();
+    let queues = Queues(place.inbox().await);
+    let (store, payload) = (queues.store(), vec![7; (15 << 20) - 100]);
+    for name in ["a", "b"] {
+        let message = NewMessage::new(name, payload.clone()).unwrap().ordering_key("large");
+        let (message, delay) = message.into_pending(queues.0.group().clone());
+        insist(async || {
+            let mut tx = store.begin().await?;
+            store.enqueue(&mut tx, &message, delay).await?;
+            store.commit(tx).await
+        })
+        .await;
+    }
+    let first = insist(async || {
+        let taken = queues.take(Take::new(10, HOUR).per_key(10)).await;
+        taken
+            .into_iter()
+            .next()
+            .ok_or_else(|| inbox_core::Error::transient("nothing is taken"))
+    })
+    .await;
+    assert!(first.message.payload == payload);
+    let (key, token, error) = (queues.key("a"), first.message.token, "$e".repeat(1 << 20));
+    assert!(insist(async || store.fail(&key, token, &error, None).await).await);
+    let dead = store.find_pending(&key).await.unwrap().unwrap();
+    assert!(dead.error.starts_with("$e$e"));
+    assert!(insist(async || store.repair(&dead).await).await);
+}
+
+async fn insist<T>(call: impl AsyncFn() -> inbox_core::Result<T>) -> T {
+    for _ in 0..20 {
+        match Box::pin(call()).await {
+            Err(error) if error.is_retryable() => tokio::time::sleep(Duration::from_millis(200)).await,
+            result => return result.unwrap(),
+        }
+    }
+    call().await.unwrap()
+}
+
 /// Two senders, an operator and three takers work on two keys at once.
 #[tokio::test]
 async fn keys_have_one_holder_and_lose_no_message_while_all_calls_overlap() {

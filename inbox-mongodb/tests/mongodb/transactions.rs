@@ -112,6 +112,55 @@ async fn handler_can_use_the_session() {
 }
 
 #[tokio::test]
+async fn failed_write_is_the_failure_of_its_handler() {
+    let place = Place::new().await;
+    let (inbox, effects) = (place.inbox().await, place.collection("effects"));
+    for with_session in [false, true] {
+        let twice = [doc! { "_id": 1 }, doc! { "_id": 1 }];
+        let outcome = inbox.process(id("a"), async |tx| {
+            if with_session {
+                effects.insert_many(&twice).session(tx.session()).await
+            } else {
+                tx.with(&effects).insert_many(&twice).await
+            }
+        });
+        assert_eq!(outcome.await.unwrap_err().kind(), ErrorKind::Handler);
+    }
+}
+
+#[tokio::test]
+async fn cancelled_enqueue_is_not_committed() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    let mut tx = inbox.store().begin().await.unwrap();
+    assert!(inbox.try_claim(&mut tx, id("a")).await.unwrap().is_new());
+    let enqueue = inbox.enqueue(&mut tx, NewMessage::new("b", "").unwrap());
+    assert!(futures_util::FutureExt::now_or_never(enqueue).is_none());
+    assert!(inbox.store().commit(tx).await.unwrap_err().is_retryable());
+    assert_eq!(place.counts().await, (0, 0));
+}
+
+#[tokio::test]
+#[ignore = "waits until the server aborts a transaction, which takes up to 90 seconds"]
+async fn transaction_that_outlasts_its_lifetime_is_not_retried() {
+    let server = MongoDb::start();
+    let place = Place::at(server.url("shop")).await;
+    let inbox = place.inbox().await.with_time_limit(crate::place::HOUR);
+    let slow = inbox.process(id("slow"), async |tx| {
+        while open_transactions(&place).await > 0 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        write_effect(tx, "slow").await
+    });
+    let error = slow.await.unwrap_err();
+    assert_eq!(
+        (error.kind(), error.early_end()),
+        (ErrorKind::TransactionEnded, Some(EarlyEnd::RolledBack))
+    );
+    assert_says(error, &["60", "slow work"]);
+}
+
+#[tokio::test]
 async fn collection_has_all_its_operations_in_the_transaction() {
     let place = Place::new().await;
     let store = place.inbox().await.store().clone();

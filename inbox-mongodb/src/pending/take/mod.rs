@@ -30,14 +30,12 @@ struct Search {
     take: Take,
     /// How many candidates to read.
     window: u32,
-    /// How many queues one round may write.
-    width: u32,
+    /// Whether a round leases only one message, or marks in only one queue.
+    is_narrow: bool,
     rounds: u32,
     conflicts: u32,
     /// The queues of the rounds that had a conflict.
     passed: HashSet<Name>,
-    /// Whether some of these may have had no lock.
-    has_passed_too_many: bool,
 }
 
 impl Search {
@@ -46,11 +44,10 @@ impl Search {
         Self {
             take,
             window: take.limit + SPARE_CANDIDATES,
-            width: u32::MAX,
+            is_narrow: false,
             rounds: 0,
             conflicts: 0,
             passed: HashSet::new(),
-            has_passed_too_many: false,
         }
     }
 
@@ -58,17 +55,20 @@ impl Search {
         self.conflicts < CONFLICTS_FOR_EXPIRED
     }
 
-    /// The server does not say which message is locked. Usually, another take has them all.
+    /// The server does not say which message is locked. Usually, another take has them all. But large messages that exceed
+    /// its cache look the same.
     fn pass_over(&mut self, queues: Vec<Name>) {
         self.conflicts += 1;
-        self.has_passed_too_many |= queues.len() > 1;
         self.passed.extend(queues);
     }
 
-    /// Returns to the queues that were passed over, one at a time. Returns `false` if that is pointless.
+    /// Returns to the queues that were passed over, for one message at a time. Returns `false` if that is pointless.
     fn narrow(&mut self) -> bool {
-        (self.width, self.passed) = (1, HashSet::new());
-        std::mem::take(&mut self.has_passed_too_many)
+        if self.is_narrow || self.passed.is_empty() {
+            return false;
+        }
+        (self.is_narrow, self.take.limit, self.passed) = (true, 1, HashSet::new());
+        true
     }
 
     /// Makes the next round read past the candidates that this one has left as they were.
@@ -92,6 +92,10 @@ pub(super) async fn take(store: &MongoInbox, group: &ConsumerGroup, take: Take) 
             Ok(_) if search.narrow() => {}
             Ok(_) => break,
             Err(error) if error.kind() == ErrorKind::Conflict => search.pass_over(plan.into_names()),
+            // The transaction is too large.
+            Err(error) if error.kind() == ErrorKind::InvalidInput && !search.is_narrow => {
+                search.pass_over(plan.into_names());
+            }
             Err(error) => return Err(error),
         }
     }

@@ -86,7 +86,7 @@ impl Plan {
             .iter_mut()
             .filter(|queue| queue.can_be_taken(search, now))
             .collect();
-        let wanted = take.limit.min(search.width) as usize;
+        let wanted = take.limit as usize;
         // The messages of one busy key can fill the window, and must not hold the other keys up.
         let looks_further = candidates.fill_the_window && free.len() < wanted && search.rounds < ROUNDS_FOR_MORE_QUEUES;
 
@@ -110,8 +110,13 @@ impl Plan {
         }
 
         queues.retain(|queue| queue.leases > 0 || !queue.marks().is_empty());
-        queues.sort_by_key(|queue| queue.leases == 0);
-        queues.truncate(search.width as usize);
+        if search.is_narrow {
+            queues.sort_by_key(|queue| queue.leases == 0);
+            queues.truncate(1);
+            if let Some(queue) = queues.first_mut().filter(|queue| queue.leases > 0) {
+                queue.candidates.clear();
+            }
+        }
         Ok(Self {
             queues,
             leaves_more: candidates.fill_the_window,
