@@ -78,8 +78,8 @@ impl MongoInbox {
         if let Some(weak) = default.filter(|w| uses_default && w.as_str() != Some("majority")) {
             health.warning(
                 format!(
-                    "the servers' default write concern is w={weak}, so a failover can lose a transaction that you commit \
-                     yourself"
+                    "the servers' default write concern is w={weak}, so a failover can lose a transaction that you \
+                     commit yourself"
                 ),
                 "add `w=majority` to the URL",
             );

@@ -78,8 +78,8 @@ async fn write(work: Work<'_, '_>, group: &ConsumerGroup, swap: CheckpointSwap<'
 impl MongoInbox {
     /// Returns the timeline and the time.
     ///
-    /// No failover loses what a majority has, but a restore or a forced reconfiguration can. Each of these restarts a primary,
-    /// elects one, or creates the collection of records again.
+    /// No failover loses what a majority has, but a restore or a forced reconfiguration can. Each of these restarts a
+    /// primary, elects one, or creates the collection of records again.
     async fn timeline(&self) -> Result<(String, DateTime)> {
         let (hello, records) = try_join(self.hello(), self.identity_of_records()).await?;
         let primaries = match hello.topology()? {
@@ -113,8 +113,8 @@ impl MongoInbox {
         })
     }
 
-    /// Returns the primary of each shard with records, and the time of its start. Only the statistics of an index show these
-    /// through a router.
+    /// Returns the primary of each shard with records, and the time of its start. Only the statistics of an index show
+    /// these through a router.
     async fn primaries_of_shards(&self) -> Result<Vec<String>> {
         const ACTION: &str = "read the timeline of the shards";
         let pipeline = [

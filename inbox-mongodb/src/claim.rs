@@ -58,8 +58,8 @@ impl Work<'_, '_> {
         Ok(Vec::from_iter(result.upserted_id.is_none().then_some(delivery.id())))
     }
 
-    /// Claims messages in two round trips, which cost the server much less than an upsert for each. Returns the ids that have
-    /// a record already.
+    /// Claims messages in two round trips, which cost the server much less than an upsert for each. Returns the ids
+    /// that have a record already.
     async fn insert_missing(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<MessageId>> {
         let records = &self.store.0.records;
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();

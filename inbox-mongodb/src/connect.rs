@@ -10,8 +10,8 @@ use crate::MongoInbox;
 use crate::error::{During, Meaning, convert};
 use crate::server::require_majority;
 
-const FORM: &str = "write it as mongodb://USER:PASSWORD@HOST:27017,HOST:27017/DATABASE?OPTION=VALUE, and percent-encode \
-                    special characters";
+const FORM: &str = "write it as mongodb://USER:PASSWORD@HOST:27017,HOST:27017/DATABASE?OPTION=VALUE, and \
+                    percent-encode special characters";
 
 impl MongoInbox {
     /// Connects to the database that `url` names, such as `mongodb://a,b,c/shop?replicaSet=main`.

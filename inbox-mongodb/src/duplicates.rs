@@ -35,8 +35,8 @@ impl MongoInbox {
         records.during(ACTION)
     }
 
-    /// Returns the ids whose records a primary has committed. During a failover, routers can disagree about the primary, so
-    /// this asks each of them. Returns `None` if a load balancer hides them.
+    /// Returns the ids whose records a primary has committed. During a failover, routers can disagree about the
+    /// primary, so this asks each of them. Returns `None` if a load balancer hides them.
     async fn committed_anywhere(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Option<HashSet<MessageId>>> {
         let read = async |server: SelectionCriteria| {
             let records = self.0.records.clone_with_type::<StoredRecord>();
@@ -108,8 +108,8 @@ impl Work<'_, '_> {
             records.retain(|record| record.by == Some(stamp));
             return Ok(records);
         }
-        // A record is the caller's own if nobody else sees it on the same primary. The transaction reads after the others,
-        // which proves that there was no failover in between.
+        // A record is the caller's own if nobody else sees it on the same primary. The transaction reads after the
+        // others, which proves that there was no failover in between.
         let Some(committed) = self.store.committed_anywhere(group, ids).await? else {
             return Ok(Vec::new());
         };

@@ -44,8 +44,8 @@ impl Witness {
 }
 
 pub(crate) fn has_ended() -> Error {
-    let message = "the handler has committed or aborted the transaction, so some of its changes may be stored; remove its \
-                   calls of `commit_transaction` and `abort_transaction`, and check its effects";
+    let message = "the handler has committed or aborted the transaction, so some of its changes may be stored; remove \
+                   its calls of `commit_transaction` and `abort_transaction`, and check its effects";
     Error::new(ErrorKind::TransactionEnded, message)
 }
 
@@ -66,7 +66,8 @@ impl MongoTx {
         })
     }
 
-    /// Returns `false` if the handler has begun another transaction. If that cannot be seen, the transaction has failed.
+    /// Returns `false` if the handler has begun another transaction. If that cannot be seen, the transaction has
+    /// failed.
     async fn is_the_same(&mut self) -> bool {
         let Some(witness) = &self.witness else { return true };
         let inside = witness.records.find_one(witness.filter(self.stamp));

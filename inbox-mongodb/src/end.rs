@@ -43,8 +43,8 @@ impl MongoTx {
         let known = self.failure.clone();
         self.require_intact().await?;
         self.abort().await?;
-        // That check finds an aborted transaction after any failed write. The handler's error then says more, unless the
-        // transaction was too old.
+        // That check finds an aborted transaction after any failed write. The handler's error then says more, unless
+        // the transaction was too old.
         let failure = known.or_else(|| self.failure.clone().filter(|_| self.began.elapsed() >= LIFETIME));
         let is_the_cause = |failure: &Error| matches!(failure.kind(), ErrorKind::Conflict | ErrorKind::Unavailable);
         failure
@@ -66,7 +66,8 @@ impl MongoTx {
 
     async fn abort(&mut self) -> Result<()> {
         self.session.abort().await?;
-        // The driver sends no abort after a cancelled first operation. After an outage, it may send it to another router.
+        // The driver sends no abort after a cancelled first operation. After an outage, it may send it to another
+        // router.
         let may_be_cancelled = self.is_in_operation || (self.usage == Usage::Lent && self.witness.is_none());
         if !may_be_cancelled && self.failure.as_ref().map(Error::kind) != Some(ErrorKind::Unavailable) {
             self.session.close();
@@ -74,21 +75,21 @@ impl MongoTx {
         Ok(())
     }
 
-    /// Returns the error of a transaction that cannot continue after `failure`. It is retryable only if another attempt can
-    /// end differently.
+    /// Returns the error of a transaction that cannot continue after `failure`. It is retryable only if another attempt
+    /// can end differently.
     pub(crate) fn explain(&self, failure: Error) -> Error {
         let lasted = self.began.elapsed();
         let message = if failure.kind() == ErrorKind::Unavailable && lasted >= LIFETIME {
             format!(
-                "the transaction was open for {} seconds, and MongoDB aborts it after 60 by default, so nothing is stored; \
-                 do slow work before the transaction, or use smaller batches",
+                "the transaction was open for {} seconds, and MongoDB aborts it after 60 by default, so nothing is \
+                 stored; do slow work before the transaction, or use smaller batches",
                 lasted.as_secs()
             )
         } else if failure.is_retryable() {
             return failure;
         } else {
-            "an operation has failed, which ends a transaction in MongoDB, so nothing is stored; return the error from the \
-             handler, and use an upsert where a document may exist"
+            "an operation has failed, which ends a transaction in MongoDB, so nothing is stored; return the error \
+             from the handler, and use an upsert where a document may exist"
                 .into()
         };
         let error = Error::new(ErrorKind::TransactionEnded, message);
@@ -98,8 +99,8 @@ impl MongoTx {
 
 fn unknown_outcome(error: &DriverError) -> Error {
     let message = format!(
-        "MongoDB has not confirmed the commit, so it may or may not be stored: {}; undo nothing, and try again; if this \
-         repeats, check that a majority of each replica set is running",
+        "MongoDB has not confirmed the commit, so it may or may not be stored: {}; undo nothing, and try again; if \
+         this repeats, check that a majority of each replica set is running",
         error.kind
     );
     Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause_of(error))
@@ -151,8 +152,8 @@ impl Drop for Session {
         };
         runtime.spawn(async move {
             let abort = async {
-                // The first operation may still be on its way. After this one, the driver sends an abort, and the server
-                // knows the transaction, so that it refuses to begin it later.
+                // The first operation may still be on its way. After this one, the driver sends an abort, and the
+                // server knows the transaction, so that it refuses to begin it later.
                 let _ = records.find_one(doc! { "_id": 0 }).session(&mut session).await;
                 let _ = session.abort_transaction().await;
             };

@@ -86,12 +86,12 @@ impl Meaning {
     const fn advice(self) -> &'static str {
         match self {
             Self::Conflict => {
-                "it conflicts with another transaction, so run it again; if this repeats with large documents, give the \
-                 server a larger cache"
+                "it conflicts with another transaction, so run it again; if this repeats with large documents, give \
+                 the server a larger cache"
             }
             Self::Aborted => {
-                "the server has aborted the transaction, so run it again; if this repeats, look for a handler that ignores \
-                 a failed write, or that takes longer than the server's transactionLifetimeLimitSeconds"
+                "the server has aborted the transaction, so run it again; if this repeats, look for a handler that \
+                 ignores a failed write, or that takes longer than the server's transactionLifetimeLimitSeconds"
             }
             Self::NoAnswer => "check the hosts in the URL, and that a majority of each replica set is running",
             Self::Login => "check the user, the password and `authSource` in the URL",

@@ -1,7 +1,7 @@
 //! The inbox pattern (idempotent consumer) on MongoDB, for replica sets and sharded clusters.
 //!
-//! [`MongoInbox`] writes a message's record in the same transaction as your handler's changes, and acknowledges only what
-//! a majority of the servers has.
+//! [`MongoInbox`] writes a message's record in the same transaction as your handler's changes, and acknowledges only
+//! what a majority of the servers has.
 //!
 //! ```no_run
 //! use inbox_core::{Inbox, MessageId};
@@ -20,8 +20,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Write through [`MongoTx::collection`]. A write through a `mongodb::Collection` without the session is stored at once,
-//! and no rollback undoes it.
+//! Write through [`MongoTx::collection`]. A write through a `mongodb::Collection` without the session is stored at
+//! once, and no rollback undoes it.
 //!
 //! # Overview
 //!

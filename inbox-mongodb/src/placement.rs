@@ -17,9 +17,9 @@ pub fn stored_id(id: MessageId) -> Bson {
 
 /// Returns an id for the message `id` of `owner`, such as a tenant, that begins with the same two bytes as `owner`.
 ///
-/// Shard the owner's documents by [`stored_id(owner)`](stored_id), in zones whose bounds differ only in these two bytes.
-/// The record of the message is then on the same shard. Every delivery of a message must name the same owner. The result
-/// stays the same in future versions.
+/// Shard the owner's documents by [`stored_id(owner)`](stored_id), in zones whose bounds differ only in these two
+/// bytes. The record of the message is then on the same shard. Every delivery of a message must name the same owner.
+/// The result stays the same in future versions.
 ///
 /// ```
 /// use inbox_core::MessageId;

@@ -167,7 +167,9 @@ impl MongoInbox {
         let kept = vec![
             doc! { "$match": { "_id.group": group.as_str(), "$nor": [has_ended] } },
             doc! { "$project": { "_id": 1 } },
-            doc! { "$lookup": { "from": self.0.records.name(), "localField": "_id", "foreignField": "_id", "as": "record" } },
+            doc! { "$lookup": {
+                "from": self.0.records.name(), "localField": "_id", "foreignField": "_id", "as": "record",
+            } },
             doc! { "$match": { "record.at": { "$lt": cutoff } } },
             doc! { "$count": "records" },
         ];

@@ -67,8 +67,8 @@ impl Part {
 
     /// Returns the indexes as `createIndexes` takes them.
     ///
-    /// An `_id` is unique only within a shard. But a cluster refuses every shard key with which it cannot keep the other
-    /// unique indexes. So each collection has one there.
+    /// An `_id` is unique only within a shard. But a cluster refuses every shard key with which it cannot keep the
+    /// other unique indexes. So each collection has one there.
     pub(crate) fn indexes(self, topology: Topology) -> Vec<Document> {
         let unique = |key: Document| doc! { "name": "unique_key", "key": key, "unique": true };
         match (self, topology) {
@@ -100,8 +100,8 @@ impl Part {
     pub(crate) const fn sharding(self) -> &'static str {
         match self {
             Self::Records => {
-                "its shard key must be {\"_id.id\": 1} or {\"_id.id\": \"hashed\"}, or a message could be claimed on two \
-                 shards; change it with `sh.reshardCollection`"
+                "its shard key must be {\"_id.id\": 1} or {\"_id.id\": \"hashed\"}, or a message could be claimed on \
+                 two shards; change it with `sh.reshardCollection`"
             }
             Self::Pending | Self::Checkpoints => "it must not be sharded; undo that with `sh.unshardCollection`",
         }

@@ -28,8 +28,8 @@ impl MongoInbox {
     async fn work_in<'t>(&'t self, session: &'t mut ClientSession) -> Result<Work<'t, 't>> {
         require_majority(session.client().write_concern())?;
         if !is_in_transaction(session).await {
-            let message = "the session has no running transaction, so the message would be recorded without its effects; \
-                           call `start_transaction` first";
+            let message = "the session has no running transaction, so the message would be recorded without its \
+                           effects; call `start_transaction` first";
             return Err(Error::new(ErrorKind::TransactionEnded, message));
         }
         self.require_setup().await?;

@@ -14,8 +14,8 @@ use crate::error::{During, Meaning, NAMESPACE_NOT_FOUND, cause_of, code_of, conv
 use crate::schema::{Part, version_in};
 use crate::server::Topology;
 
-/// The server creates a missing collection by itself, without an error and without its indexes. So the store looks again
-/// after this time.
+/// The server creates a missing collection by itself, without an error and without its indexes. So the store looks
+/// again after this time.
 const VERIFIED_FOR: Duration = Duration::from_secs(10);
 
 const CANNOT_CREATE_INDEX: i32 = 67;
@@ -52,7 +52,8 @@ impl Indexes {
             }
             if index.contains_key("expireAfterSeconds") {
                 let why = format!(
-                    "its TTL index {name} also deletes what is still needed; drop the index, and set a retention instead"
+                    "its TTL index {name} also deletes what is still needed; drop the index, and set a retention \
+                     instead"
                 );
                 return Err(unsuitable(&self.namespace, &why));
             }
@@ -91,7 +92,8 @@ fn unsuitable(namespace: &str, why: &str) -> Error {
 }
 
 impl MongoInbox {
-    /// Returns the commands for `mongosh` that do what [`setup`](inbox_core::Upkeep::setup) does, for a privileged user.
+    /// Returns the commands for `mongosh` that do what [`setup`](inbox_core::Upkeep::setup) does, for a privileged
+    /// user.
     pub fn setup_script(&self) -> String {
         let quoted = |name: &str| format!("{name:?}");
         let mut script = format!("const inbox = db.getSiblingDB({});\n", quoted(self.database().name()));
@@ -150,8 +152,8 @@ impl MongoInbox {
         verified
     }
 
-    /// For a `$lookup`, a shard must know where the pending messages are. If it first has to ask in a transaction, it aborts
-    /// that.
+    /// For a `$lookup`, a shard must know where the pending messages are. If it first has to ask in a transaction, it
+    /// aborts that.
     async fn prepare_lookups(&self) -> Result<()> {
         let (pending, nothing) = (&self.0.pending, doc! { "$match": { "_id": 0 } });
         let pipeline = [
@@ -200,7 +202,8 @@ impl MongoInbox {
             ),
             _ if Meaning::of(&error) == Meaning::Privilege => {
                 let message = format!(
-                    "the user lacks createIndex on {namespace}; grant it, or run this in mongosh as a privileged user:\n{}",
+                    "the user lacks createIndex on {namespace}; grant it, or run this in mongosh as a privileged \
+                     user:\n{}",
                     self.setup_script()
                 );
                 Error::new(ErrorKind::Denied, message)

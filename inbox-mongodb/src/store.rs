@@ -25,12 +25,13 @@ use crate::{Builder, MongoTx};
 
 /// The store for MongoDB. Cheap to clone.
 ///
-/// It needs a replica set or a sharded cluster, and [`setup`](inbox_core::Upkeep::setup). Whatever the client's settings
-/// are, the store reads from primaries, and its commits wait for a majority.
+/// It needs a replica set or a sharded cluster, and [`setup`](inbox_core::Upkeep::setup). Whatever the client's
+/// settings are, the store reads from primaries, and its commits wait for a majority.
 ///
 /// [`Inbox::try_claim`](inbox_core::Inbox::try_claim) and [`Inbox::enqueue`](inbox_core::Inbox::enqueue) also take a
-/// `mongodb::ClientSession` of the store's client. They refuse one without a running transaction, and a client whose write
-/// concern is weaker than `majority`. The driver hides the write concern of a transaction, so do not set a weaker one there.
+/// `mongodb::ClientSession` of the store's client. They refuse one without a running transaction, and a client whose
+/// write concern is weaker than `majority`. The driver hides the write concern of a transaction, so do not set a weaker
+/// one there.
 #[derive(Clone)]
 pub struct MongoInbox(pub(crate) Arc<Shared>);
 

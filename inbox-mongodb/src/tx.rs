@@ -61,8 +61,8 @@ impl MongoTx {
 
     /// Returns the session, for what [`TxCollection`] cannot do. **Pass it to every operation** with `.session(..)`.
     ///
-    /// Do not commit or abort its transaction. The store checks that before it commits, which takes one more round trip.
-    /// The message then fails with [`ErrorKind::TransactionEnded`], and may have effects.
+    /// Do not commit or abort its transaction. The store checks that before it commits, which takes one more round
+    /// trip. The message then fails with [`ErrorKind::TransactionEnded`], and may have effects.
     pub fn session(&mut self) -> &mut ClientSession {
         self.usage = Usage::Lent;
         self.session.get()

@@ -93,12 +93,13 @@ impl Upkeep for MongoInbox {
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
         self.require_setup().await?;
         let now = self.now().await?;
+        let minutes = doc! { "$divide": [{ "$subtract": [now, "$at"] }, 60_000] };
         let pipeline = vec![
             doc! { "$match": { "_id.group": group.as_str(), "at": { "$gte": DateTime::MIN } } },
             doc! { "$sort": { "at": -1 } },
             doc! { "$limit": COUNTED_BY_MINUTE },
             doc! { "$group": {
-                "_id": { "$toLong": { "$max": [0, { "$min": [60, { "$divide": [{ "$subtract": [now, "$at"] }, 60_000] }] }] } },
+                "_id": { "$toLong": { "$max": [0, { "$min": [60, minutes] }] } },
                 "records": { "$sum": 1 },
                 "oldest": { "$min": "$at" },
             } },

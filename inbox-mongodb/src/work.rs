@@ -41,8 +41,8 @@ pub(crate) trait Operation<'a, T>: for<'t> Fn(Work<'t, 'a>) -> BoxFuture<'t, Res
 impl<'a, T, F> Operation<'a, T> for F where F: for<'t> Fn(Work<'t, 'a>) -> BoxFuture<'t, Result<T>> + Send + Sync {}
 
 impl Work<'_, '_> {
-    /// Runs a pipeline in the transaction. It always names its index, because the server would keep a plan that it has chosen
-    /// while the collection was empty.
+    /// Runs a pipeline in the transaction. It always names its index, because the server would keep a plan that it has
+    /// chosen while the collection was empty.
     pub(crate) async fn read<T: DeserializeOwned + Send + Sync + Unpin>(
         &mut self,
         collection: &Collection<Document>,

@@ -110,8 +110,8 @@ impl Work<'_, '_> {
     /// Returns `None` if the message has a record.
     async fn lease(&mut self, key: &Key, duration: Duration) -> Result<Option<Acquired>> {
         let (group, id) = (key.group(), key.id());
-        // In this order, because the record can be on another shard. If the last lease is gone, its record is there. If it
-        // goes later, the write below conflicts.
+        // In this order, because the record can be on another shard. If the last lease is gone, its record is there. If
+        // it goes later, the write below conflicts.
         let before = self.look(group, &[id]).await?;
         if !self.records(group, &[id]).await?.is_empty() {
             return Ok(None);
@@ -126,8 +126,11 @@ impl Work<'_, '_> {
         message.attempt = u32::try_from(last.map_or(0, |row| row.attempts) + 1).unwrap_or(u32::MAX);
         let lease = message.lease();
         if last.is_some() {
-            let fields =
-                doc! { "token": lease.token, "attempts": i64::from(lease.attempt), "available_at": from_now(duration) };
+            let fields = doc! {
+                "token": lease.token,
+                "attempts": i64::from(lease.attempt),
+                "available_at": from_now(duration),
+            };
             self.set(group, &[id], &fields).await?;
         } else {
             let row = Row::new(&PendingMessage::new(group.clone(), message, PendingState::Leased))?;

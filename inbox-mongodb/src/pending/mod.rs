@@ -1,7 +1,7 @@
 //! The implementation of [`Pending`].
 //!
-//! Each change reads its messages, decides, and writes them in one transaction. Outside a transaction, a write would wait
-//! for a handler that has settled its message. Inside, it conflicts at once.
+//! Each change reads its messages, decides, and writes them in one transaction. Outside a transaction, a write would
+//! wait for a handler that has settled its message. Inside, it conflicts at once.
 
 mod enqueue;
 mod lease;

@@ -119,7 +119,9 @@ impl MongoInbox {
         self.require_setup().await?;
         let pipeline = vec![
             doc! { "$match": { "_id.group": group.as_str() } },
-            doc! { "$group": { "_id": "$state", "messages": { "$sum": 1 }, "first_position": { "$min": "$position" } } },
+            doc! { "$group": {
+                "_id": "$state", "messages": { "$sum": 1 }, "first_position": { "$min": "$position" },
+            } },
         ];
         let found: Vec<Count> = work::read(&self.0.pending, by_position(), pipeline)
             .await

@@ -19,7 +19,8 @@ use crate::work::{Work, only};
 pub(super) struct Before {
     pub(super) now: DateTime,
     pub(super) rows: HashMap<MessageId, Brief>,
-    /// The time orders transactions that do not see each other. The last position keeps the order if the clock goes back.
+    /// The time orders transactions that do not see each other. The last position keeps the order if the clock goes
+    /// back.
     next_position: i64,
 }
 

@@ -1,14 +1,15 @@
 //! The queues of ordering keys.
 //!
-//! The messages of a queue that have no lease are its *line*. A take finds a queue through its messages that are `waiting`,
-//! and marks those that follow another one as `behind`, so that nobody reads them again. One rule keeps this exact:
+//! The messages of a queue that have no lease are its *line*. A take finds a queue through its messages that are
+//! `waiting`, and marks those that follow another one as `behind`, so that nobody reads them again. One rule keeps this
+//! exact:
 //!
 //! **The first message in a line is never `behind`.**
 //!
-//! A message joins a line as `waiting`, or behind one of its own batch. Settling touches no line. So the transactions of
-//! handlers and enqueues have nothing to hand over, and never conflict with each other. Whoever marks a message, or removes
-//! one from a line, also writes the first that remains. Two such transactions cannot both commit if one relies on a message
-//! that the other takes away.
+//! A message joins a line as `waiting`, or behind one of its own batch. Settling touches no line. So the transactions
+//! of handlers and enqueues have nothing to hand over, and never conflict with each other. Whoever marks a message, or
+//! removes one from a line, also writes the first that remains. Two such transactions cannot both commit if one relies
+//! on a message that the other takes away.
 
 use std::collections::HashSet;
 
@@ -68,7 +69,8 @@ impl Work<'_, '_> {
             for selection in selections {
                 let steps = [selection.as_slice(), &[doc! { "$project": &fields }]].concat();
                 pipeline.push(doc! { "$lookup": {
-                    "from": pending.name(), "localField": "queue", "foreignField": "queue", "pipeline": steps, "as": "found",
+                    "from": pending.name(), "localField": "queue", "foreignField": "queue",
+                    "pipeline": steps, "as": "found",
                 } });
                 pipeline.push(doc! { "$project": { "queue": 1, "rows": { "$concatArrays": ["$rows", "$found"] } } });
             }

@@ -68,7 +68,8 @@ impl Stage {
         }
     }
 
-    /// Returns the condition for a state, or for all. A list lets the server merge the ranges of an index in their order.
+    /// Returns the condition for a state, or for all. A list lets the server merge the ranges of an index in their
+    /// order.
     pub(crate) fn matching(state: Option<PendingState>) -> Bson {
         let is_meant = |stage: &Self| state.is_none_or(|state| state == stage.state());
         Self::any_of(&Self::ALL.into_iter().filter(is_meant).collect::<Vec<_>>())
@@ -107,7 +108,8 @@ pub(crate) fn stored_error(error: &str) -> &str {
     &error[..end.unwrap_or(0)]
 }
 
-/// A whole pending message. While it is the first of those that a take has leased from a queue, it also has the field `holds`.
+/// A whole pending message. While it is the first of those that a take has leased from a queue, it also has the field
+/// `holds`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Row {
     #[serde(rename = "_id")]
@@ -142,8 +144,8 @@ impl Row {
         let bytes = message.payload.len() + key.map_or(0, str::len) + texts.map(String::len).iter().sum::<usize>();
         if bytes > MAX_MESSAGE_BYTES {
             let text = format!(
-                "cannot store {}: it has {bytes} bytes, and a MongoDB document has room for {MAX_MESSAGE_BYTES}; keep large \
-                 payloads elsewhere, and send a reference",
+                "cannot store {}: it has {bytes} bytes, and a MongoDB document has room for {MAX_MESSAGE_BYTES}; keep \
+                 large payloads elsewhere, and send a reference",
                 pending.key()
             );
             return Err(Error::new(ErrorKind::InvalidInput, text));

@@ -1,7 +1,7 @@
 //! Leases due messages.
 //!
-//! A take works in rounds. Each finds *candidates* without a transaction, and then reads the front of their queues, chooses
-//! and writes in one. It needs another round if it has met a lock, or if marks let it look further.
+//! A take works in rounds. Each finds *candidates* without a transaction, and then reads the front of their queues,
+//! chooses and writes in one. It needs another round if it has met a lock, or if marks let it look further.
 
 mod candidates;
 mod plan;
@@ -21,7 +21,8 @@ const MOST: u32 = 1_000;
 const SPARE_CANDIDATES: u32 = 16;
 /// After this many rounds, a take is content with the queues that it has found.
 const ROUNDS_FOR_MORE_QUEUES: u32 = 4;
-/// After this many conflicts, a take leaves expired leases alone, because a slow transaction may have a whole batch of them.
+/// After this many conflicts, a take leaves expired leases alone, because a slow transaction may have a whole batch of
+/// them.
 const CONFLICTS_FOR_EXPIRED: u32 = 4;
 const MOST_CONFLICTS: u32 = 32;
 
@@ -55,8 +56,8 @@ impl Search {
         self.conflicts < CONFLICTS_FOR_EXPIRED
     }
 
-    /// The server does not say which message is locked. Usually, another take has them all. But large messages that exceed
-    /// its cache look the same.
+    /// The server does not say which message is locked. Usually, another take has them all. But large messages that
+    /// exceed its cache look the same.
     fn pass_over(&mut self, queues: Vec<Name>) {
         self.conflicts += 1;
         self.passed.extend(queues);

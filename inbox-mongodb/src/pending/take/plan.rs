@@ -33,7 +33,8 @@ impl Queue {
         &self.rows[..self.leases]
     }
 
-    /// Returns the messages whose expired leases become invalid. Writing them conflicts with a transaction that settles them.
+    /// Returns the messages whose expired leases become invalid. Writing them conflicts with a transaction that settles
+    /// them.
     pub(super) fn revoked(&self) -> impl Iterator<Item = &Brief> {
         let rest = self.rows[self.leases..].iter();
         rest.filter(|row| self.leases > 0 && row.state == Stage::Running)

@@ -61,8 +61,8 @@ fn updates(group: &ConsumerGroup, plan: &Plan, lease: Duration) -> Vec<Document>
         next.extend(queue.next().map(Brief::id));
         marks.extend(mark(group, queue));
     }
-    // Two takes with different snapshots can choose different messages of one queue. The unique index of `holds` lets only
-    // one of them commit. It also needs the old holder to go first.
+    // Two takes with different snapshots can choose different messages of one queue. The unique index of `holds` lets
+    // only one of them commit. It also needs the old holder to go first.
     let changes = [
         (revoked, revocation()),
         (followers, leasing(lease, "$$REMOVE")),
