@@ -43,7 +43,10 @@ impl MongoInbox {
             }
         }
         self.check_write_concern(&mut health).await;
-        health.note("handlers write only through `tx`, and do not commit or abort its session");
+        health.note(
+            "this server cannot undo a write without the session, or refuse a handler's commit of `tx.session()`; a crash \
+             after such a commit loses the rest of its batch, so write through `tx.collection(..)`",
+        );
         Ok(health)
     }
 
