@@ -9,9 +9,13 @@ use inbox_test_servers::{MongoDb, MongoDbCluster, MongoDbReplicaSet, Proxy};
 const HOST: &str = "127.0.0.1";
 const DATABASE: &str = "fault";
 
-/// The transaction of a killed process blocks its documents until it expires. With the default of 60 seconds, most
-/// faults would hit consumers that only wait.
-const ARGUMENTS: &str = "--setParameter transactionLifetimeLimitSeconds=10";
+/// Shortens the waits, so that there are many faults, and they hit consumers that work:
+///
+/// - The transaction of a killed process blocks its documents until it expires, by default after 60 seconds.
+/// - A move of a chunk begins again if open transactions outlast its wait, by default half a second.
+/// - A restarted node repeats all writes since it last synced its files, by default up to 60 seconds ago.
+const ARGUMENTS: &str = "--setParameter transactionLifetimeLimitSeconds=10 \
+    --setParameter migrationLockAcquisitionMaxWaitMS=20000 --syncdelay 10";
 
 pub(crate) enum Servers {
     Single(MongoDb),
