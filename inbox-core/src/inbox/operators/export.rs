@@ -13,9 +13,9 @@ impl PendingMessage {
     /// Returns the whole message as a JSON object on one line, without control characters.
     ///
     /// The fields are `id`, `message_id` (the producer's text), `group`, `state`, `attempts`, `error`, `subject`, `origin`,
-    /// `ordering_key`, `published_at`, `created_at`, `available_at`, `headers` (pairs of name and value), `payload` and
-    /// `original_payload`. Payloads and header values are strings if they are UTF-8, and otherwise objects such as
-    /// `{"base64":"/w=="}`. Times follow RFC 3339. Missing values are `null`.
+    /// `ordering_key`, `blocks_key`, `published_at`, `created_at`, `available_at`, `headers` (pairs of name and value),
+    /// `payload` and `original_payload`. Payloads and header values are strings if they are UTF-8, and otherwise objects such
+    /// as `{"base64":"/w=="}`. Times follow RFC 3339. Missing values are `null`.
     pub fn to_json(&self) -> String {
         let (message, original) = (&self.message, self.original_payload());
         let headers = message.headers.iter();
