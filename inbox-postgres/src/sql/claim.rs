@@ -45,10 +45,11 @@ impl ClaimSql {
                  FROM unnest($2::uuid[], $3::uuid[]) AS a (event_id, fingerprint)",
             ),
             // If the table has no column `fingerprint`, this name means the column of `missing`. LIMIT makes the
-            // planner look up each id, instead of reading a group that it expects to be small.
+            // planner look up each id, instead of reading a group that it expects to be small. The subquery hides the number
+            // of ids, so that one plan serves all calls.
             find: format!(
                 "SELECT a.event_id, record.*, {HAS_STANDBYS}
-                 FROM unnest($2::uuid[]) AS a (event_id), (SELECT NULL::uuid AS fingerprint) AS missing, LATERAL (
+                 FROM unnest((SELECT $2::uuid[])) AS a (event_id), (SELECT NULL::uuid AS fingerprint) AS missing, LATERAL (
                      SELECT (extract(epoch FROM t.processed_at) * 1000000)::bigint, fingerprint FROM {table} t
                      WHERE t.event_id = a.event_id AND t.consumer_group = (SELECT $1) LIMIT 1) AS record"
             ),
