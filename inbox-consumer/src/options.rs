@@ -133,21 +133,16 @@ impl Options {
 
     /// Returns the most messages in one request to the store, unless the workers turn out to be fast.
     pub(crate) fn take_size(&self) -> usize {
-        self.batch.max(self.concurrency)
-    }
-
-    /// Returns how many of these requests may be open. If an answer can be a message that has to run alone, the consumer must
-    /// see it before it asks again.
-    pub(crate) const fn parallel_takes(&self) -> usize {
-        if self.blames_crashes { 1 } else { self.concurrency }
+        if self.blames_crashes {
+            self.batch.max(self.concurrency)
+        } else {
+            // A crash costs these messages nothing, and one request is cheaper than several that pass over each other.
+            self.batch.saturating_mul(self.concurrency)
+        }
     }
 
     /// Returns how many messages from the store may wait for a worker. Another consumer could start a slow step sooner.
     pub(crate) fn store_prefetch(&self) -> usize {
-        if self.step == Step::None {
-            self.take_size().saturating_mul(self.parallel_takes())
-        } else {
-            0
-        }
+        if self.step == Step::None { self.take_size() } else { 0 }
     }
 }

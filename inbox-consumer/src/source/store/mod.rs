@@ -25,7 +25,7 @@ use crate::broker::Broker;
 use crate::job::{Company, Job, Origin, Task};
 use crate::options::Sources;
 use crate::parts::Parts;
-use crate::scheduler::{Draining, Load, Scheduler, Source};
+use crate::scheduler::{Draining, Scheduler, Source};
 use crate::worker::Worked;
 
 /// One take gets at most this share of the bytes, so that the next can run while its messages do.
@@ -37,9 +37,8 @@ pub(crate) struct StoreSource<'p, B: Broker, S: Transactions> {
     appetite: Appetite,
     requests: FuturesUnordered<BoxFuture<'p, Result<Event>>>,
     wakeups: SelectAll<BoxStream<'static, Wakeup>>,
-    /// The takes that have no answer yet, and the most that they return.
-    open_takes: usize,
-    promised: Load,
+    /// There is one take at a time, because its answer can be a message that has to run alone.
+    is_taking: bool,
     /// The shard that the next take asks first.
     next_shard: usize,
     /// The shards that have failed a take, which waits for them while the others continue.
@@ -69,8 +68,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
             appetite: Appetite::new(&parts.options),
             requests: FuturesUnordered::new(),
             wakeups: wakeups.map(|shard| stream::unfold(shard, next).boxed()).collect(),
-            open_takes: 0,
-            promised: Load::default(),
+            is_taking: false,
             next_shard: 0,
             stalled: BTreeSet::new(),
         }
@@ -83,12 +81,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
 
     /// Asks the store for messages if there is room. If it is too early for that, returns the right time.
     pub(crate) fn ask<T>(&mut self, scheduler: &mut Scheduler<T>, is_active: bool, now: Instant) -> Option<Instant> {
-        let most_takes = if self.schedule.has_backlog() {
-            self.parts.options.parallel_takes()
-        } else {
-            1
-        };
-        if self.open_takes >= most_takes {
+        if self.is_taking {
             return None;
         }
         let draining = scheduler.draining();
@@ -121,14 +114,12 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
         let (parts, now) = (self.parts, Instant::now());
         match event {
             Event::Taken(take, cause, mut taken, draining) => {
-                self.open_takes -= 1;
-                self.promised -= most_of(take);
+                self.is_taking = false;
                 for shard in taken.failed.drain(..).filter(|shard| self.stalled.insert(*shard)) {
                     let request = requests::take_after_outage(parts, shard, take);
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
-                self.schedule
-                    .answered(cause, taken.messages.len(), parts.options.take_size(), now);
+                self.schedule.answered(cause, taken.messages.len(), now);
                 self.next_shard = taken.shard + 1;
                 self.add(taken, scheduler);
                 scheduler.resume(draining);
@@ -174,8 +165,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     fn limit<T>(&self, scheduler: &Scheduler<T>) -> Option<Take> {
         let options = &self.parts.options;
         let more = self.appetite.more();
-        let mut room = scheduler.room_with(Source::Store, 2 * more);
-        room -= self.promised;
+        let room = scheduler.room_with(Source::Store, 2 * more);
         let size = options.take_size().saturating_add(more);
         let enough = if scheduler.has_ready_jobs_of(Source::Store) {
             size.div_ceil(2)
@@ -192,8 +182,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
 
     fn take(&mut self, take: Take, cause: Cause, draining: Draining) {
         let parts = self.parts;
-        self.open_takes += 1;
-        self.promised += most_of(take);
+        self.is_taking = true;
         let count = parts.shards.len();
         let shards = (0..count).map(|turn| (self.next_shard + turn) % count);
         let works = |shard: &usize| parts.shards[*shard].health.is_available() && !self.stalled.contains(shard);
@@ -211,13 +200,6 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
             }
             scheduler.add(job);
         }
-    }
-}
-
-const fn most_of(take: Take) -> Load {
-    Load {
-        messages: take.limit as usize,
-        bytes: take.bytes,
     }
 }
 

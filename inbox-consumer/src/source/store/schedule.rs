@@ -48,8 +48,6 @@ enum Next {
     Poll(Instant),
     /// It had some messages, so there may be more.
     Now,
-    /// It was full, so takes can overlap.
-    Backlog,
     /// It had a suspect. If that crashes the process, other taken messages would lose an attempt.
     AfterSuspect,
 }
@@ -79,10 +77,6 @@ impl Schedule {
         }
     }
 
-    pub(super) fn has_backlog(&self) -> bool {
-        self.next == Next::Backlog
-    }
-
     /// Returns whether nothing says that a message is due.
     pub(super) fn only_polls(&self, now: Instant) -> bool {
         matches!(self.next, Next::Poll(_)) && self.woken_for.is_none() && self.due.first().is_none_or(|due| now < *due)
@@ -92,7 +86,7 @@ impl Schedule {
     pub(super) fn next_take(&self, has_messages: bool, now: Instant) -> Option<(Instant, Cause)> {
         let poll = match self.next {
             Next::AfterSuspect if has_messages => return None,
-            Next::AfterSuspect | Next::Now | Next::Backlog => return Some((now, Cause::Hint)),
+            Next::AfterSuspect | Next::Now => return Some((now, Cause::Hint)),
             Next::Poll(poll) => poll,
         };
         let after_quiet = |time: Instant| self.quiet_until.map_or(time, |end| end.max(time));
@@ -116,15 +110,14 @@ impl Schedule {
         self.woken_for.take_if(|time| *time <= now);
     }
 
-    /// Notes the number of messages in an answer, of which `full` make a backlog.
-    pub(super) fn answered(&mut self, cause: Cause, messages: usize, full: usize, now: Instant) {
+    /// Notes the number of messages in an answer.
+    pub(super) fn answered(&mut self, cause: Cause, messages: usize, now: Instant) {
         if cause == Cause::Poll && messages > 0 {
             self.last_find = Some((now, self.last_find.map_or(YEAR, |(last, _)| now - last)));
         }
         self.next = match messages {
             0 => Next::Poll(now + self.pause(now)),
-            some if some < full => Next::Now,
-            _ => Next::Backlog,
+            _ => Next::Now,
         };
     }
 
