@@ -174,7 +174,7 @@ mod tests {
     /// Rustdoc would silently skip a Rust code block that is marked as another language.
     #[test]
     fn code_blocks_name_a_known_language() {
-        let known = "rs rust rust,no_run rust,compile_fail,E0277 ini python sh sql text toml console".split(' ');
+        let known = "rs rust rust,no_run rust,compile_fail,E0277 ini js python sh sql text toml console".split(' ');
         for &page in PAGES {
             let text = read(page);
             let fences = text.lines().filter_map(|line| line.strip_prefix("```"));
