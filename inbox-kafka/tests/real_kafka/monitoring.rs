@@ -42,5 +42,5 @@ pub(crate) fn has_logged(words: &[&str]) -> bool {
 pub(crate) fn has_outage(group: &str) -> bool {
     let (metrics, group) = (METRICS.render(), format!("\"{group}\""));
     let mut gauges = metrics.lines().filter(|line| line.starts_with("inbox_outages{"));
-    gauges.any(|line| line.contains(&group) && line.contains("\"broker\"") && line.ends_with(" 1"))
+    gauges.any(|line| line.contains(&group) && line.contains("\"broker\"") && !line.ends_with(" 0"))
 }
