@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox::sqlite::SqliteInbox;
-use inbox::{ConsumerGroup, Message, MessageId, Pending, PendingMessage, PendingState, Upkeep};
+use inbox::{ConsumerGroup, Message, MessageId, Pending, PendingMessage, PendingState, Transactions, Upkeep};
 
 use crate::deployment::Version::{Released, Today};
 use crate::deployment::{Version, released_commit, succeed};
@@ -31,14 +31,14 @@ async fn only_todays_command_retries_a_blocking_dead_letter_that_may_have_effect
             }
             #[cfg(feature = "redis")]
             ("redis", _) => {
-                retry(inbox::redis::RedisInbox::connect(&url).await.unwrap(), &url).await;
+                retry(inbox::redis::RedisInbox::connect(&*url).await.unwrap(), &url).await;
             }
             _ => panic!("no store for {url}"),
         }
     }
 }
 
-async fn retry(store: impl Pending + Upkeep, url: &str) {
+async fn retry(store: impl Transactions + Pending + Upkeep, url: &str) {
     store.setup().await.unwrap();
     let message = Message::new(MessageId::new("order-17").unwrap(), "{}");
     let mut letter = PendingMessage::new(ConsumerGroup::new("billing").unwrap(), message, PendingState::Dead);
