@@ -11,7 +11,7 @@ use inbox_core::{
 use sqlx::{MySql, MySqlConnection, Transaction};
 
 use crate::replicas::Primary;
-use crate::script::{self, Replies, get, parse};
+use crate::script::{self, Replies, Sending, get, parse};
 use crate::sql::{Clock, ReadLock, Records, bind_key, keyed, query};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
@@ -38,12 +38,15 @@ pub(crate) struct Target<'t> {
     /// The records of the group that the transaction is known to have written.
     written: &'t [Uuid],
     clock: Clock,
+    /// Whether autocommit may be on.
+    is_callers: bool,
 }
 
 impl<'t> Target<'t> {
     fn of_store(tx: &'t mut MySqlTx, sql: &'t Records, group: &ConsumerGroup) -> Self {
         Self {
             clock: tx.clock(),
+            is_callers: false,
             conn: &mut tx.conn,
             sql,
             written: tx.written.get(group).map_or(&[], Vec::as_slice),
@@ -56,6 +59,7 @@ impl<'t> Target<'t> {
             sql,
             written: &[],
             clock: Clock::Statement,
+            is_callers: true,
         }
     }
 }
@@ -132,7 +136,12 @@ impl MySqlInbox {
         };
         // At least one message is a duplicate, so the statement has inserted nothing. Insert them one by one.
         let insert = |delivery: &Delivery| tx.sql.claim_or_ignore(group, *delivery, tx.clock);
-        let replies = script::run(tx.conn, deliveries.iter().map(insert).collect()).await;
+        let sending = if tx.is_callers {
+            self.sending_for_caller(tx.conn).await?
+        } else {
+            Sending::Together
+        };
+        let replies = sending.run(tx.conn, deliveries.iter().map(insert).collect()).await;
         let mut ignored = Vec::new();
         for (delivery, inserted) in deliveries.iter().zip(replies.map_err(error::of_statement)?.changed) {
             if inserted == 0 {
@@ -150,6 +159,11 @@ impl MySqlInbox {
         Ok(records
             .map(|record| record.copied().map_or(Claim::New, Claim::Duplicate))
             .collect())
+    }
+
+    pub(crate) async fn sending_for_caller(&self, conn: &mut MySqlConnection) -> Result<Sending> {
+        let sending = self.sessions.sending_for_caller(conn).await;
+        sending.map_err(error::of_statement)
     }
 
     /// Reads the records that have rejected claims, and waits until they are durable.

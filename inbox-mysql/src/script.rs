@@ -55,11 +55,33 @@ impl Replies {
 
 /// Runs statements in their order. Takes no round trip if there are none.
 pub(crate) async fn run(conn: &mut MySqlConnection, statements: Vec<String>) -> sqlx::Result<Replies> {
-    let mut replies = Replies::default();
-    for request in requests(statements) {
-        replies.collect(conn, request).await?;
+    Sending::Together.run(conn, statements).await
+}
+
+/// Whether statements that write may share a request.
+///
+/// If another node of Galera aborts a transaction between two statements of a request, the server runs the remaining ones,
+/// and reports the abort instead of the last reply. But a statement that runs with autocommit is stored by itself, and makes
+/// the server forget the abort. Only a `SELECT` does not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sending {
+    Together,
+    OneByOne,
+}
+
+impl Sending {
+    /// Runs statements in their order.
+    pub(crate) async fn run(self, conn: &mut MySqlConnection, statements: Vec<String>) -> sqlx::Result<Replies> {
+        let requests = match self {
+            Self::Together => requests(statements),
+            Self::OneByOne => statements,
+        };
+        let mut replies = Replies::default();
+        for request in requests {
+            replies.collect(conn, request).await?;
+        }
+        Ok(replies)
     }
-    Ok(replies)
 }
 
 /// Joins statements to as few requests as the server accepts.

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use sqlx::{AssertSqlSafe, MySqlConnection, MySqlPool, Row, raw_sql};
 
 use crate::connections::Connections;
+use crate::script::Sending;
 use crate::server::{Features, Replication};
 use crate::sql::{Qualified, Statements, witness_variables};
 
@@ -59,6 +60,19 @@ impl Sessions {
             }
         }
         Ok(())
+    }
+
+    /// Returns how to send statements in a transaction that may be the caller's, where autocommit is on.
+    pub(crate) async fn sending_for_caller(&self, conn: &mut MySqlConnection) -> sqlx::Result<Sending> {
+        let known = *self.features.lock();
+        let features = match known {
+            Some((features, _)) => features,
+            None => self.features(conn).await?,
+        };
+        Ok(match features.replication {
+            Replication::Galera => Sending::OneByOne,
+            Replication::None | Replication::Async | Replication::SemiSync => Sending::Together,
+        })
     }
 
     pub(crate) fn forget_features(&self) {
@@ -178,7 +192,8 @@ impl Session {
         if self.restores_database
             && let Ok(qualified) = self.shared.qualified()
         {
-            sql = format!("{sql}; {}", qualified.use_database);
+            // First, while autocommit is still off: see `Sending`.
+            sql = format!("{}; {sql}", qualified.use_database);
         }
         sql
     }

@@ -17,7 +17,7 @@ use sqlx::{MySql, MySqlConnection, Transaction};
 use super::park::{self, NewRow};
 use crate::claim::{Target, find_records};
 use crate::error;
-use crate::script::{self, REQUEST_SIZE, Replies};
+use crate::script::{self, REQUEST_SIZE, Replies, Sending};
 use crate::sql::{LIST_SIZE, Qualified, ReadLock};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
@@ -77,10 +77,10 @@ impl MySqlInbox {
 
         let mut deliveries: Vec<Delivery> = rows.iter().map(|row| row.pending.delivery()).collect();
         deliveries.sort_unstable_by_key(|delivery| delivery.id().as_uuid());
-        let mut duplicates = Duplicates::new();
+        let (sending, mut duplicates) = (self.sending_for_caller(conn).await?, Duplicates::new());
         for deliveries in deliveries.chunks(CLAIMS) {
             duplicates.extend(match deliveries {
-                [delivery] => self.claim_one(conn, sql, group, *delivery).await?,
+                [delivery] if sending == Sending::Together => self.claim_one(conn, sql, group, *delivery).await?,
                 _ => self.claim_many(conn, sql, group, deliveries).await?,
             });
         }

@@ -1,16 +1,19 @@
 //! Consumers on different nodes of a Galera cluster.
 
+use std::collections::HashSet;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use inbox_core::{Acquired, Checkpoints, Delivery, Inbox, Outcome, Pending, Transactions, Upkeep};
+use inbox_core::{
+    Acquired, Checkpoints, ClaimIn, Delivery, Enqueued, Inbox, Outcome, Pending, Result, Transactions, Upkeep,
+};
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{Galera, Stop};
-use sqlx::{MySqlPool, raw_sql};
+use sqlx::{AssertSqlSafe, MySqlPool, raw_sql};
 
 use crate::messages::{HOUR, park, take, waiting, work};
-use crate::node::{Node, effects, eventually, id, process, run};
+use crate::node::{Node, column, effects, eventually, id, process, run};
 use crate::place::Place;
 
 static CLUSTER: LazyLock<Galera> = LazyLock::new(Galera::start);
@@ -64,6 +67,59 @@ async fn handler_that_another_node_overtakes_gets_a_duplicate() {
         let outcome = outcome.await;
         assert!(matches!(outcome, Ok(Outcome::Duplicate(_))), "{name}: {outcome:?}");
     }
+}
+
+/// Lets all nodes run `transaction` for the same names at once, and expects that one of them says that it has stored each.
+async fn race(nodes: &[Node], rounds: usize, transaction: impl AsyncFn(&Node, &str) -> Result<bool>) {
+    let lanes = names(8).into_iter().map(async |lane| {
+        for round in names(rounds) {
+            let name = format!("{lane}-{round}");
+            let answers = join_all(nodes.iter().map(|node| transaction(node, &name))).await;
+            let stored = answers.iter().filter(|answer| matches!(answer, Ok(true)));
+            assert!(stored.count() <= 1, "{name}: {answers:?}");
+        }
+    });
+    join_all(lanes).await;
+}
+
+/// A node reports an abort at the end of a request, but forgets it if a statement with autocommit runs before that.
+#[tokio::test]
+async fn commit_that_another_node_aborts_is_not_reported_as_a_success() {
+    race(&nodes(&CLUSTER).await, 100, async |node, name| {
+        let (store, mut message) = (node.store(), waiting(name, name));
+        message.ordering_key = None;
+        let mut tx = store.begin().await?;
+        let enqueued = store.enqueue(&mut tx, &message, HOUR).await?;
+        store.commit(tx).await.map(|()| enqueued == Enqueued::New)
+    })
+    .await;
+}
+
+/// After an abort, the other statements of the same request would run with autocommit.
+#[tokio::test]
+async fn callers_transaction_that_another_node_aborts_stores_no_record() {
+    let nodes = nodes(&CLUSTER).await;
+    assert_eq!(process(&nodes[0], "old").await.unwrap(), Outcome::Processed(()));
+    race(&nodes, 40, async |node, name| {
+        // The duplicate makes the store insert the records one by one.
+        let others = names(20).into_iter().map(|number| format!("{name}-{number}"));
+        let batch: Vec<String> = [name.to_owned(), "old".to_owned()].into_iter().chain(others).collect();
+        let deliveries: Vec<Delivery> = batch.iter().map(|name| id(name).into()).collect();
+        let mut tx = node.store().pool().begin().await.unwrap();
+        let claims = node.store().claim_batch_in(&mut tx, node.group(), &deliveries).await?;
+        let new = batch.iter().zip(&claims).filter(|(_, claim)| claim.is_new());
+        let effects: Vec<String> = new.map(|(name, _)| format!("('{name}')")).collect();
+        if effects.is_empty() {
+            return Ok(false);
+        }
+        let insert = format!("INSERT INTO effects (id) VALUES {}", effects.join(", "));
+        Ok(raw_sql(AssertSqlSafe(insert)).execute(&mut *tx).await.is_ok() && tx.commit().await.is_ok())
+    })
+    .await;
+    let effects = effects(&nodes[0]).await;
+    let records = column(&nodes[0], "SELECT HEX(event_id) FROM inbox_events").await;
+    assert_eq!(effects.iter().collect::<HashSet<_>>().len(), effects.len());
+    assert_eq!(records.len(), effects.len());
 }
 
 #[tokio::test]
