@@ -44,8 +44,8 @@ impl MongoInbox {
         }
         self.check_write_concern(&mut health).await;
         health.note(
-            "this server cannot undo a write without the session, or refuse a handler's commit of `tx.session()`; a crash \
-             after such a commit loses the rest of its batch, so write through `tx.collection(..)`",
+            "handlers write through `tx.collection(..)`, or leave the transaction of `tx.session()` open; this server \
+             cannot undo a write outside it",
         );
         Ok(health)
     }

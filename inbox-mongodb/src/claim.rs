@@ -37,6 +37,7 @@ impl Work<'_, '_> {
                 let claim = answers.remove(&delivery.id()).unwrap_or(Claim::New);
                 if claim.is_new() {
                     self.has_written(group, delivery.id());
+                    self.has_claimed(group, delivery.id());
                 }
                 claims.push(claim);
             }
@@ -80,6 +81,7 @@ impl Work<'_, '_> {
                 at: Some(now),
                 by: Some(stamp),
                 fingerprint: delivery.fingerprint().map(|fingerprint| binary(fingerprint.as_bytes())),
+                unfinished: false,
             })
             .collect();
         if !new.is_empty() {

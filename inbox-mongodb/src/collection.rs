@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::MongoTx;
-use crate::error::{Meaning, code_of, convert};
+use crate::error::{Meaning, code_of, convert, for_the_handler};
 
 /// A collection whose operations all run in one [`MongoTx`], so that you cannot forget the session.
 ///
@@ -40,7 +40,7 @@ impl<'t, T: Send + Sync> TxCollection<'t, T> {
 
     async fn enter(&mut self) -> Result<(&Collection<T>, &mut ClientSession)> {
         let entered = self.tx.enter().await;
-        entered.map_err(|ended| Error::custom(ended.to_string()))?;
+        entered.map_err(|ended| for_the_handler(&ended))?;
         Ok((&self.collection, self.tx.session.get()))
     }
 

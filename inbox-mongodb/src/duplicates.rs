@@ -92,7 +92,11 @@ impl Work<'_, '_> {
         let doubtful: Vec<MessageId> = ids.iter().copied().filter(|id| !answers.contains_key(id)).collect();
         if !doubtful.is_empty() {
             answers.extend(doubtful.iter().map(|id| (*id, Claim::InFlight(InFlight::new()))));
-            answers.extend(self.own_records(group, &doubtful).await?.into_iter().map(duplicate));
+            for mut own in self.own_records(group, &doubtful).await? {
+                // Its own marks mean nothing to a transaction.
+                own.unfinished = false;
+                answers.extend([duplicate(own)]);
+            }
         }
         Ok(answers)
     }

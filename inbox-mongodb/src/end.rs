@@ -23,6 +23,12 @@ impl MongoTx {
     pub(crate) async fn commit(mut self) -> Result<()> {
         self.note_cancellation();
         self.require_intact().await?;
+        if self.usage == Usage::Lent {
+            let erased = self.require(|mut work| Box::pin(async move { work.erase_traces().await }));
+            if let Err(error) = erased.await {
+                self.failure.get_or_insert(error);
+            }
+        }
         if let Some(failure) = self.failure.clone() {
             let _ = self.abort().await;
             return Err(self.explain(failure));

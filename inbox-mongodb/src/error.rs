@@ -117,6 +117,11 @@ pub(crate) fn convert(action: &str, error: &DriverError) -> Error {
         .with_source(cause_of(error))
 }
 
+/// Gives an error of the store the type of a handler's other errors. The transaction remembers what it means.
+pub(crate) fn for_the_handler(error: &Error) -> DriverError {
+    DriverError::custom(error.to_string())
+}
+
 pub(crate) fn cause_of(error: &DriverError) -> Cause {
     (*error.kind).clone()
 }

@@ -59,6 +59,7 @@ mod session;
 mod setup;
 mod store;
 mod time;
+mod traces;
 mod tx;
 mod upkeep;
 mod work;

@@ -100,11 +100,14 @@ pub(crate) struct StoredRecord {
     pub(crate) by: Option<Stamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fingerprint: Option<Binary>,
+    /// See [`crate::traces`].
+    #[serde(default, skip_serializing)]
+    pub(crate) unfinished: bool,
 }
 
 impl StoredRecord {
     pub(crate) fn fields() -> Document {
-        doc! { "at": 1, "by": 1, "fingerprint": 1 }
+        doc! { "at": 1, "by": 1, "fingerprint": 1, "unfinished": 1 }
     }
 
     pub(crate) const fn id(&self) -> MessageId {
@@ -114,9 +117,11 @@ impl StoredRecord {
     pub(crate) fn processed(&self) -> Processed {
         let fingerprint = self.fingerprint.as_ref();
         let fingerprint = fingerprint.and_then(|stored| stored.bytes.as_slice().try_into().ok());
-        Processed::new(
+        let mut processed = Processed::new(
             self.at.map(DateTime::to_system_time),
             fingerprint.map(Fingerprint::from_bytes),
-        )
+        );
+        processed.is_unfinished = self.unfinished;
+        processed
     }
 }

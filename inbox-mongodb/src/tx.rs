@@ -10,9 +10,10 @@ use mongodb::options::TransactionOptions;
 
 use crate::early_end::{Witness, has_ended};
 use crate::end::Session;
-use crate::error::{During, is_from_the_driver};
+use crate::error::{During, for_the_handler, is_from_the_driver};
 use crate::record::Stamp;
 use crate::session::is_in_transaction;
+use crate::traces::Traces;
 use crate::work::{Operation, Owner, Work};
 use crate::{MongoInbox, TxCollection};
 
@@ -31,6 +32,7 @@ pub struct MongoTx {
     pub(crate) usage: Usage,
     pub(crate) stamp: Stamp,
     pub(crate) witness: Option<Witness>,
+    traces: Traces,
     /// The first error after which the transaction must not be committed.
     pub(crate) failure: Option<Error>,
     /// Stays set if the future of an operation is dropped.
@@ -61,11 +63,23 @@ impl MongoTx {
 
     /// Returns the session, for what [`TxCollection`] cannot do. **Pass it to every operation** with `.session(..)`.
     ///
-    /// Do not commit or abort its transaction. The store checks that before it commits, which takes one more round
-    /// trip. The message then fails with [`ErrorKind::TransactionEnded`], and may have effects.
-    pub fn session(&mut self) -> &mut ClientSession {
+    /// Do not commit or abort its transaction. The message then fails with [`ErrorKind::TransactionEnded`], and may have
+    /// effects. A commit is noticed even after a crash, because the first call marks the transaction's messages as
+    /// unfinished until the store commits. All this takes three or four more round trips per transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the transaction has failed or ended. Return the error from your handler, and the inbox runs it again if
+    /// the cause is temporary.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the transaction can only be rolled back.
+    pub async fn session(&mut self) -> mongodb::error::Result<&mut ClientSession> {
+        let written = self.require(|mut work| Box::pin(async move { work.write_traces().await }));
+        written.await.map_err(|error| for_the_handler(&error))?;
         self.usage = Usage::Lent;
-        self.session.get()
+        Ok(self.session.get())
     }
 
     /// Sends nothing: the first operation begins the transaction on the server.
@@ -79,6 +93,7 @@ impl MongoTx {
             usage: Usage::Unused,
             stamp: Stamp::random(),
             witness: None,
+            traces: Traces::default(),
             failure: None,
             is_in_operation: false,
         };
@@ -139,12 +154,21 @@ impl MongoTx {
             pause = LONGEST_PAUSE.min(pause * 2);
             self.start().await?;
             (self.usage, self.witness, self.failure) = (Usage::Unused, None, None);
+            self.traces = Traces::default();
         }
     }
 
     pub(crate) async fn run_once<'a, T>(&mut self, store: &MongoInbox, operation: &impl Operation<'a, T>) -> Result<T> {
         let result = operation(self.work(store).await?).await;
         self.leave(result.as_ref().err().filter(|error| is_from_the_driver(error)).cloned());
+        result
+    }
+
+    /// Runs an operation without which the transaction must not be committed.
+    pub(crate) async fn require<'a>(&mut self, operation: impl Operation<'a, ()>) -> Result<()> {
+        let store = self.store.clone();
+        let result = operation(self.work(&store).await?).await;
+        self.leave(result.clone().err());
         result
     }
 
@@ -161,6 +185,7 @@ impl MongoTx {
             owner: Owner::Store {
                 stamp: self.stamp,
                 witness: &mut self.witness,
+                traces: &mut self.traces,
             },
             borrows: PhantomData,
         })

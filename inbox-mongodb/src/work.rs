@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 
 use crate::early_end::Witness;
 use crate::record::Stamp;
+use crate::traces::Traces;
 use crate::{MongoInbox, MongoTx};
 
 /// So that a cursor needs no second round trip. The server still limits the bytes of an answer.
@@ -30,6 +31,7 @@ pub(crate) enum Owner<'t> {
     Store {
         stamp: Stamp,
         witness: &'t mut Option<Witness>,
+        traces: &'t mut Traces,
     },
     /// The driver does not tell one transaction of a session from the next, so the store knows nothing about it.
     Caller,

@@ -27,8 +27,10 @@ impl Work<'_, '_> {
         // Nothing waits for a lock, so the order of the ids cannot cause a deadlock.
         let claims = self.claim(group, &deliveries).await?;
         let new = rows.into_iter().zip(&claims).filter(|(_, claim)| claim.is_new());
-        let new = new.map(|(row, _)| row).collect();
+        let new: Vec<_> = new.map(|(row, _)| row).collect();
+        let parked = new.iter().map(|(row, _)| row.id()).collect();
         self.insert(group, new, &before).await?;
+        self.has_parked(group, parked).await?;
 
         let answer = |(&(message, _), claim): (&(&PendingMessage, Duration), Claim)| match claim {
             Claim::New => Ok(Ok(Enqueued::New)),

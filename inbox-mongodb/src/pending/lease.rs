@@ -82,6 +82,11 @@ impl Work<'_, '_> {
         let stages = self.valid(group, leases).await?;
         self.delete_rows(group, &ids_where(leases, &stages, Stage::has_lease))
             .await?;
+        for (lease, stage) in leases.iter().zip(&stages) {
+            if *stage == Some(Stage::Running) {
+                self.has_settled(group, lease.id, lease.token);
+            }
+        }
         let running = ids_where(leases, &stages, |stage| stage == Stage::Running);
         for ids in running.chunks(IDS_PER_COMMAND) {
             let change = doc! { "$currentDate": { "at": true }, "$set": { "by": self.stamp().0 } };

@@ -53,7 +53,9 @@ impl Work<'_, '_> {
         let ids: Vec<MessageId> = rows.iter().map(|(row, _)| row.id()).collect();
         let before = self.look(group, &ids).await?;
         rows.retain(|(row, _)| before.held(row.id()).is_none());
+        let parked = rows.iter().map(|(row, _)| row.id()).collect();
         self.insert(group, rows, &before).await?;
+        self.has_parked(group, parked).await?;
         Ok(ids.iter().map(|id| before.held(*id).is_none()).collect())
     }
 

@@ -173,6 +173,13 @@ impl Row {
         self.key.id.0
     }
 
+    /// Makes a dead letter of a message that has a lease.
+    pub(crate) fn give_up(&mut self, error: &str) {
+        (self.state, self.available_at) = (Stage::Dead, None);
+        self.token += 1;
+        error.clone_into(&mut self.error);
+    }
+
     pub(crate) fn into_message(self, group: &ConsumerGroup) -> Result<PendingMessage> {
         let mut message = Message::new(self.id(), self.payload.map(|payload| payload.bytes).unwrap_or_default());
         message.headers = self.headers.as_deref().map_or(Ok(Headers::new()), Headers::from_json)?;

@@ -88,6 +88,9 @@ async fn message_commits_on_the_shard_of_its_tenant() {
     for number in 0..60 {
         let tenant = id(&format!("tenant {}", number % 12));
         let outcome = inbox.process(id_beside(tenant, id(&number.to_string())), async |tx| {
+            if number % 2 == 0 {
+                tx.session().await?;
+            }
             tx.collection("effects")
                 .insert_one(doc! { "tenant": stored_id(tenant) })
                 .await

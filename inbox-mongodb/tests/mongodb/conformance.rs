@@ -59,7 +59,7 @@ impl Fixture for Place {
     }
 
     async fn end_in_handler(&self, _: &MongoInbox, tx: &mut MongoTx) -> Result<bool> {
-        tx.session().commit_transaction().await.unwrap();
+        tx.session().await.unwrap().commit_transaction().await.unwrap();
         Ok(true)
     }
 

@@ -11,7 +11,7 @@ use crate::place::{HOUR, Place, assert_says, eventually, run_during, write_effec
 
 pub(crate) const PAUSE: Duration = Duration::from_millis(10);
 
-async fn is_done(broker: &MemoryBroker, left: usize, inbox: &Inbox<MongoInbox>) -> bool {
+pub(crate) async fn is_done(broker: &MemoryBroker, left: usize, inbox: &Inbox<MongoInbox>) -> bool {
     let is_acknowledged = broker.unacknowledged() == left;
     let pending = inbox.count_pending().await.unwrap();
     is_acknowledged && pending.waiting + pending.running == 0
@@ -74,11 +74,11 @@ async fn message_that_can_never_succeed_stops_no_other_and_does_not_run_for_ever
     let consumer = consumer.run(async |tx, message| {
         match message.original_id.as_str() {
             "too large to park" => return Err::<(), BoxError>("it fails".into()),
-            "commits" => tx.session().commit_transaction().await?,
+            "commits" => tx.session().await?.commit_transaction().await?,
             "effect too large" => write_effect(tx, &"x".repeat(16 << 20)).await?,
             "ignores a failure" => {
                 let twice = effects.insert_many([doc! { "_id": 1 }, doc! { "_id": 1 }]);
-                twice.session(tx.session()).await.unwrap_err();
+                twice.session(tx.session().await?).await.unwrap_err();
             }
             name => write_effect(tx, name).await?,
         }

@@ -12,3 +12,4 @@ mod queues;
 mod sessions;
 mod settings;
 mod transactions;
+mod unfinished;

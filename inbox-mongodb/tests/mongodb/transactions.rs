@@ -81,14 +81,16 @@ async fn handler_that_ends_the_transaction_is_reported_even_if_it_begins_another
         for (begins_again, succeeds) in [(false, false), (false, true), (true, false), (true, true)] {
             let name = format!("{commits} {begins_again} {succeeds}");
             let outcome = inbox.process(id(&name), async |tx| {
+                let session = tx.session().await.unwrap();
                 if commits {
-                    tx.session().commit_transaction().await.unwrap();
+                    session.commit_transaction().await.unwrap();
                 } else {
-                    tx.session().abort_transaction().await.unwrap();
+                    session.abort_transaction().await.unwrap();
                 }
                 if begins_again {
-                    tx.session().start_transaction().await.unwrap();
+                    session.start_transaction().await.unwrap();
                 }
+                assert_eq!(tx.session().await.is_ok(), begins_again);
                 assert_eq!(write_effect(tx, &name).await.is_ok(), begins_again);
                 if succeeds { Ok(()) } else { Err("it fails") }
             });
@@ -105,7 +107,7 @@ async fn handler_can_use_the_session() {
     let place = Place::new().await;
     let (inbox, effects) = (place.inbox().await, place.collection("effects"));
     let outcome = inbox.process(id("a"), async |tx| {
-        effects.insert_one(doc! {}).session(tx.session()).await
+        effects.insert_one(doc! {}).session(tx.session().await?).await
     });
     assert!(outcome.await.unwrap().has_run());
     assert_eq!(place.counts().await, (1, 1));
@@ -119,7 +121,7 @@ async fn failed_write_is_the_failure_of_its_handler() {
         let twice = [doc! { "_id": 1 }, doc! { "_id": 1 }];
         let outcome = inbox.process(id("a"), async |tx| {
             if with_session {
-                effects.insert_many(&twice).session(tx.session()).await
+                effects.insert_many(&twice).session(tx.session().await?).await
             } else {
                 tx.with(&effects).insert_many(&twice).await
             }

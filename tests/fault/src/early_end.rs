@@ -12,8 +12,6 @@ pub(crate) enum Tolerance {
     NoLaterWrites,
     /// That commit would store effects without their records.
     NoCommitAfterRollback,
-    /// That commit would store records without their effects, and after a crash, nobody would notice.
-    NoCommitBeforeEffects,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +53,6 @@ impl Tolerance {
         let only = match self {
             Self::Anything | Self::NoLaterWrites => return true,
             Self::NoCommitAfterRollback => [Statement::Rollback, Statement::Commit][process % 2],
-            Self::NoCommitBeforeEffects => Statement::Rollback,
         };
         BATCHES[process] == 1 || statement == only
     }
@@ -75,14 +72,10 @@ impl Tolerance {
             (Self::NoCommitAfterRollback, _) => Sequel::Continues,
             _ => Sequel::IgnoresErrors,
         };
-        let needs_effect = matches!(
-            (self, statement),
-            (Self::NoLaterWrites, _) | (Self::NoCommitBeforeEffects, Statement::Commit)
-        );
         EarlyEnd {
             statement,
             // A crash is worst if there is a record, but no effect yet.
-            is_before_effect: !needs_effect && (crashes || rng.bool()),
+            is_before_effect: self != Self::NoLaterWrites && (crashes || rng.bool()),
             sequel,
         }
     }

@@ -63,13 +63,13 @@ impl Ledger for MongoInbox {
     }
 
     fn tolerance(_: Settings) -> Option<Tolerance> {
-        Some(Tolerance::NoCommitBeforeEffects)
+        Some(Tolerance::Anything)
     }
 
     async fn end_early(tx: &mut MongoTx, statement: Statement) -> Result<(), BoxError> {
         match statement {
-            Statement::Commit => tx.session().commit_transaction().await?,
-            Statement::Rollback => tx.session().abort_transaction().await?,
+            Statement::Commit => tx.session().await?.commit_transaction().await?,
+            Statement::Rollback => tx.session().await?.abort_transaction().await?,
         }
         Ok(())
     }
