@@ -60,7 +60,7 @@ they are skipped. It prints the command that undoes this, which works until a pu
 const RESTORE: &str = "\
 The store does not keep the earlier state of a discarded message. Without --to, a message that has an
 error becomes a dead letter, and one that has never failed waits again. A message that waits again is
-due at once, even if it was delayed.
+due at once, even if it was delayed. A dead letter no longer blocks its ordering key.
 
 JSON: group, result, count";
 

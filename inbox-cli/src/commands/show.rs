@@ -212,7 +212,13 @@ impl Found {
             PendingState::Waiting if !is_over(pending) && self.blocker().is_none() => {
                 field("try now", &command("retry", ""))
             }
-            PendingState::Discarded => field("undo this", &command("restore", "")),
+            PendingState::Discarded if pending.error.is_empty() => {
+                field("undo this", &command("restore", "")) + &field("it then", "waits again, and is due at once")
+            }
+            PendingState::Discarded => {
+                field("undo this", &command("restore", ""))
+                    + &field("it then", "is a dead letter; if it was waiting, add --to waiting")
+            }
             PendingState::Waiting | PendingState::Running | PendingState::Leased => String::new(),
         }
     }

@@ -94,6 +94,12 @@ fn dead_letter_that_blocks_its_key_is_marked() {
         );
         assert_eq!(store.run(["show", id, "--json"]).json()[0]["blocks_key"], blocks_key);
     }
-    store.shell("pending discard first --yes").success();
+    let warns = |id| {
+        store
+            .run(["discard", id])
+            .success()
+            .contains("an undo does not block them again")
+    };
+    assert_eq!([warns("first"), warns("other")], [true, false]);
     assert!(!store.shell("pending list").success().contains("blocking"));
 }

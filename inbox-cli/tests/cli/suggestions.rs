@@ -162,3 +162,22 @@ fn undo_returns_to_the_state_before() {
         undo(store.run(["show", id]));
     }
 }
+
+#[test]
+fn what_an_undo_cannot_bring_back_is_said() {
+    let store = Store::sqlite();
+    let waiting = |id, error| failed(id, PendingState::Waiting, error);
+    store.park("billing", vec![waiting("failed", "x"), waiting("new", "")]);
+    for (id, result) in [
+        ("failed", "if it was waiting, add --to waiting"),
+        ("new", "is due at once"),
+    ] {
+        let text = store.run(["discard", id]).success();
+        assert!(
+            text.contains("due at once") && text.contains("attempts start again"),
+            "{text}"
+        );
+        let text = store.run(["show", id]).success();
+        assert!(text.contains(result), "{text}");
+    }
+}

@@ -34,7 +34,7 @@ pub(super) async fn page<S: Pending>(
         named.extend(app.in_time(inbox.find_pending(id)).await?.as_ref().map(link_to));
     }
     let (amount, risky) = (selection.len(), selection.may_have_effects());
-    let has_waiting = selection.count_waiting() > 0;
+    let (has_waiting, has_blocking) = (selection.count_waiting() > 0, selection.count_blocking() > 0);
     let target = Target {
         shown: Some(selection.snapshot()),
         confirmed: Some(app.selections.add(inbox.group(), amount, Arc::new(selection))),
@@ -64,6 +64,9 @@ pub(super) async fn page<S: Pending>(
                     }
                 }
             }
+            @if is_discard && has_blocking {
+                p { "The later messages of blocked ordering keys then run, and an undo does not block the keys again." }
+            }
             p { (consequence(change, has_waiting)) " Messages that arrive or fail from now on are not changed." }
             div.buttons {
                 button.danger[is_discard].primary[!is_discard] { (action) }
@@ -86,7 +89,7 @@ const fn consequence(change: PendingChange, has_waiting: bool) -> &'static str {
         }
         (PendingChange::Discard, true) => {
             "Consumers skip what you discard, even if the broker delivers it again. You can undo this, but waiting \
-             messages are then due at once, even if they were delayed."
+             messages are then due at once, even if they were delayed, and their attempts start again."
         }
         (PendingChange::Restore, false) => "What you restore becomes a dead letter, and is not retried automatically.",
         (PendingChange::Restore, true) => {

@@ -187,6 +187,19 @@ async fn pattern_of_an_earlier_version_selects_the_same_messages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn discard_says_that_an_undo_does_not_block_keys_again() {
+    for blocks_key in [false, true] {
+        let inbox = billing();
+        let mut message = dead(&inbox, "first", "no account");
+        (message.ordering_key, message.blocks_key) = (Some("account-7".into()), blocks_key);
+        park(&inbox, &message).await;
+        let (router, page) = open(&inbox).await;
+        let question = press(&router, &page, "Discard…", &[]).await;
+        assert_eq!(question.body.contains("does not block the keys again"), blocks_key);
+    }
+}
+
+#[tokio::test]
 async fn undo_lets_waiting_messages_wait_again() {
     for is_restarted in [false, true] {
         let inbox = billing();

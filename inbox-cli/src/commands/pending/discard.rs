@@ -30,7 +30,13 @@ pub(crate) async fn discard<S: Store>(session: &Session<S>, Discard { yes, choic
         return Ok(());
     };
     if waiting(&discarded) > 0 {
-        print("After an undo, messages that were waiting are due at once, even if they were delayed.\n")?;
+        print(
+            "After an undo, messages that were waiting are due at once, even if they were delayed, and their attempts \
+             start again.\n",
+        )?;
+    }
+    if discarded.iter().any(|(_, selection)| selection.count_blocking() > 0) {
+        print("The ordering keys are no longer blocked, and an undo does not block them again.\n")?;
     }
     print(format!("To undo it: {command}\n"))
 }

@@ -72,7 +72,8 @@ impl<S: Pending> Inbox<S> {
     /// letters.
     ///
     /// Stores do not keep the time for which a discarded message waited. So it is **due at once**, even if it was delayed,
-    /// and its attempts start again at 1. To let nothing run, apply [`PendingChange::Restore`] instead.
+    /// and its attempts start again at 1. To let nothing run, apply [`PendingChange::Restore`] instead. A dead letter that
+    /// blocked its ordering key no longer does.
     ///
     /// # Errors
     ///

@@ -16,6 +16,7 @@ use crate::{Error, ErrorKind, MessageId, PendingChange, PendingMessage, PendingS
 pub struct Selection(pub(super) Vec<Selected>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Selected {
     pub(super) revision: Revision,
     /// In microseconds since 1970.
@@ -24,6 +25,7 @@ pub(super) struct Selected {
     pub(super) has_ordering_key: bool,
     /// Whether it waits, or did before it was discarded.
     pub(super) was_waiting: bool,
+    blocks_key: bool,
 }
 
 impl Selected {
@@ -33,6 +35,7 @@ impl Selected {
             created_at: to_ticks(pending.created_at, Duration::from_micros(1)),
             may_have_effects: pending.may_have_effects(),
             has_ordering_key: pending.ordering_key.is_some(),
+            blocks_key: pending.state == PendingState::Dead && pending.blocks_key,
             was_waiting: match pending.state {
                 // Stores do not keep the earlier state, but a dead letter has an error.
                 PendingState::Discarded => pending.error.is_empty(),
@@ -98,6 +101,12 @@ impl Selection {
     /// Counts the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again. The others become dead letters.
     pub fn count_waiting(&self) -> usize {
         self.0.iter().filter(|selected| selected.waits_again()).count()
+    }
+
+    /// Counts the dead letters that blocked their ordering key when they were selected. A discard lets the later messages
+    /// run, and [`Inbox::restore`](crate::Inbox::restore) does not block the key again.
+    pub fn count_blocking(&self) -> usize {
+        self.0.iter().filter(|selected| selected.blocks_key).count()
     }
 
     /// Returns the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again, and those that it makes dead
