@@ -66,6 +66,9 @@ pub(crate) fn concerns_one_topic(error: &KafkaError) -> bool {
 pub(crate) fn of_settings(error: KafkaError) -> Error {
     let problem = match error {
         // The error's own text includes the value, which may be a password.
+        KafkaError::ClientConfig(_, problem, name, _) if name.starts_with("sasl.oauthbearer.") => {
+            format!("`{name}`: {problem} (the client's own OIDC needs the feature `curl` of the crate rdkafka)")
+        }
         KafkaError::ClientConfig(_, problem, name, _) => format!("`{name}`: {problem}"),
         other => other.to_string(),
     };

@@ -37,6 +37,12 @@ pub(crate) fn with_oauth(config: &ClientConfig) -> Result<ClientConfig> {
     settings.restrict("security.protocol", &["sasl_ssl", "sasl_plaintext"], harm)?;
     settings.restrict("sasl.mechanism", &["OAUTHBEARER"], harm)?;
     settings.check("sasl.oauthbearer.method", |value| value == "default", harm)?;
+    settings.check(
+        "sasl.oauthbearer.extensions",
+        |_| false,
+        "is not sent with tokens from a function, because the crate rdkafka cannot do that (if the server needs it, use \
+         `new` with `sasl.oauthbearer.method=oidc`)",
+    )?;
     Ok(settings.0)
 }
 

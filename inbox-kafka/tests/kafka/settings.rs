@@ -54,10 +54,21 @@ async fn settings_that_would_ignore_the_oauth_tokens_are_refused() {
         "security.protocol=ssl",
         "sasl.mechanisms=PLAIN",
         "sasl.oauthbearer.method=oidc",
+        "sasl.oauthbearer.extensions=logicalCluster=lkc-1,identityPoolId=pool-1",
     ];
     let tokens = || async { Err("it is never called".into()) };
     assert_refused(&settings, |config| Kafka::with_oauth(config, &["orders"], tokens).err());
     assert_refused(&settings, |config| KafkaPublisher::with_oauth(config, tokens).err());
+}
+
+#[test]
+fn sasl_extensions_name_the_feature_that_they_need() {
+    let (_cluster, mut topic) = mock(1);
+    let config = topic.config.set("sasl.oauthbearer.extensions", "logicalCluster=lkc-1");
+    for error in [Kafka::new(config, &["orders"]).err(), KafkaPublisher::new(config).err()] {
+        let text = error.unwrap().to_string();
+        assert!(text.contains("the feature `curl` of the crate rdkafka"), "{text}");
+    }
 }
 
 #[test]
