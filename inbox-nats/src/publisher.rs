@@ -136,7 +136,8 @@ impl JetStreamPublisher {
         }
         if timeout(API_TIMEOUT, self.sees_all_streams()).await == Ok(true) {
             rejected(format!(
-                "no stream has the subject {subject}; add it to a stream, and retry the message"
+                "no stream has the subject {subject}; add it to a stream, and retry the message; if its stream is \
+                 behind a leaf node whose connection is down, give this server a JetStream `domain`, so that messages wait"
             ))
         } else {
             unavailable(format!(

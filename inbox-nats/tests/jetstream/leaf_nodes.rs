@@ -45,7 +45,12 @@ async fn hub_that_is_away_is_an_outage() {
         hub.nats.kill();
         let outage = Some(ErrorKind::Unavailable);
         assert_eq!(publish(&publisher, "2", "orders.a").await, outage);
-        if !leaf_domain.is_empty() {
+        if leaf_domain.is_empty() {
+            // Nothing tells a new publisher that there is a hub, so its dead letter says what to do.
+            let event = NewMessage::new("2", "250").unwrap().subject("orders.a");
+            let error = new_publisher().publish(&[&event.message]).await.remove(0).unwrap_err();
+            assert!(error.to_string().contains("leaf node"), "{error}");
+        } else {
             assert_eq!(publish(&new_publisher(), "2", "orders.a").await, outage);
         }
         hub.nats.start_again();
