@@ -103,6 +103,35 @@ async fn handler_runs_again_after_a_temporary_failure() {
     assert_eq!(changes(&inbox), ["1"]);
 }
 
+/// What thiserror's `#[error(transparent)]` generates.
+#[derive(Debug)]
+struct Transparent(Error);
+
+impl std::fmt::Display for Transparent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl std::error::Error for Transparent {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        std::error::Error::source(&self.0)
+    }
+}
+
+#[tokio::test]
+async fn temporary_failure_behind_a_transparent_wrapper_is_no_status_500() {
+    let handler = async |_: Tx| {
+        static RUNS: AtomicU32 = AtomicU32::new(0);
+        match RUNS.fetch_add(1, Ordering::Relaxed) {
+            0 => Err(Failure::from(Transparent(Error::transient("a deadlock")))),
+            run => Ok(format!("run {run}")),
+        }
+    };
+    let app = app(IdempotencyLayer::new(inbox()), post(handler));
+    assert_eq!(send(&app, request("a", "")).await.body, "run 1");
+}
+
 #[tokio::test]
 async fn failure_hides_its_cause_from_the_client() {
     let handler = async |_: Tx| Err::<(), _>(Failure::from("the password is 1234"));
