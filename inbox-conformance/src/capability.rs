@@ -52,6 +52,9 @@ capabilities! {
         Enqueue, BusyKeys, LongPurge, RandomTakes, EnqueueBatch
     ]
         "failed messages return to the broker forever, and there are no dead letters, leases, ordering keys or outbox";
+    /// No commit stores the record of a failed enqueue without its message.
+    WholeEnqueues "whole enqueues" [EnqueueFailed]
+        "a caller that ignores a failed enqueue and commits can lose that message";
     /// A dead letter can hold back the later messages with its ordering key.
     BlockingKeys "blocking keys" [Blocking]
         "dead letters cannot block their ordering key";

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Acquired, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key,
     KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
@@ -200,6 +201,10 @@ impl<F: Fixture> Transactions for Erased<F> {
 
     async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
         self.store.mark_processed(group, deliveries).await
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.store.unfinished_enqueues(tx.get::<F>())
     }
 
     fn limit_statements(&self, tx: &mut Tx, limit: Duration) {

@@ -71,6 +71,8 @@ macro_rules! __each_law {
             Listen listen "A listener should be woken when another process has enqueued a message.";
             Restore restore "A discarded message that is restored is a dead letter as before.";
             CountOld count_old "A store counts the records that a purge would delete, and deletes none.";
+            EnqueueFailed enqueue_failed "A commit after a failed enqueue should fail, or store no record without \
+                                          its message.";
         }
     };
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Enqueued, Error, ErrorKind, Inbox, InboxStore, Key, Lease,
     Pending, PendingMessage, Result, Transactions,
@@ -94,6 +95,10 @@ impl<S: Transactions> Transactions for MovableStore<S> {
     ) -> Result<Vec<Result<Enqueued>>> {
         let tx = tx.as_mut().ok_or_else(kept)?;
         self.0.store().enqueue_batch(tx, messages).await
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.0.store().unfinished_enqueues(tx.as_mut()?)
     }
 
     fn limit_statements(&self, tx: &mut Self::Tx, limit: Duration) {

@@ -138,6 +138,9 @@ impl Transactions for MySqlInbox {
     }
 
     async fn commit(&self, tx: MySqlTx) -> Result<()> {
+        if let Err(refusal) = tx.enqueues.check() {
+            return self.rollback(tx).await.and(Err(refusal));
+        }
         end::commit(tx).await
     }
 
@@ -188,7 +191,7 @@ impl Transactions for MySqlInbox {
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
         tx.session.restores_database = true;
-        let enqueued = self.enqueue_on(&mut tx.conn, messages).await;
+        let enqueued = self.enqueue_on(&mut tx.conn, &mut tx.enqueues, messages).await;
         tx.close_if_broken(enqueued)
     }
 }

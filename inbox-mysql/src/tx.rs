@@ -6,6 +6,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Delivery, ErrorKind, Result};
 use sqlx::mysql::MySqlRow;
@@ -52,6 +53,7 @@ pub struct MySqlTx {
     pub(crate) traces: Option<Traces>,
     /// The times of the unfinished records that its claims have found.
     pub(crate) unfinished: Times,
+    pub(crate) enqueues: UnfinishedEnqueues,
     pub(crate) state: State,
 }
 
@@ -93,6 +95,7 @@ impl MySqlTx {
             written: HashMap::new(),
             traces: None,
             unfinished: Times::new(),
+            enqueues: UnfinishedEnqueues::default(),
             state: State::Open,
         };
         // Only now, so that the connection is closed if this is cancelled.

@@ -170,6 +170,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     async fn commit(&self, tx: PostgresTx<P>) -> Result<()> {
+        if let Err(refusal) = tx.enqueues.check() {
+            // Boxed, so that the future of every commit stays small.
+            return Box::pin(tx.rollback()).await.and(Err(refusal));
+        }
         tx.commit().await
     }
 
@@ -225,8 +229,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     /// Takes one round trip for a new message, and two for a duplicate. Waits for another open transaction with the
     /// same message, whatever the wait policy is.
     async fn enqueue(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        tx.enqueues.begin();
         let (conn, identity) = tx.parts();
         let enqueued = self.enqueue_on(conn, identity, message, delay).await;
+        tx.enqueues.finish();
         tx.close_if_broken(enqueued)
     }
 
@@ -237,8 +243,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         tx: &mut PostgresTx<P>,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
+        tx.enqueues.begin();
         let (conn, identity) = tx.parts();
         let enqueued = self.enqueue_batch_on(conn, identity, messages).await;
+        tx.enqueues.finish();
         tx.close_if_broken(enqueued)
     }
 }

@@ -12,7 +12,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use inbox_core::store::change_one;
+use inbox_core::store::{UnfinishedEnqueues, change_one};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
     Health, Inbox, InboxStore, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
@@ -153,6 +153,10 @@ impl Transactions for Shards {
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         self.only()?.finish_batch(group, leases).await
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut RedisTx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.stores()[0].unfinished_enqueues(tx)
     }
 
     fn limit_statements(&self, tx: &mut RedisTx, limit: Duration) {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use inbox_core::{BoxError, EarlyEnd, Enqueued, ErrorKind, Inbox, NewMessage, Outcome, Pending};
+use inbox_core::{BoxError, EarlyEnd, Enqueued, ErrorKind, Inbox, Key, NewMessage, Outcome, Pending, Transactions};
 
-use super::{id, pool, process, proxy};
+use super::{eventually, id, pool, process, proxy};
 use crate::database::sqlx::{AssertSqlSafe, raw_sql};
-use crate::database::{Database, ENQUEUE_ROUND_TRIPS, Store};
+use crate::database::{Database, ENQUEUE_ROUND_TRIPS, Store, WAITING_PARKS};
 
 const PENDING: &str = "SELECT count(*) FROM inbox_pending";
 
@@ -95,6 +95,68 @@ async fn message_that_is_too_large_leaves_no_record() {
     let error = inbox.enqueue(&mut tx, large).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
     assert_eq!(inbox.enqueue(&mut tx, message("a")).await.unwrap(), Enqueued::New);
+}
+
+/// Fails to enqueue the message `name`, alone and in a batch, and commits each time. Returns the number of stored effects.
+async fn commit_after_failures(database: &Database, inbox: &Inbox<Store>, name: &str) -> i64 {
+    const HALVES: &str = "SELECT count(*) FROM inbox_events r WHERE NOT EXISTS (
+        SELECT 1 FROM inbox_pending p WHERE p.event_id = r.event_id AND p.state = 'waiting')";
+    for in_batch in [false, true] {
+        let mut tx = database.pool.begin().await.unwrap();
+        let earlier = [1, 2].map(|number| message(&format!("earlier {number} {in_batch}")));
+        inbox.enqueue_batch(&mut tx, earlier).await.unwrap();
+        let effect = format!("INSERT INTO effects VALUES ('{in_batch}')");
+        raw_sql(AssertSqlSafe(effect)).execute(&mut *tx).await.unwrap();
+        if in_batch {
+            let batch = ["before", name, "after"].map(message);
+            inbox.enqueue_batch(&mut tx, batch).await.unwrap_err();
+        } else {
+            inbox.enqueue(&mut tx, message(name)).await.unwrap_err();
+        }
+        tx.commit().await.unwrap();
+        assert_eq!(database.number(HALVES).await, 0);
+    }
+    database.counts().await.1
+}
+
+#[tokio::test]
+async fn callers_commit_after_an_enqueue_of_a_leased_id_stores_no_record() {
+    let database = Database::new(2).await;
+    let inbox = database.inbox().await;
+    let key = Key::new(inbox.group().clone(), id("leased"));
+    let _lease = inbox.store().acquire(&key, Duration::from_hours(1)).await.unwrap();
+    assert_eq!(commit_after_failures(&database, &inbox, "leased").await, 2);
+}
+
+/// PostgreSQL rolls everything back.
+#[tokio::test]
+async fn callers_commit_after_a_message_that_the_server_rejects_stores_no_record() {
+    let database = Database::new(2).await;
+    let inbox = database.inbox().await;
+    let obstacle = "ALTER TABLE inbox_pending ADD CONSTRAINT obstacle CHECK (message_id <> 'rejected')";
+    database.run(obstacle).await;
+    commit_after_failures(&database, &inbox, "rejected").await;
+}
+
+#[tokio::test]
+async fn commit_after_a_cancelled_enqueue_fails() {
+    let database = Database::new(3).await;
+    let inbox = database
+        .inbox_with(|store| store.longest_wait(Duration::from_mins(5)))
+        .await;
+    let store = inbox.store();
+    let mut obstacle = store.begin().await.unwrap();
+    let (row, delay) = message("a").into_pending(inbox.group().clone());
+    assert!(store.park(&mut obstacle, &row, delay).await.unwrap());
+
+    let mut tx = store.begin().await.unwrap();
+    tokio::select! {
+        answers = inbox.enqueue_batch(&mut tx, ["a", "b"].map(message)) => panic!("{answers:?}"),
+        () = eventually("the wait", async || database.number(WAITING_PARKS).await > 0) => {}
+    }
+    store.rollback(obstacle).await.unwrap();
+    store.commit(tx).await.unwrap_err();
+    assert_eq!((database.counts().await, database.number(PENDING).await), ((0, 0), 0));
 }
 
 /// A constraint keeps the store from revoking the expired lease of the later message.

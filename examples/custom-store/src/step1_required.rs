@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::{
-    Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, InboxStore, Key, MessageId,
-    Pending, Processed, Purge, Purged, Record, RecordAges, RecordCounts, Result, Transactions, Upkeep, async_trait,
-    blocking, from_ticks, to_ticks,
+    Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Fingerprint, InboxStore, Key,
+    MessageId, Pending, PendingMessage, Processed, Purge, Purged, Record, RecordAges, RecordCounts, Result,
+    Transactions, Upkeep, async_trait, blocking, from_ticks, to_ticks,
 };
 use redb::{Database, ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use crate::step2_pending::{Renewals, Rows};
+use crate::step2_pending::{Renewals, Rows, enqueue};
 use crate::{step3_checkpoints, step4_operators};
 
 // The tables.
@@ -50,7 +50,12 @@ pub(crate) fn processed((at, fingerprint): Value) -> Processed {
 // that inserted a row. If another open transaction has claimed the message, wait for that transaction or return
 // `InFlight`. Never return `Duplicate` then, because the other transaction may still roll back.
 
-fn claim(tx: &WriteTransaction, group: &ConsumerGroup, delivery: Delivery, now: SystemTime) -> DbResult<Claim> {
+pub(crate) fn claim(
+    tx: &WriteTransaction,
+    group: &ConsumerGroup,
+    delivery: Delivery,
+    now: SystemTime,
+) -> DbResult<Claim> {
     let mut records = tx.open_table(RECORDS)?;
     let id = id_of(group, delivery.id());
     if let Some(record) = records.get(id)? {
@@ -226,6 +231,11 @@ impl Transactions for RedbInbox {
     // Step 2
     fn pending(&self) -> Option<&dyn Pending<Tx = RedbTx>> {
         Some(self)
+    }
+
+    // Step 2
+    async fn enqueue(&self, tx: &mut RedbTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        enqueue(self, tx, message, delay)
     }
 }
 

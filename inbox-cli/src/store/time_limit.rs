@@ -7,6 +7,7 @@ use std::error::Error as StdError;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use inbox::store::UnfinishedEnqueues;
 use inbox::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
     Health, InboxStore, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
@@ -126,6 +127,10 @@ forward! {
         change commit(tx: S::Tx) -> ();
         change mark_processed(group: &ConsumerGroup, deliveries: &[Delivery]) -> ();
         change finish_batch(group: &ConsumerGroup, leases: &[Lease]) -> ();
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut S::Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.store.unfinished_enqueues(tx)
     }
 
     fn limit_statements(&self, tx: &mut S::Tx, limit: Duration) {

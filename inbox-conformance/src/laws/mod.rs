@@ -16,6 +16,7 @@ mod dead_letters;
 mod early_end;
 mod enqueue;
 mod enqueue_batch;
+mod enqueue_failed;
 mod enqueue_locks;
 mod enqueue_running;
 mod fingerprint;
@@ -108,6 +109,7 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::Listen => listen::law(cx).await,
         Law::Restore => restore::law(cx).await,
         Law::CountOld => count_old::law(cx).await,
+        Law::EnqueueFailed => enqueue_failed::law(cx).await,
     }
 }
 
@@ -161,6 +163,7 @@ const fn builds_on(law: Law) -> &'static [Law] {
         | Law::TakeTogether
         | Law::EnqueueRunning
         | Law::EnqueueLocks
+        | Law::EnqueueFailed
         | Law::Listen => &[Law::TakeBatch, Law::Enqueue, Law::BusyKeys],
         Law::Restore => &[Law::Changes],
         Law::CountOld => &[Law::Purge],

@@ -119,6 +119,7 @@ broken_stores! {
     interrupted_always_alone: BreaksPromises breaks TakeTogether, "is ignored";
     running_message_enqueued_again: EnqueuesRunningAgain breaks EnqueueRunning, "overlooks the record";
     batch_that_deadlocks: LocksInOrderOfBatch breaks EnqueueLocks, "in the order of the batch";
+    record_of_a_failed_enqueue: BreaksPromises breaks EnqueueFailed, "the claim stays";
     listener_that_returns: BreaksPromises breaks Listen, "not implemented";
     promised_restore: BreaksPromises breaks Restore, "not implemented or not forwarded";
     old_records_of_any_age: CountIgnoresAge breaks CountOld, "the age or the group is ignored";
@@ -146,6 +147,7 @@ async fn laws_of_unsupported_parts_are_skipped() {
         (Law::Postpone, Mistake::None, "attempt"),
         (Law::TakeBytes, Mistake::None, "bytes"),
         (Law::TakeTogether, Mistake::None, "interrupted"),
+        (Law::EnqueueFailed, Mistake::None, "without its message"),
         (Law::Listen, Mistake::None, "cannot listen"),
         (Law::Restore, Mistake::None, "cannot restore"),
         (Law::CountOld, Mistake::None, "cannot count"),

@@ -32,6 +32,7 @@ async fn correct_store_passes_on_one_thread() {
     assert_prints(
         &report,
         "\n\noptional capabilities:\nanswers          passed\npending messages passed\n\
+         whole enqueues   absent; without it, a caller that ignores a failed enqueue and commits can lose that message\n\
          blocking keys    absent; without it, dead letters cannot block their ordering key\n",
     );
 

@@ -36,12 +36,14 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Cancel safety
     ///
-    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`.
+    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it may have the id's record
+    /// without the message. The included stores refuse to commit such a transaction of their own. **They cannot stop the
+    /// commit of one that you began with your driver**: the message is then lost, and its id is a duplicate.
     ///
     /// # Errors
     ///
-    /// After any error, roll back `tx`; in a handler, return the error. Besides the errors of
-    /// [`InboxStore::try_claim`], there are:
+    /// After any error, roll back `tx`; in a handler, return the error. If you commit anyway, the included stores fail,
+    /// or store no record without its message. Besides the errors of [`InboxStore::try_claim`], there are:
     ///
     /// - [`ErrorKind::InFlight`], which is retryable, if someone else is working on a message with this id.
     /// - [`ErrorKind::InvalidInput`] if the message is too large for the store.

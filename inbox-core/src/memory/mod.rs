@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::pending::Row;
+use crate::store::UnfinishedEnqueues;
 use crate::{
     Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Health, InFlight, InboxStore, Key,
     Pending, Processed, Purge, Purged, Record, RecordAges, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
@@ -252,6 +253,7 @@ pub struct MemoryTx<W = ()> {
     /// The rows of pending messages that the commit writes or deletes.
     pending: HashMap<Key, Option<Row>>,
     effects: Vec<Effect<W>>,
+    enqueues: UnfinishedEnqueues,
 }
 
 impl<W> MemoryTx<W> {
@@ -313,11 +315,13 @@ impl<W: Send + 'static> Transactions for MemoryInbox<W> {
             answers: HashMap::new(),
             pending: HashMap::new(),
             effects: Vec::new(),
+            enqueues: UnfinishedEnqueues::default(),
         })
     }
 
     async fn commit(&self, mut tx: Self::Tx) -> Result<()> {
         self.own(&tx)?;
+        tx.enqueues.check()?;
         let mut state = self.shared.lock();
         for effect in std::mem::take(&mut tx.effects) {
             effect(&mut state.value);
@@ -339,6 +343,10 @@ impl<W: Send + 'static> Transactions for MemoryInbox<W> {
     async fn rollback(&self, tx: Self::Tx) -> Result<()> {
         drop(tx);
         Ok(())
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        Some(&mut tx.enqueues)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = MemoryTx<W>>> {

@@ -273,9 +273,18 @@ pub(super) async fn claim_and_park<S: Transactions + ?Sized>(
         let why = "this store cannot enqueue messages, because it keeps no pending messages";
         return Err(Error::new(ErrorKind::Unsupported, why));
     };
-    match store.try_claim(tx, &message.group, message.delivery()).await? {
-        Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
-        Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
-        Claim::New | Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
+    if let Some(enqueues) = store.unfinished_enqueues(tx) {
+        enqueues.begin();
     }
+    let answer = match store.try_claim(tx, &message.group, message.delivery()).await? {
+        Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
+        Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
+        Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
+        // No method undoes a claim, so the enqueue stays unfinished.
+        Claim::New => return Err(Error::not_enqueued(&message.key())),
+    };
+    if let Some(enqueues) = store.unfinished_enqueues(tx) {
+        enqueues.finish();
+    }
+    answer
 }

@@ -25,6 +25,7 @@ pub(crate) mod ordering_key;
 pub(crate) mod pending;
 pub(crate) mod schema;
 pub(crate) mod ticks;
+mod unfinished_enqueues;
 pub(crate) mod upkeep;
 
 use std::error::Error as StdError;
@@ -41,6 +42,7 @@ pub use self::pending::blocker::Blocker;
 pub use self::pending::operators::{KeyQueue, PendingChange, ScanPage, Scanned, change_one};
 pub use self::pending::{Acquired, Pending, Take};
 pub use self::ticks::{duration_to_micros, duration_to_ticks, from_ticks, to_ticks};
+pub use self::unfinished_enqueues::UnfinishedEnqueues;
 pub use self::upkeep::{PurgeCursor, RecordAges, Upkeep};
 use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, PendingMessage, Result};
 
@@ -221,7 +223,8 @@ pub trait Transactions: InboxStore {
     ///
     /// - [`ErrorKind::TransactionEnded`] if a statement in the transaction failed, or if the handler ended the
     ///   transaction with its own `COMMIT` or `ROLLBACK`. Say what is stored with [`Error::with_early_end`].
-    /// - [`ErrorKind::Handler`] if the handler's changes violate a deferred constraint of the application's own tables.
+    /// - [`ErrorKind::Handler`] if the handler's changes violate a deferred constraint of the application's own tables, or
+    ///   if it has left an enqueue [unfinished](UnfinishedEnqueues).
     /// - [`ErrorKind::OutcomeUnknown`] if the commit may have succeeded, for example if the connection broke after the
     ///   commit was sent.
     ///
@@ -350,12 +353,24 @@ pub trait Transactions: InboxStore {
     /// override it if their settings can hide the store's tables, or to save round trips. Claim the message's
     /// [`delivery`](PendingMessage::delivery), and answer a duplicate with [`Enqueued::duplicate_of`].
     ///
+    /// A caller may ignore an error, or drop the future, and then commit. That commit should fail, or store no record
+    /// without its message. The default implementation needs [`unfinished_enqueues`](Self::unfinished_enqueues) for this.
+    ///
     /// # Errors
     ///
     /// Implementations return the errors of [`Pending::park`], and [`Error::not_enqueued`] if the message is in flight
     /// or leased. That is no duplicate, because the other side may still fail.
     async fn enqueue(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         enqueue::claim_and_park(self, tx, message, delay).await
+    }
+
+    /// Returns where the default [`enqueue`](Self::enqueue) notes that `tx` may have a record without its message.
+    /// [`commit`](Self::commit) must then [check](UnfinishedEnqueues::check) it.
+    ///
+    /// The default implementation returns `None`. A caller that commits after a failed enqueue can then lose that message.
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        let _ = tx;
+        None
     }
 
     /// [Enqueues](Self::enqueue) distinct messages of one group, each with its delay. Returns one answer per message.

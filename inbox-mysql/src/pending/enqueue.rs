@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Claim, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, Transactions,
@@ -15,6 +16,7 @@ use inbox_core::{
 use sqlx::{MySql, MySqlConnection, Transaction};
 
 use super::park::{self, NewRow};
+use super::unclaim::{Claimed, SAVEPOINT};
 use crate::claim::{Target, find_records};
 use crate::error;
 use crate::script::{self, REQUEST_SIZE, Replies, Sending};
@@ -32,6 +34,9 @@ type Duplicates = HashMap<Uuid, Processed>;
 /// even after a `USE`.
 ///
 /// Enqueuing reads a table. At REPEATABLE READ, the first read of a transaction fixes its snapshot.
+///
+/// A call that fails leaves no record without its message. If it cannot delete one, it ends the connection. A call that is
+/// cancelled can leave such a record, so roll back after it.
 #[async_trait]
 impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
     async fn enqueue_in(
@@ -40,7 +45,7 @@ impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
         message: &PendingMessage,
         delay: Duration,
     ) -> Result<Enqueued> {
-        self.enqueue_on(tx, &[(message, delay)]).await?.remove(0)
+        self.enqueue_batch_in(tx, &[(message, delay)]).await?.remove(0)
     }
 
     async fn enqueue_batch_in(
@@ -48,7 +53,13 @@ impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
         tx: &mut Transaction<'c, MySql>,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        self.enqueue_on(tx, messages).await
+        let mut enqueues = UnfinishedEnqueues::default();
+        let answers = self.enqueue_on(tx, &mut enqueues, messages).await;
+        if enqueues.check().is_err() {
+            // Nothing else keeps the caller from committing. The reply is always an error.
+            let _ = script::run(tx, vec!["KILL CONNECTION_ID()".into()]).await;
+        }
+        answers
     }
 }
 
@@ -56,15 +67,37 @@ impl MySqlInbox {
     pub(crate) async fn enqueue_on(
         &self,
         conn: &mut MySqlConnection,
+        enqueues: &mut UnfinishedEnqueues,
         messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let Some((PendingMessage { group, .. }, _)) = messages.first() else {
+            return Ok(Vec::new());
+        };
+        let (sql, mut claimed) = (self.qualified_statements(conn).await?, Claimed::Nothing);
+        enqueues.begin();
+        let answers = self.claim_and_park(conn, sql, messages, &mut claimed).await;
+        let is_whole = match &answers {
+            Ok(_) => true,
+            Err(error) => claimed.undo(conn, &sql.records, group, error).await,
+        };
+        if is_whole {
+            enqueues.finish();
+        }
+        answers
+    }
+
+    async fn claim_and_park(
+        &self,
+        conn: &mut MySqlConnection,
+        sql: &Qualified,
+        messages: &[(&PendingMessage, Duration)],
+        claimed: &mut Claimed,
     ) -> Result<Vec<Result<Enqueued>>> {
         let mut rows: Vec<NewRow> = messages
             .iter()
             .map(|&(pending, delay)| NewRow::new(pending, delay))
             .collect();
-        let Some(largest) = rows.iter().map(NewRow::size).max() else {
-            return Ok(Vec::new());
-        };
+        let largest = rows.iter().map(NewRow::size).max().unwrap_or(0);
         let limit = if largest.saturating_mul(rows.len()) > REQUEST_SIZE {
             script::max_allowed_packet(conn).await?
         } else {
@@ -73,15 +106,17 @@ impl MySqlInbox {
         if largest > limit {
             return Err(error::too_large("the message", largest, limit));
         }
-        let (sql, group) = (self.qualified_statements(conn).await?, &messages[0].0.group);
+        let group = &messages[0].0.group;
 
         let mut deliveries: Vec<Delivery> = rows.iter().map(|row| row.pending.delivery()).collect();
         deliveries.sort_unstable_by_key(|delivery| delivery.id().as_uuid());
         let (sending, mut duplicates) = (self.sending_for_caller(conn).await?, Duplicates::new());
         for deliveries in deliveries.chunks(CLAIMS) {
             duplicates.extend(match deliveries {
-                [delivery] if sending == Sending::Together => self.claim_one(conn, sql, group, *delivery).await?,
-                _ => self.claim_many(conn, sql, group, deliveries).await?,
+                [delivery] if messages.len() == 1 && sending == Sending::Together => {
+                    self.claim_one(conn, sql, group, *delivery, claimed).await?
+                }
+                _ => self.claim_many(conn, sql, group, deliveries, claimed).await?,
             });
         }
         let record_of = |pending: &PendingMessage| duplicates.get(&pending.message.id.as_uuid()).copied();
@@ -107,14 +142,18 @@ impl MySqlInbox {
         sql: &Qualified,
         group: &ConsumerGroup,
         delivery: Delivery,
+        claimed: &mut Claimed,
     ) -> Result<Duplicates> {
         let (id, mut replies) = (delivery.id().as_uuid(), Replies::default());
         let claim = sql
             .records
             .claim_unless(&sql.pending.find_running(group, &[id]), group, delivery);
         match replies.collect(conn, claim).await {
-            Ok(()) if replies.changed.last() == Some(&1) => Ok(Duplicates::new()),
-            Ok(()) => self.claim_many(conn, sql, group, &[delivery]).await,
+            Ok(()) if replies.changed.last() == Some(&1) => {
+                *claimed = Claimed::One(id);
+                Ok(Duplicates::new())
+            }
+            Ok(()) => self.claim_many(conn, sql, group, &[delivery], claimed).await,
             Err(error) => {
                 let claim = self.rejected(Target::of_caller(conn, &sql.records), group, delivery, error);
                 Ok(duplicate(delivery, &claim.await?).into_iter().collect())
@@ -129,13 +168,17 @@ impl MySqlInbox {
         sql: &Qualified,
         group: &ConsumerGroup,
         deliveries: &[Delivery],
+        claimed: &mut Claimed,
     ) -> Result<Duplicates> {
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
-        let find = ids
-            .chunks(LIST_SIZE)
-            .map(|ids| sql.pending.find_running(group, ids))
-            .collect();
-        let running: Vec<Uuid> = script::run(conn, find).await.map_err(error::of_statement)?.ids()?;
+        let savepoint = matches!(claimed, Claimed::Nothing).then(|| SAVEPOINT.to_owned());
+        let find = ids.chunks(LIST_SIZE).map(|ids| sql.pending.find_running(group, ids));
+        let statements = savepoint.into_iter().chain(find).collect();
+        let running: Vec<Uuid> = script::run(conn, statements)
+            .await
+            .map_err(error::of_statement)?
+            .ids()?;
+        *claimed = Claimed::SinceSavepoint;
         let mut found = find_records(conn, &sql.records, group, &running, ReadLock::None).await?;
         self.replicas.confirm(conn, found.primary).await?;
 

@@ -8,6 +8,7 @@ mod park;
 mod rivals;
 mod search;
 mod take;
+mod unclaim;
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -17,6 +17,10 @@ pub(crate) static WITHOUT_BINARY_LOG: LazyLock<Server> = LazyLock::new(Server::s
 
 pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 2;
 
+/// Counts the inserts of pending messages that have not ended.
+pub(crate) const WAITING_PARKS: &str = "SELECT COUNT(*) FROM information_schema.processlist \
+    WHERE db = DATABASE() AND command = 'Execute' AND info LIKE 'INSERT%payload%'";
+
 pub(crate) struct Database {
     pub(crate) name: String,
     pub(crate) pool: Pool,

@@ -4,7 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, async_trait, duration_to_micros};
+use inbox_core::{
+    ConsumerGroup, EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, async_trait, duration_to_micros,
+};
 
 use super::park::check_size;
 use super::row::{stored_key, text, ticks};
@@ -21,6 +23,9 @@ const CLAIMS_PER_STATEMENT: usize = 10_000;
 
 /// Enqueues messages in a transaction that you began with your database driver. They go to the tables that the store's
 /// pool uses, whatever the transaction's `search_path` is.
+///
+/// A call that fails leaves no record without its message, or makes PostgreSQL reject the whole transaction. One that is
+/// cancelled can leave such a record, so roll back after it.
 #[async_trait]
 impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
     async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
@@ -71,10 +76,11 @@ impl<P: Pool> PostgresInbox<P> {
                 }
                 return Ok(Enqueued::New);
             }
+            let ids = vec![message.id.as_uuid()];
             if is_claimed {
+                store.unclaim(conn, &pending.group, ids).await;
                 return Err(Error::not_enqueued(&pending.key()));
             }
-            let ids = vec![message.id.as_uuid()];
             if let Some(found) = store.find_durable(conn, &pending.group, ids).await?.pop() {
                 return Enqueued::duplicate_of(pending, found.processed);
             }
@@ -82,7 +88,6 @@ impl<P: Pool> PostgresInbox<P> {
         Err(error::record_missing(&store.sql.names.table))
     }
 
-    /// Claims all ids in ascending order, so that batches cannot deadlock. Then parks the new messages in the given order.
     pub(crate) async fn enqueue_batch_on<C: Connection>(
         &self,
         conn: &mut C,
@@ -92,23 +97,47 @@ impl<P: Pool> PostgresInbox<P> {
         let Some((first, _)) = messages.first() else {
             return Ok(Vec::new());
         };
+        messages
+            .iter()
+            .try_for_each(|(pending, _)| check_size(&pending.message))?;
+        let (store, mut claimed) = (self.with_qualified_names(conn).await?, Vec::new());
+        let answers = store.claim_and_park(conn, identity, messages, &mut claimed).await;
+        if answers.is_err() && !claimed.is_empty() {
+            store.unclaim(conn, &first.group, claimed).await;
+        }
+        answers
+    }
+
+    /// Deletes the records of those `claimed` messages that were not parked, because the caller may commit after an error.
+    async fn unclaim<C: Connection>(&self, conn: &mut C, group: &ConsumerGroup, claimed: Vec<Uuid>) {
+        let query = Query::unprepared(&self.sql.enqueue.unclaim).bind(group.as_str());
+        // If this fails, so has the transaction.
+        let _ = conn.execute(query.bind(claimed)).await;
+    }
+
+    /// Claims all ids in ascending order, so that batches cannot deadlock. Then parks the new messages in the given order.
+    async fn claim_and_park<C: Connection>(
+        &self,
+        conn: &mut C,
+        identity: &mut Option<Identity>,
+        messages: &[(&PendingMessage, Duration)],
+        claimed: &mut Vec<Uuid>,
+    ) -> Result<Vec<Result<Enqueued>>> {
         let mut ascending: Vec<&PendingMessage> = messages.iter().map(|(pending, _)| *pending).collect();
-        ascending.iter().try_for_each(|pending| check_size(&pending.message))?;
         ascending.sort_unstable_by_key(|pending| id(pending));
-        let store = self.with_qualified_names(conn).await?;
         let mut duplicates = HashMap::new();
         for chunk in ascending.chunks(CLAIMS_PER_STATEMENT) {
-            duplicates.extend(store.claim_for_queue(conn, identity, chunk.to_vec()).await?);
+            duplicates.extend(self.claim_for_queue(conn, identity, chunk.to_vec(), claimed).await?);
         }
 
         let mut new = messages.to_vec();
         new.retain(|(pending, _)| !duplicates.contains_key(&id(pending)));
-        let parked = store.park_all(conn, identity, &new).await?;
+        let parked = self.park_all(conn, identity, &new).await?;
         if let Some((leased, _)) = new.iter().find(|(pending, _)| !parked.contains(&id(pending))) {
             return Err(Error::not_enqueued(&leased.key()));
         }
         if new.iter().any(|(_, delay)| delay.is_zero()) {
-            store.announce(*identity, &first.group);
+            self.announce(*identity, &messages[0].0.group);
         }
         let answer = |pending| match duplicates.get(&id(pending)) {
             Some(&record) => Enqueued::duplicate_of(pending, record),
@@ -117,12 +146,13 @@ impl<P: Pool> PostgresInbox<P> {
         Ok(messages.iter().map(|&(pending, _)| answer(pending)).collect())
     }
 
-    /// Claims at least one message, and returns the records of the duplicates.
+    /// Claims at least one message, adds the new ones to `claimed`, and returns the records of the duplicates.
     async fn claim_for_queue<C: Connection>(
         &self,
         conn: &mut C,
         identity: &mut Option<Identity>,
         mut open: Vec<&PendingMessage>,
+        claimed: &mut Vec<Uuid>,
     ) -> Result<HashMap<Uuid, Processed>> {
         let (sql, group) = (self.enqueue_sql(conn).await?, &open[0].group);
         let ids = |open: &[&PendingMessage]| open.iter().map(|pending| id(pending)).collect::<Vec<_>>();
@@ -139,6 +169,7 @@ impl<P: Pool> PostgresInbox<P> {
             let mut row = one(rows(conn, query).await?)?;
             Identity::remember(identity, &mut row)?;
             let new: HashSet<Uuid> = row.take::<Vec<Uuid>>(3)?.into_iter().collect();
+            claimed.extend(&new);
             open.retain(|pending| !new.contains(&id(pending)));
             if !open.is_empty() {
                 let records = self.find_durable(conn, group, ids(&open)).await?;

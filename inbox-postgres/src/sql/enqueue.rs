@@ -15,6 +15,8 @@ pub(crate) struct EnqueueSql {
     pub(crate) has_fingerprints: OnceLock<bool>,
     pub(crate) plain: Enqueues,
     pub(crate) with_fingerprint: Enqueues,
+    /// Takes the group, and ids that the transaction has claimed. Deletes the records of those that it has not parked.
+    pub(crate) unclaim: String,
 }
 
 /// These take the group, the ids, their fingerprints (the nil UUID for none), and whether to leave out the ids of pending
@@ -35,6 +37,12 @@ impl EnqueueSql {
                 regclass(&names.table)
             ),
             has_fingerprints: OnceLock::new(),
+            unclaim: format!(
+                "DELETE FROM {} r WHERE r.consumer_group = $1 AND r.event_id = ANY ($2) AND (
+                     SELECT p.state = 'waiting' FROM {} p WHERE p.event_id = r.event_id AND {IN_GROUP}
+                 ) IS NOT TRUE",
+                names.table, names.pending
+            ),
             plain: Enqueues::new(names, "", ""),
             with_fingerprint: Enqueues::new(
                 names,

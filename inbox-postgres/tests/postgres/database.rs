@@ -13,6 +13,10 @@ pub(crate) type Store = inbox_postgres::PostgresInbox;
 
 pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 1;
 
+/// Counts the inserts of pending messages that wait for another transaction.
+pub(crate) const WAITING_PARKS: &str = "SELECT count(*) FROM pg_locks waiting JOIN pg_locks held USING (pid) \
+    WHERE NOT waiting.granted AND held.relation = 'inbox_pending'::regclass AND held.mode = 'RowExclusiveLock'";
+
 pub(crate) struct Database {
     pub(crate) schema: String,
     pub(crate) pool: Pool,

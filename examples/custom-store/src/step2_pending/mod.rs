@@ -14,22 +14,21 @@ mod take;
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, Claim, ClaimIn, ConsumerGroup, EnqueueIn, Enqueued, Error, InFlight, Key, Lease, Message, Pending,
-    PendingChange, PendingCounts, PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait,
-    to_ticks,
+    Acquired, ConsumerGroup, EnqueueIn, Enqueued, Error, InFlight, Key, Lease, Message, Pending, PendingChange,
+    PendingCounts, PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait, to_ticks,
 };
 use redb::{ReadableTable, WriteTransaction};
 
 pub(crate) use self::renewals::Renewals;
 use self::row::{CONTENTS, ROWS, Row};
 pub(crate) use self::rows::{BY_TIME, Rows};
-use crate::step1_required::{DbResult, MICROSECOND, RECORDS, failed, id_of, processed};
+use crate::step1_required::{DbResult, MICROSECOND, RECORDS, claim, failed, id_of, processed};
 use crate::{RedbInbox, RedbTx, step4_operators, step5_speed};
 
 #[async_trait]
 impl Pending for RedbInbox {
     // A consumer hands over a message that has failed. It commits the row together with the claim, and then
-    // acknowledges the message. The default `Transactions::enqueue` claims and parks too, and that is the outbox.
+    // acknowledges the message.
     async fn park(&self, tx: &mut RedbTx, message: &PendingMessage, delay: Duration) -> Result<bool> {
         park(self, tx, message, delay).map_err(failed)
     }
@@ -237,8 +236,9 @@ fn park(store: &RedbInbox, tx: &WriteTransaction, message: &PendingMessage, dela
     let is_dead = message.state == PendingState::Dead;
     row.pending.available_at = (!is_dead).then(|| row::later(rows.now, delay));
     row.pending.blocks_key &= is_dead && message.ordering_key.is_some();
-    rows.put(&row)?;
+    // First, because it can be too large.
     rows.put_content(message)?;
+    rows.put(&row)?;
     Ok(true)
 }
 
@@ -309,6 +309,29 @@ pub(crate) fn change(
     Ok(true)
 }
 
+/// This is the outbox. The default `Transactions::enqueue` claims and then parks. Here, the record comes last: a caller may
+/// ignore an error and commit, and a record without its message would make that message a duplicate forever.
+pub(crate) fn enqueue(
+    store: &RedbInbox,
+    tx: &WriteTransaction,
+    message: &PendingMessage,
+    delay: Duration,
+) -> Result<Enqueued> {
+    let find = || -> DbResult<_> {
+        let records = tx.open_table(RECORDS)?;
+        let record = records.get(id_of(&message.group, message.message.id))?;
+        Ok(record.map(|record| processed(record.value())))
+    };
+    if let Some(record) = find().map_err(failed)? {
+        return Enqueued::duplicate_of(message, record);
+    }
+    if !park(store, tx, message, delay).map_err(failed)? {
+        return Err(Error::not_enqueued(&message.key()));
+    }
+    let claimed = claim(tx, &message.group, message.delivery(), store.now());
+    claimed.map(|_| Enqueued::New).map_err(failed)
+}
+
 // Like `ClaimIn`, this is optional. It lets applications use the outbox in a transaction that they began themselves.
 
 #[async_trait]
@@ -319,10 +342,6 @@ impl EnqueueIn<WriteTransaction> for RedbInbox {
         message: &PendingMessage,
         delay: Duration,
     ) -> Result<Enqueued> {
-        match self.claim_in(tx, &message.group, message.delivery()).await? {
-            Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
-            Claim::New if park(self, tx, message, delay).map_err(failed)? => Ok(Enqueued::New),
-            Claim::New | Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
-        }
+        enqueue(self, tx, message, delay)
     }
 }

@@ -139,6 +139,25 @@ async fn claims_and_enqueues_in_the_applications_own_transaction() -> Result<(),
 }
 
 #[tokio::test]
+async fn commit_of_the_application_after_a_failed_enqueue_stores_no_record() -> Result<(), BoxError> {
+    let database = TestDatabase::new()?;
+    let inbox = Inbox::new(database.store.clone(), "billing")?;
+    inbox.setup().await?;
+    let key = Key::new(inbox.group().clone(), MessageId::new("reminder-17")?);
+    let _lease = database.store.acquire(&key, Duration::from_secs(3600)).await?;
+    let mut tx = database.db.begin_write()?;
+    assert!(
+        inbox
+            .enqueue(&mut tx, NewMessage::new("reminder-17", "")?)
+            .await
+            .is_err()
+    );
+    tx.commit()?;
+    assert!(inbox.find(key.id()).await?.is_none());
+    Ok(())
+}
+
+#[tokio::test]
 async fn lease_is_renewed_while_a_handler_is_the_writer() -> Result<(), BoxError> {
     const HOUR: Duration = Duration::from_secs(60 * 60);
     let database = TestDatabase::new()?;
