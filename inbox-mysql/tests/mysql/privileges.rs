@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{ErrorKind, Inbox, Upkeep};
+use inbox_core::{ErrorKind, Inbox, Key, NewMessage, Pending, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, sqlx};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use sqlx::{AssertSqlSafe, raw_sql};
@@ -176,6 +176,28 @@ async fn consumer_stops_with_the_cause_or_waits_for_the_repair() {
         case.before_the_start().await;
         case.while_running(&metrics).await;
     }
+}
+
+#[tokio::test]
+async fn commit_fails_after_an_enqueue_that_may_not_delete_its_record() {
+    let case = Case::new(Database::new(1).await, DELETE_RECORDS).await;
+    let message = NewMessage::new("leased", "").unwrap();
+    let key = Key::new(case.inbox.group().clone(), message.message.id);
+    let other = case.database.inbox().await;
+    let _lease = other.store().acquire(&key, Duration::from_hours(1)).await.unwrap();
+    case.revoke().await;
+
+    let store = case.inbox.store();
+    let mut tx = store.begin().await.unwrap();
+    let error = case.inbox.enqueue(&mut tx, message.clone()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InFlight, "{error}");
+    assert_eq!(store.commit(tx).await.unwrap_err().kind(), ErrorKind::Handler);
+
+    let mut tx = store.pool().begin().await.unwrap();
+    let error = case.inbox.enqueue(&mut tx, message).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InFlight, "{error}");
+    tx.commit().await.unwrap_err();
+    assert_eq!(case.database.counts().await, (0, 0));
 }
 
 #[tokio::test]
