@@ -12,11 +12,14 @@ use crate::parts::Shard;
 /// The longest time between two purges.
 const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
+/// Calls [`Upkeep::record_ages`].
+pub(crate) type Ages<S> = fn(&Inbox<S>) -> BoxFuture<'_, Result<RecordAges>>;
+
 /// Holds functions, because only a consumer with a retention requires that its store implements [`Upkeep`].
 pub(crate) struct Retention<S> {
     duration: Duration,
     keep: fn(&Inbox<S>, Duration) -> BoxFuture<'_, Result<()>>,
-    ages: fn(&Inbox<S>) -> BoxFuture<'_, Result<RecordAges>>,
+    pub(crate) ages: Ages<S>,
     purge: fn(&Shard<S>, Duration) -> Result<BoxFuture<'static, ()>>,
 }
 

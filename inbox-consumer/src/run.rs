@@ -100,7 +100,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
                 None => DeliveryOrder::Unknown,
             };
             let role = background.elect(&parts, &order)?;
-            let gate = keepers.start(&parts, &role);
+            let gate = keepers.start(&parts, retention.as_ref(), &role);
             // Let the tasks start, because other threads cannot take over the one that was spawned last.
             tokio::task::yield_now().await;
             let age_check = retention.as_ref().map(Retention::age_check).unwrap_or_default();

@@ -75,6 +75,10 @@ pub struct LogProgress {
     ///
     /// `None` if that is unknown. [`tenure`](Self::tenure) must then be the same in all clients.
     pub since: Option<u64>,
+    /// The number of deliveries to all clients since the subscription has begun or was last moved, with redeliveries.
+    ///
+    /// Set it if [`since`](Self::since) can miss a move. A gap with more messages than that is not processed again.
+    pub deliveries: Option<u64>,
     /// Changes whenever the floor may have jumped, or the log may have been replaced: for example, with each assignment of
     /// the partition, or when the subscription is created again.
     pub tenure: String,
@@ -93,6 +97,7 @@ impl LogProgress {
             delivered_until: floor,
             shared_until: floor,
             since: None,
+            deliveries: None,
             tenure: tenure.into(),
             filter: String::new(),
             is_over: false,

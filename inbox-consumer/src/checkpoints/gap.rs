@@ -21,6 +21,18 @@ const LIVE: Duration = Duration::from_secs(3);
 /// After this many unfinished tries, a lost message may be what crashes the process.
 const TRUSTED_REREADS: u32 = 2;
 
+const MOVED: &str = "the subscription was moved, or its log or filter has changed, so they may be left out on purpose; to \
+                     process them, rewind it to this position";
+
+/// What the earlier steps in a partition have found.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// The position and the length of each report since the last write. After a failed write, the same is found again.
+    pub(super) reported: Vec<(u64, u64)>,
+    /// Whether there were enough deliveries for the rest of this track's gap.
+    pub(super) has_counted: bool,
+}
+
 /// The result of [`Gap::check_next`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
@@ -38,6 +50,7 @@ pub(super) struct Gap<'g, 't> {
     /// The gap begins at its `next`.
     pub(super) checkpoint: &'g mut Checkpoint,
     pub(super) end: u64,
+    pub(super) findings: &'g mut Findings,
 }
 
 impl Gap<'_, '_> {
@@ -59,15 +72,18 @@ impl Gap<'_, '_> {
         if has_deleted && self.look.now < self.checkpoint.written_at + LIVE {
             return Ok(Step::Later);
         }
+        if has_deleted {
+            self.report(excerpt.deleted, "the broker has deleted them");
+        }
         let anchor = last_anchor(&excerpt);
         let lost = self.without_records(excerpt.messages).await?;
         if let Some(first) = lost.first().map(|first| first.receipt) {
             let obstacle = if next < reread_from {
-                Some("the subscription was moved, or its log or filter has changed, so they may be left out on purpose")
+                Some(MOVED)
             } else if !notes::records_are_whole(self.setup, self.table, self.checkpoint.complete_at).await? {
                 Some("records were deleted since, so messages without one may have been processed")
             } else {
-                None
+                self.was_moved_after(first).await?.then_some(MOVED)
             };
             if let Some(reason) = obstacle {
                 finish(self.checkpoint, first, anchor);
@@ -79,11 +95,33 @@ impl Gap<'_, '_> {
                 return Ok(Step::Later);
             }
         }
-        if has_deleted {
-            self.report(excerpt.deleted, "the broker has deleted them");
-        }
         finish(self.checkpoint, excerpt.end, anchor);
         Ok(Step::Moved)
+    }
+
+    /// Returns whether the subscription has had too few deliveries for the messages from a position on. Then it was moved
+    /// while no consumer with checkpoints was looking. If it has had enough, redeliveries may have made up the number.
+    async fn was_moved_after(&mut self, first: u64) -> Result<bool, Failure> {
+        let (partition, end) = (&self.checkpoint.partition, self.look.progress.delivered_until);
+        let Some(mut deliveries) = self.look.progress.deliveries.filter(|_| !self.findings.has_counted) else {
+            return Ok(false);
+        };
+        let mut from = first;
+        // Not every position has a message.
+        while end.saturating_sub(from) > deliveries {
+            let excerpt = self.log.read(partition, from..end).await?;
+            let Some(left) = deliveries.checked_sub(excerpt.messages.len() as u64) else {
+                return Ok(true);
+            };
+            (from, deliveries) = (excerpt.end, left);
+        }
+        self.findings.has_counted = true;
+        tracing::warn!(
+            group = %self.setup.store.group(), partition, position = first,
+            "acknowledged messages have no record, and nothing shows that the subscription was moved, so they count as lost. \
+             If you have moved it past them on purpose, run `inbox checkpoints reset` for this group to leave the rest out"
+        );
+        Ok(false)
     }
 
     async fn without_records(&self, mut messages: Vec<Fetched<u64>>) -> Result<Vec<Fetched<u64>>, Failure> {
@@ -148,8 +186,13 @@ impl Gap<'_, '_> {
         Ok(join_all(acks).await.iter().all(Result::is_ok))
     }
 
-    fn report(&self, positions: u64, reason: &str) {
+    /// Before the write, because a crash in between must not hide the gap.
+    fn report(&mut self, positions: u64, reason: &str) {
         let Checkpoint { partition, next, .. } = &*self.checkpoint;
+        if self.findings.reported.contains(&(*next, positions)) {
+            return;
+        }
+        self.findings.reported.push((*next, positions));
         let group = self.setup.store.group();
         self.setup.counts.unchecked(group, positions);
         tracing::error!(

@@ -16,15 +16,24 @@ use crate::scheduler::Load;
 /// The most messages in one fetch of a replay. Each fetch costs a look at the log and the database.
 const REPLAY_FETCH: usize = 2_000;
 
+/// How many of a partition's latest deliveries the keeper learns of in each round.
+const LATEST: usize = 16;
+
 /// What the gate and the keeper of a shard tell each other.
 #[derive(Default)]
 pub(super) struct Lanes {
     /// The checkpoints of the partitions whose other deliveries may pass.
     pub(super) open: HashMap<Arc<str>, Checkpoint>,
-    /// The highest delivery of each partition that has passed since the keeper last looked.
-    pub(super) passed: HashMap<Arc<str>, Anchor>,
+    pub(super) passed: HashMap<Arc<str>, Passed>,
     /// Whether everything passes, because there are no checkpoints.
     pub(super) is_off: bool,
+}
+
+/// The deliveries of a partition that have passed since the keeper last looked.
+#[derive(Default)]
+pub(super) struct Passed {
+    pub(super) highest: Option<Anchor>,
+    pub(super) latest: VecDeque<Anchor>,
 }
 
 impl Lanes {
@@ -38,10 +47,12 @@ impl Lanes {
 
     fn pass(&mut self, LogPosition { partition, position }: LogPosition, message: &Message) {
         let anchor = Anchor::new(position, message);
-        let highest = self.passed.entry(partition).or_insert(anchor);
-        if position > highest.position {
-            *highest = anchor;
+        let passed = self.passed.entry(partition).or_default();
+        passed.highest = Anchor::highest(Some(anchor), passed.highest);
+        if passed.latest.len() == LATEST {
+            passed.latest.pop_front();
         }
+        passed.latest.push_back(anchor);
     }
 }
 

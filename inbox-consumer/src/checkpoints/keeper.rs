@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::gate::Lanes;
 use super::partition::{Outcome, Partition};
 use super::servers::{Failure, Reader, Records};
+use super::witness::{Occasion, Verdict, Witness};
 use super::{Answers, Checkpointing, News, Question, notes};
 use crate::broker::LogProgress;
 use crate::counts::LiveCounts;
@@ -59,7 +60,7 @@ impl Setup {
         let _ = self.news.send((self.shard, news));
     }
 
-    async fn table(&self) -> Result<CheckpointTable<'_>> {
+    pub(super) async fn table(&self) -> Result<CheckpointTable<'_>> {
         CheckpointTable::read(self.store.as_checkpoints(), self.store.group()).await
     }
 }
@@ -70,7 +71,7 @@ pub(super) struct Keeper {
     /// The gate waits for the answers to these.
     questions: Vec<Question>,
     notes_due: Instant,
-    noted_at: Instant,
+    witness: Witness,
     has_worked: bool,
     /// Since the last round that worked.
     has_warned: bool,
@@ -116,7 +117,7 @@ impl Keeper {
             partitions: HashMap::new(),
             questions: Vec::new(),
             notes_due: Instant::now(),
-            noted_at: Instant::now(),
+            witness: Witness::default(),
             has_worked: false,
             has_warned: false,
             outage: None,
@@ -192,16 +193,15 @@ impl Keeper {
     /// Brings each checkpoint up to date, or one step closer to that. Answers the gate if no gap remains.
     async fn round(&mut self) -> Result<Next, Failure> {
         let setup = Arc::clone(&self.setup);
-        // The notes also say whether the checkpoints can be trusted for a replay.
-        let are_stale = !self.questions.is_empty() && self.noted_at.elapsed() > LONGEST_INTERVAL;
-        if are_stale || Instant::now() >= self.notes_due {
+        if Instant::now() >= self.notes_due {
+            // First, because the notes forget the canaries that are older than a missing one.
+            self.check_witness().await?;
             for _ in 0..NOTE_ATTEMPTS {
                 if notes::update(&setup, &mut setup.table().await?).await? {
                     break;
                 }
             }
-            self.noted_at = Instant::now();
-            self.notes_due = self.noted_at + notes::interval(setup.retention);
+            self.notes_due = Instant::now() + notes::interval(setup.retention);
         }
         self.has_worked = true;
         let Some(log) = &setup.log else {
@@ -224,7 +224,9 @@ impl Keeper {
                 .filter(|question| question.position.partition == *name);
             let asked: Vec<u64> = asked.map(|question| question.position.position).collect();
             let partition = self.partitions.entry(Arc::clone(name)).or_default();
-            match partition.update(&setup, log, &mut table, progress, &asked).await {
+            let outcome = partition.update(&setup, log, &mut table, progress, &asked).await;
+            self.witness.propose(partition.take_finished());
+            match outcome {
                 Ok(outcome) => round.add(progress, outcome),
                 // A partition without a leader must not hold the others up.
                 Err(Failure::Log(error)) if asked.is_empty() => round.failure = Some(error),
@@ -233,6 +235,15 @@ impl Keeper {
         }
         self.note_contention(round.is_contended);
         if round.is_behind {
+            return Ok(Next::AtOnce);
+        }
+        let is_covered = |Question { position, .. }: &Question| {
+            let checkpoint = round.settled.get(&position.partition);
+            checkpoint.is_some_and(|checkpoint| checkpoint.covers(position.position))
+        };
+        let is_replay = self.questions.iter().any(is_covered);
+        let occasion = if is_replay { Occasion::Replay } else { Occasion::Round };
+        if self.witness.update(&setup, &mut table, occasion).await? == Verdict::Outdated && is_replay {
             return Ok(Next::AtOnce);
         }
         let answers = self.decide(&table, &round.settled).await?;
@@ -244,6 +255,14 @@ impl Keeper {
         round
             .failure
             .map_or(Ok(Next::AfterPause), |error| Err(Failure::Log(error)))
+    }
+
+    async fn check_witness(&mut self) -> Result<(), Failure> {
+        if self.setup.log.is_some() {
+            let mut table = self.setup.table().await?;
+            self.witness.update(&self.setup, &mut table, Occasion::Check).await?;
+        }
+        Ok(())
     }
 
     fn note_contention(&mut self, is_contended: bool) {
@@ -384,6 +403,7 @@ impl Keeper {
             while self.round().await? == Next::AtOnce {
                 tokio::task::yield_now().await;
             }
+            self.check_witness().await?;
             Ok::<_, Failure>(notes::leave(&self.setup, &mut self.setup.table().await?).await?)
         };
         if let Err(failure) = closed.await {

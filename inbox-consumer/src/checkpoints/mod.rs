@@ -7,7 +7,7 @@
 //!
 //! One [`keeper`] per shard does that, in a task of its own. The [`gate`] holds a delivery back if a checkpoint may cover
 //! it, until the keeper has looked at the log and the database **after** that delivery. In doubt, nothing is skipped and
-//! nothing runs again, and a warning says so.
+//! nothing runs again, and a warning says so. A [`witness`] among the records shows that the checkpoints belong to them.
 
 mod gap;
 mod gate;
@@ -30,6 +30,7 @@ use self::keeper::Keeper;
 use self::servers::{Reader, Store};
 use crate::broker::{Broker, Fetched, LogPosition};
 use crate::parts::Parts;
+use crate::retention::Retention;
 use crate::source::shard_of;
 use crate::standby::Role;
 
@@ -83,6 +84,7 @@ impl Keepers {
     pub(crate) fn start<B: Broker, S: Transactions, T>(
         &mut self,
         parts: &Parts<B, S>,
+        retention: Option<&Retention<S>>,
         role: &watch::Receiver<Result<Role>>,
     ) -> Gate<T> {
         let options = &parts.options;
@@ -100,7 +102,10 @@ impl Keepers {
             let select = options.shard.clone();
             let shards = parts.shards.len();
             let keeper = Keeper::new(keeper::Setup {
-                store: Box::new(Store(shard.inbox.clone())),
+                store: Box::new(Store {
+                    inbox: shard.inbox.clone(),
+                    ages: retention.map(|retention| retention.ages),
+                }),
                 log: log.clone().map(Reader::new),
                 source: source.clone(),
                 shard: index,

@@ -4,10 +4,10 @@ use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
+use inbox_core::uuid::Uuid;
 use inbox_core::{Delivery, MessageId, Result};
 
 use super::keeper::Setup;
-use super::witness;
 
 /// These limits keep the row small.
 const LONGEST_SOURCE: usize = 300;
@@ -19,6 +19,18 @@ pub(super) fn interval(retention: Option<Duration>) -> Duration {
     quarter.clamp(Duration::from_secs(1), GroupNotes::INTERVAL)
 }
 
+/// Returns the id of the canary that is written again whenever it is gone. So it can be found in a backup of any age, whose
+/// other canaries these notes have forgotten. Its existence says nothing about purges.
+pub(super) fn fixed_id() -> MessageId {
+    let id = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a3);
+    MessageId::from_uuid(id).unwrap_or_else(|_| unreachable!("only zero is invalid"))
+}
+
+/// Leaves the [fixed](fixed_id) one out.
+pub(super) fn newest_canary(notes: &GroupNotes) -> Option<Canary> {
+    notes.canaries.last().copied().filter(|last| last.id() != fixed_id())
+}
+
 /// Returns `false` if another consumer was faster.
 pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Result<bool> {
     let (now, mut notes) = (table.now(), table.notes()?);
@@ -28,10 +40,6 @@ pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Re
         notes.sources.insert(source, now);
     }
     if setup.log.is_some() {
-        if !witness::check(setup, table, &mut notes).await? {
-            return Ok(false);
-        }
-        notes.witness = witness::newest(setup, table).await?.or(notes.witness);
         bury_canaries(setup, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
         let spacing = interval(setup.retention).max(notes.canaries.first().map_or(Duration::ZERO, age) / 4);
@@ -44,6 +52,9 @@ pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Re
             setup.store.record(canary.id()).await?;
             notes.canaries.push(canary);
         }
+        // It is listed so that statistics leave it out.
+        let at = setup.store.record(fixed_id()).await?.unwrap_or(now);
+        notes.canaries.insert(0, Canary::of(fixed_id(), at));
         remove_used_marks(setup, table).await?;
     }
     table.write_notes(&notes).await
@@ -55,7 +66,6 @@ pub(super) async fn leave(setup: &Setup, table: &mut CheckpointTable<'_>) -> Res
     if let Some(source) = source(setup) {
         notes.sources.remove(&source);
     }
-    notes.witness = witness::newest(setup, table).await?.or(notes.witness);
     table.write_notes(&notes).await?;
     remove_used_marks(setup, table).await
 }
@@ -82,8 +92,9 @@ async fn missing(setup: &Setup, ids: impl Iterator<Item = MessageId>) -> Result<
     setup.store.missing(&deliveries).await
 }
 
-/// Keeps only the canaries after the newest that was deleted.
+/// Keeps only the canaries after the newest that was deleted, and not the [fixed](fixed_id) one.
 async fn bury_canaries(setup: &Setup, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
+    notes.canaries.retain(|canary| canary.id() != fixed_id());
     let missing = missing(setup, notes.canaries.iter().map(Canary::id)).await?;
     let is_dead = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
     if let Some(last) = notes.canaries.iter().rposition(is_dead) {

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use inbox_core::Checkpoint;
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::Anchor;
+use inbox_core::{Checkpoint, MessageId};
 use tokio::time::Instant;
 
-use super::gap::{Gap, Step};
+use super::gap::{Findings, Gap, Step};
+use super::gate::Passed;
 use super::keeper::Setup;
 use super::servers::{Failure, Reader};
 use super::track::{Change, Found, Look, Track};
@@ -18,6 +19,9 @@ const HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// How often the log is identified without a reason.
 const IDENTIFICATION: Duration = Duration::from_secs(10 * 60);
+
+/// Bounds [`Partition::unfinished`] while the floor is stuck.
+const MOST_UNFINISHED: usize = 1_024;
 
 pub(super) enum Outcome {
     /// Deliveries may pass, unless this checkpoint covers them.
@@ -37,15 +41,38 @@ pub(super) struct Partition {
     passed_until: u64,
     /// The highest that has passed since the track began.
     passed: Option<Anchor>,
+    /// Some of those that have passed, until a stored checkpoint accounts for them.
+    unfinished: Vec<Anchor>,
+    /// Then they are candidates for the witness.
+    finished: Vec<Anchor>,
+    findings: Findings,
     /// Whether this consumer has seen a checkpoint. If that disappears, somebody has reset it.
     has_had_checkpoint: bool,
     identified_at: Option<Instant>,
 }
 
 impl Partition {
-    pub(super) fn note_passed(&mut self, passed: Anchor) {
-        self.passed_until = self.passed_until.max(passed.position + 1);
-        self.passed = Anchor::highest(self.passed, Some(passed));
+    pub(super) fn note_passed(&mut self, Passed { highest, latest }: Passed) {
+        self.passed_until = self.passed_until.max(highest.map_or(0, |highest| highest.position + 1));
+        self.passed = Anchor::highest(self.passed, highest);
+        self.unfinished.extend(latest);
+        self.unfinished
+            .drain(..self.unfinished.len().saturating_sub(MOST_UNFINISHED));
+    }
+
+    /// Returns some of the messages that were finished since the last call.
+    pub(super) fn take_finished(&mut self) -> impl Iterator<Item = MessageId> {
+        self.finished.drain(..).map(|anchor| anchor.id())
+    }
+
+    fn note_written(&mut self, checkpoint: &Checkpoint) {
+        let is_finished = |anchor: &Anchor| anchor.position < checkpoint.next;
+        self.finished
+            .extend(self.unfinished.iter().copied().filter(is_finished));
+        self.unfinished.retain(|anchor| !is_finished(anchor));
+        // Another process may have had its message.
+        self.finished.extend(checkpoint.anchor.filter(is_finished));
+        self.findings.reported.clear();
     }
 
     /// Notes that this consumer does not watch the database for a while.
@@ -107,6 +134,7 @@ impl Partition {
                 look: &look,
                 checkpoint,
                 end,
+                findings: &mut self.findings,
             };
             if gap.check_next().await? == Step::Later {
                 return Ok(Outcome::Settled(identified));
@@ -123,6 +151,7 @@ impl Partition {
                 return Ok(Outcome::Contended(identified));
             }
             track.stored(&checkpoint);
+            self.note_written(&checkpoint);
         }
         Ok(if checkpoint.next < end {
             Outcome::Behind
@@ -143,7 +172,8 @@ impl Partition {
         mut checkpoint: Checkpoint,
         found: Found,
     ) -> Result<Outcome, Failure> {
-        (self.track, self.passed) = (None, None);
+        (self.track, self.passed, self.findings.has_counted) = (None, None, false);
+        self.unfinished.clear();
         let (mut track, change) = Track::begin(look, &mut checkpoint, found);
         track.advance(look, &mut checkpoint);
         if !table.write(&checkpoint).await? {

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::broker::{Excerpt, FetchLimit, Log, LogProgress};
 use crate::outage::ends_run;
+use crate::retention::Ages;
 
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -51,19 +52,26 @@ pub(super) trait Records: Checkpoints {
     /// Returns the deliveries that have no committed record, an unfinished one, or one with another fingerprint.
     async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>>;
 
-    /// Returns the times of those messages that have a record with a time.
-    async fn times_of(&self, ids: &[MessageId]) -> Result<Vec<(MessageId, SystemTime)>>;
+    /// Returns those messages that are not new, each with the time of its record if that is finished and has one.
+    async fn records(&self, ids: &[MessageId]) -> Result<BTreeMap<MessageId, Option<SystemTime>>>;
 
-    /// Commits a record without any effect.
-    async fn record(&self, id: MessageId) -> Result<()>;
+    /// Returns the age of the oldest record that a purge could delete, if the store tells that.
+    async fn age_of_oldest(&self) -> Result<Option<Duration>>;
+
+    /// Commits a record without any effect. If it exists already, returns its time.
+    async fn record(&self, id: MessageId) -> Result<Option<SystemTime>>;
 }
 
-pub(super) struct Store<S>(pub(super) Inbox<S>);
+pub(super) struct Store<S> {
+    pub(super) inbox: Inbox<S>,
+    /// Only a consumer with a retention has this.
+    pub(super) ages: Option<Ages<S>>,
+}
 
 impl<S: Transactions> Store<S> {
     fn rows(&self) -> Result<&dyn Checkpoints> {
         let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
-        self.0.store().checkpoints().ok_or_else(unsupported)
+        self.inbox.store().checkpoints().ok_or_else(unsupported)
     }
 
     /// A claim that is rolled back is the one look at many records that every store has.
@@ -72,7 +80,7 @@ impl<S: Transactions> Store<S> {
         let mut claims = BTreeMap::new();
         for chunk in sorted.chunks(CHUNK.messages) {
             let (tx, answers) = self.claim(chunk).await?;
-            for_consumers::roll_back(&self.0, tx).await?;
+            for_consumers::roll_back(&self.inbox, tx).await?;
             claims.extend(chunk.iter().map(Delivery::id).zip(answers));
         }
         Ok(claims)
@@ -80,7 +88,7 @@ impl<S: Transactions> Store<S> {
 
     /// Not through the inbox, which would count the claims as messages.
     async fn claim(&self, deliveries: &[Delivery]) -> Result<(S::Tx, Vec<Claim>)> {
-        let Self(inbox) = self;
+        let inbox = &self.inbox;
         let mut tx = answer(inbox, inbox.store().begin()).await?;
         let claims = answer(inbox, inbox.store().try_claim_batch(&mut tx, inbox.group(), deliveries)).await?;
         Ok((tx, claims))
@@ -90,18 +98,18 @@ impl<S: Transactions> Store<S> {
 #[async_trait]
 impl<S: Transactions> Checkpoints for Store<S> {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        answer(&self.0, self.rows()?.read_checkpoints(group, prefix)).await
+        answer(&self.inbox, self.rows()?.read_checkpoints(group, prefix)).await
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-        answer(&self.0, self.rows()?.swap_checkpoint(group, swap)).await
+        answer(&self.inbox, self.rows()?.swap_checkpoint(group, swap)).await
     }
 }
 
 #[async_trait]
 impl<S: Transactions> Records for Store<S> {
     fn group(&self) -> &ConsumerGroup {
-        self.0.group()
+        self.inbox.group()
     }
 
     fn as_checkpoints(&self) -> &dyn Checkpoints {
@@ -122,18 +130,31 @@ impl<S: Transactions> Records for Store<S> {
         Ok(deliveries.iter().copied().filter(|one| !is_recorded(one)).collect())
     }
 
-    async fn times_of(&self, ids: &[MessageId]) -> Result<Vec<(MessageId, SystemTime)>> {
+    async fn records(&self, ids: &[MessageId]) -> Result<BTreeMap<MessageId, Option<SystemTime>>> {
         let claims = self.look_up(ids.iter().copied().collect()).await?;
-        let time = |(id, claim)| match claim {
-            Claim::Duplicate(record) if !record.is_unfinished => Some((id, record.at?)),
-            _ => None,
-        };
-        Ok(claims.into_iter().filter_map(time).collect())
+        let known = claims.into_iter().filter(|(_, claim)| !matches!(claim, Claim::New));
+        Ok(known.map(|(id, claim)| (id, time_of(&claim))).collect())
     }
 
-    async fn record(&self, id: MessageId) -> Result<()> {
-        let (tx, _) = self.claim(&[id.into()]).await?;
-        answer(&self.0, self.0.store().commit(tx)).await
+    async fn age_of_oldest(&self) -> Result<Option<Duration>> {
+        let Some(ages) = self.ages else { return Ok(None) };
+        match answer(&self.inbox, ages(&self.inbox)).await {
+            Err(error) if error.is_retryable() => Err(error),
+            ages => Ok(ages.ok().map(|ages| ages.oldest)),
+        }
+    }
+
+    async fn record(&self, id: MessageId) -> Result<Option<SystemTime>> {
+        let (tx, claims) = self.claim(&[id.into()]).await?;
+        answer(&self.inbox, self.inbox.store().commit(tx)).await?;
+        Ok(claims.first().and_then(time_of))
+    }
+}
+
+const fn time_of(claim: &Claim) -> Option<SystemTime> {
+    match claim {
+        Claim::Duplicate(record) if !record.is_unfinished => record.at,
+        _ => None,
     }
 }
 

@@ -158,6 +158,7 @@ impl StreamLog {
         let mut progress = LogProgress::new(Arc::clone(&self.partition), tenure, durable.floor());
         (progress.delivered_until, progress.shared_until) = (durable.delivered_until(), durable.delivered_until());
         (progress.since, progress.filter) = (since, durable.filter().describe());
+        progress.deliveries = durable.can_be_reset().then(|| durable.deliveries());
         progress
     }
 }

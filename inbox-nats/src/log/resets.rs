@@ -1,8 +1,8 @@
 //! Finds out whether an operator has reset a consumer, which the server does not record.
 //!
 //! A reset numbers the deliveries from 1 again. That shows to a client that is running, and to the first that starts
-//! afterwards. Later clients take the positions that it has passed for acknowledged ones, but by then the checkpoint is
-//! beyond them.
+//! afterwards. If neither has checkpoints, the only trace is that the gap has more messages than there were deliveries.
+//! The consumer counts them before it processes any again.
 //!
 //! A server that passes messages without delivering them has the same effect. nats-server 2.9.10 does that after a filter
 //! has gained a wildcard.

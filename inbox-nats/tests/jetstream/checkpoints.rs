@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Consumer, ConsumerCounts};
+use inbox_consumer::{Broker, Checkpointing, Consumer, ConsumerCounts};
 use inbox_core::{Inbox, MessageId};
 use inbox_nats::JetStream;
 use inbox_nats::async_nats::jetstream::consumer::PullConsumer;
@@ -262,6 +262,33 @@ async fn move_forward_is_neither_overruled_nor_covered() {
         server.create_again(json!({})).await;
         assert_eq!(server.consume(&inbox).await.skipped, 21);
         assert_orders(&inbox, 0..31);
+        if !server.is_recent() {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn move_forward_is_not_overruled_after_a_program_without_checkpoints() {
+    for is_reset in [false, true] {
+        let (server, inbox) = after_ten_orders().await;
+        // Far more than redeliveries could make up for on a slow machine.
+        server.publish_both(10..305).await;
+        if is_reset {
+            server.ask("CONSUMER.RESET.ORDERS.billing", json!({"seq": 301})).await;
+        } else {
+            let start = json!({"deliver_policy": "by_start_sequence", "opt_start_seq": 301});
+            server.create_again(start).await;
+        }
+        let old = Consumer::new(server.broker().await, inbox.clone()).checkpoints(Checkpointing::Off);
+        run(old.until(Server::drained(server.context.clone()))).await;
+        assert_eq!(server.consume(&inbox).await.processed, 0);
+
+        server.lose(305..310).await;
+        assert_eq!(server.consume(&inbox).await.reread, 5);
+        server.create_again(json!({})).await;
+        assert_eq!(server.consume(&inbox).await.processed, 290);
+        assert_orders(&inbox, 0..310);
         if !server.is_recent() {
             break;
         }

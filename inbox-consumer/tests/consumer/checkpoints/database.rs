@@ -29,6 +29,10 @@ pub(super) struct Server {
     timeline: u32,
     /// The error of each use of the checkpoints.
     pub(super) refusal: Option<ErrorKind>,
+    /// The store says that its records expire after this time.
+    pub(super) expiry: Option<Duration>,
+    /// So many of the next writes that move a checkpoint on fail their comparison.
+    pub(super) failing_swaps: u32,
 }
 
 #[derive(Clone)]
@@ -59,6 +63,20 @@ impl Database {
     /// Restores a backup into the same server, as with a dump.
     pub(super) fn restore(&self, backup: &Data) {
         self.server.lock().data = backup.clone();
+    }
+
+    /// Restores a backup that lacks the table of checkpoints.
+    pub(super) fn restore_records(&self, backup: &Data) {
+        let rows = self.backup().rows;
+        self.restore(&Data { rows, ..backup.clone() });
+    }
+
+    /// Deletes the records of the first messages, and leaves the canaries.
+    pub(super) fn delete_records(&self, count: usize) {
+        for number in 0..count {
+            let id = MessageId::new(format!("m{number}")).unwrap();
+            self.server.lock().data.records.remove(&id);
+        }
     }
 
     /// Promotes a replica behind a pooler. Only open transactions fail.
@@ -106,6 +124,10 @@ impl Transactions for Database {
         })
     }
 
+    fn retention(&self) -> Option<Duration> {
+        self.server.lock().expiry
+    }
+
     async fn commit(&self, tx: Tx) -> Result<()> {
         sleep(ROUND_TRIP).await;
         {
@@ -146,7 +168,17 @@ impl Checkpoints for Database {
 
     async fn swap_checkpoint(&self, _: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         self.checkpoints_allowed().await?;
-        let Server { data, timeline, .. } = &mut *self.server.lock();
+        let Server {
+            data,
+            timeline,
+            failing_swaps,
+            ..
+        } = &mut *self.server.lock();
+        let next = |text: Option<&str>| Some(text?.split_once("\"next\":")?.1.split_once(',')?.0.to_owned());
+        if *failing_swaps > 0 && next(swap.expected) != next(swap.new) {
+            *failing_swaps -= 1;
+            return Ok(false);
+        }
         if swap.timeline != timeline.to_string() || data.rows.get(swap.name).map(String::as_str) != swap.expected {
             return Ok(false);
         }

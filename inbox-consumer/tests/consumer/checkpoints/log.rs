@@ -39,6 +39,8 @@ pub(super) struct Server {
     tenure: u32,
     tenure_began_at: u64,
     next: u64,
+    /// Since the last move.
+    pub(super) deliveries: u64,
     /// When each unacknowledged message is due again.
     open: BTreeMap<u64, Instant>,
     pub(super) drops_acks: bool,
@@ -67,6 +69,12 @@ impl Server {
     /// Moves the subscription, as an operator does.
     pub(super) fn move_to(&mut self, position: u64) {
         self.since = Some(position);
+        self.move_without_a_record_to(position);
+    }
+
+    /// The same as JetStream's reset does it.
+    pub(super) fn move_without_a_record_to(&mut self, position: u64) {
+        self.deliveries = 0;
         self.restart_at(position);
     }
 
@@ -137,6 +145,7 @@ impl Broker for Client {
                     position,
                 });
                 server.open.insert(position, now + ACK_DEADLINE);
+                server.deliveries += 1;
                 fetched.push(delivery);
             }
         }
@@ -202,6 +211,7 @@ impl Log for Client {
             Kind::Owned => server.tenure_began_at,
         };
         progress.since = server.since;
+        progress.deliveries = (server.kind == Kind::Shared).then_some(server.deliveries);
         progress.filter = server.filter.into();
         progress.is_over = self.is_closed.load(Ordering::Relaxed);
         Ok(vec![progress])

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use tracing::Level;
 
 use super::{KINDS, Kind, RETENTION, SECOND, World};
-use crate::logs::events;
+use crate::logs::{events, warnings};
 
 #[tokio::test(start_paused = true)]
 async fn restore_loses_nothing_even_if_the_backup_is_older_than_the_retention() {
@@ -219,23 +219,75 @@ async fn short_job_purges_but_spares_a_record_whose_ack_was_lost_before_a_long_p
 }
 
 #[tokio::test(start_paused = true)]
-async fn restore_that_leaves_newer_checkpoints_is_reported_and_a_rewind_repairs_it() {
-    for kind in KINDS {
-        let mut world = World::new(kind);
-        world.bill(10).await;
-        let mut backup = world.database().backup();
-        sleep(300 * SECOND).await;
+async fn canary_that_has_outlived_expired_records_does_not_let_their_gap_run_again() {
+    let mut world = World::new(Kind::Shared);
+    world.database().server.lock().expiry = Some(RETENTION);
+    world.bill_and_crash(20).await;
+    sleep(RETENTION).await;
+    world.database().delete_records(20);
+    let counts = world.run().await;
+    assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 20, [0, 20, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn gap_is_reported_once_although_its_checkpoint_fails_a_comparison() {
+    let mut world = World::new(Kind::Owned);
+    world.bill_and_crash(20).await;
+    sleep(2 * RETENTION).await;
+    world.purge_blindly().await;
+    world.database().server.lock().failing_swaps = 2;
+    assert_eq!(world.run().await.unchecked, 20);
+    assert_eq!(world.database().server.lock().failing_swaps, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_start_of_a_gap_is_reported_even_if_the_rest_cannot_run_either() {
+    let mut world = World::new(Kind::Owned);
+    world.bill_and_crash(20).await;
+    sleep(2 * RETENTION).await;
+    world.purge_blindly().await;
+    world.broker.lock().first = 5;
+    assert_eq!(world.run().await.unchecked, 20);
+}
+
+/// Finishes 10 messages, moves past 40 without a record of that, and lets a program without checkpoints finish 10 more.
+async fn moved_behind_the_back(filter: &'static str) -> World {
+    let mut world = World::new(Kind::Shared);
+    world.broker.lock().filter = filter;
+    world.bill(10).await;
+    world.publish(40);
+    world.broker.lock().move_without_a_record_to(50);
+    world.checkpointing = Checkpointing::Off;
+    world.bill(10).await;
+    world.checkpointing = Checkpointing::On;
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_that_only_a_program_without_checkpoints_has_seen_is_neither_overruled_nor_covered() {
+    for (filter, share) in [("", 10), ("7", 1)] {
+        let mut world = moved_behind_the_back(filter).await;
+        let test = async { assert_eq!(world.bill(10).await.reread, 0) };
+        let reports = events(Level::ERROR, "cannot read up to", test).await;
+        assert!(matches!(&reports[..], [one] if one["reason"].contains("rewind it")));
+        assert_eq!(world.tally()[1..], [3 * share, 0]);
+
+        let backup = world.database().backup();
         world.bill(20).await;
-        backup.rows = world.database().backup().rows;
         world.database().restore(&backup);
+        assert_eq!(world.run().await.reread, 2 * share as u64, "a later loss is repaired");
+
         world.broker.lock().move_to(0);
-        let test = async { assert_eq!(world.run().await.skipped, 0) };
-        assert_eq!(
-            events(Level::ERROR, "restored without its checkpoints", test)
-                .await
-                .len(),
-            1
-        );
-        assert_eq!(world.tally(), [0, 30, 0]);
+        world.run().await;
+        assert_eq!(world.tally()[1..], [9 * share, 0]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_that_redeliveries_hide_is_named_as_a_possibility() {
+    let world = moved_behind_the_back("").await;
+    world.broker.lock().deliveries += 40;
+    let test = async { assert_eq!(world.run().await.reread, 40) };
+    let warnings = warnings("moved it past them on purpose, run `inbox checkpoints reset`", test).await;
+    assert_eq!(warnings.len(), 1);
 }

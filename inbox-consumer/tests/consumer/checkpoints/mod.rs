@@ -5,6 +5,7 @@ mod log;
 mod losses;
 mod model;
 mod replays;
+mod witness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Mixes deliveries, crashes, purges, restores, rewinds and new logs at random. Each message has exactly one effect, or it
-//! is in a gap that was reported.
+//! is in a gap that was reported. At the end, the records are restored without their checkpoints.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -8,9 +8,10 @@ use tokio::time::sleep;
 use tracing::Level;
 
 use super::database::Data;
-use super::{KINDS, Kind, Process, RETENTION, World};
+use super::witness::IN_DOUBT;
+use super::{KINDS, Kind, Process, RETENTION, SECOND, World};
 use crate::chaos::Random;
-use crate::logs::events;
+use crate::logs::{events, warnings};
 
 const STEPS: usize = 50;
 
@@ -31,7 +32,12 @@ struct Model {
 
 impl Model {
     async fn step(&mut self) {
-        let action = match self.random.below(if self.is_hostile { 24 } else { 22 }) {
+        let number = self.random.below(if self.is_hostile { 24 } else { 22 });
+        self.act(number).await;
+    }
+
+    async fn act(&mut self, number: u32) {
+        let action = match number {
             0..=6 => {
                 self.world.publish(1 + self.random.below(25) as usize);
                 "publish"
@@ -101,6 +107,46 @@ impl Model {
         "restore"
     }
 
+    /// Loses the effects of new messages but not their checkpoints, and rewinds to them. Returns the first one's number.
+    async fn restore_without_checkpoints(&mut self) -> usize {
+        self.ensure_process();
+        self.world.settled().await;
+        // Without a retention, a consumer replaces purged canaries only after a minute.
+        let has_canaries = self.world.retention.is_some() || self.random.below(2) == 0;
+        if has_canaries {
+            sleep(60 * SECOND).await;
+        }
+        let (backup, first) = (self.world.database().backup(), self.world.published);
+        let position = self.world.broker.lock().floor();
+        for _ in 0..STEPS / 4 {
+            // Publishes, starts, crashes, stops or purges.
+            let number = self.random.below(16);
+            self.act(if number < 14 { number } else { 18 }).await;
+        }
+        self.ensure_process();
+        self.world.settled().await;
+        if self.random.below(2) == 0 {
+            self.crash_all().await;
+        }
+        self.world.database().restore_records(&backup);
+        self.story.push("restore without checkpoints");
+        // The purge of a running consumer can delete all that was restored, before the consumer has looked at it.
+        let may_doubt = !has_canaries || (self.world.retention.is_some() && !self.processes.is_empty());
+        if !warnings(IN_DOUBT, self.replay_from(position)).await.is_empty() && may_doubt {
+            self.story.push("reset");
+            self.world.inbox().reset_checkpoints().await.unwrap();
+            self.replay_from(position).await;
+        }
+        first
+    }
+
+    async fn replay_from(&mut self, position: u64) {
+        self.world.broker.lock().move_to(position);
+        self.ensure_process();
+        self.world.settled().await;
+        self.crash_all().await;
+    }
+
     fn ensure_process(&mut self) {
         if self.processes.is_empty() {
             self.processes.push(self.world.start());
@@ -130,7 +176,7 @@ async fn run(kind: Kind, seed: u64) -> bool {
         has_lost: false,
         story: Vec::new(),
     };
-    let reports = events(Level::ERROR, "cannot read up to", async {
+    let reports = events(Level::ERROR, "", async {
         for _ in 0..STEPS {
             model.step().await;
         }
@@ -139,6 +185,8 @@ async fn run(kind: Kind, seed: u64) -> bool {
     })
     .await;
     model.crash_all().await;
+    let is_about_gap = |report: &crate::logs::Fields| report["message"].contains("cannot read up to");
+    assert!(reports.iter().all(is_about_gap), "{kind:?}, seed {seed}: {reports:?}");
 
     let reported = reports
         .iter()
@@ -157,6 +205,11 @@ async fn run(kind: Kind, seed: u64) -> bool {
         // Messages of a log that is gone cannot be read again, which its own warning says.
         let is_excused = in_gap.contains(&id) || (!in_log.contains(&id) && (effects == 0 || !reports.is_empty()));
         assert!(effects == 1 || is_excused, "{id} has {effects} effects; {context}");
+    }
+    let first = model.restore_without_checkpoints().await;
+    let (effects, story) = (model.world.effects(), model.story[STEPS..].join(", "));
+    for id in (first..model.world.published).map(|number| format!("m{number}")) {
+        assert_eq!(effects[&id], 1, "effects of {id}; {context}; then {story}");
     }
     model.has_lost && reports.is_empty()
 }

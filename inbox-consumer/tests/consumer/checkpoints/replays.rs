@@ -51,7 +51,8 @@ async fn subscription_with_a_new_name_skips_too_and_names_the_reset() {
     world.broker.lock().subscription = "billing-2";
     world.broker.lock().move_to(0);
     let test = async { assert_eq!(world.run().await.skipped, 20) };
-    assert_eq!(warnings("inbox checkpoints reset", test).await.len(), 1);
+    let warnings = warnings("replays finished messages", test).await;
+    assert!(matches!(&warnings[..], [one] if one.contains("inbox checkpoints reset")));
 }
 
 #[tokio::test(start_paused = true)]

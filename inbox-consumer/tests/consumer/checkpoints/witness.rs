@@ -1,0 +1,196 @@
+//! Records that are restored without their checkpoints, and records that are only deleted.
+
+use inbox_consumer::Checkpointing;
+use inbox_core::MessageId;
+use tokio::time::sleep;
+use tracing::Level;
+
+use super::database::Data;
+use super::{KINDS, Kind, RETENTION, SECOND, World};
+use crate::logs::{events, warnings};
+
+const RESTORED: &str = "restored without its checkpoints";
+pub(super) const IN_DOUBT: &str = "records are gone, up to its newest";
+
+/// Restores the records, and rewinds to the position of the backup. Each message must then have one effect.
+async fn assert_repaired(world: &World, backup: &Data, position: u64) {
+    world.database().restore_records(backup);
+    world.broker.lock().move_to(position);
+    let test = async { assert_eq!(world.run().await.skipped, 0) };
+    assert_eq!(events(Level::ERROR, RESTORED, test).await.len(), 1);
+    assert_eq!(world.tally(), [0, world.published, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_is_noticed_whatever_the_age_of_the_backup() {
+    let cases = KINDS
+        .into_iter()
+        .flat_map(|kind| [(kind, None), (kind, Some(RETENTION))]);
+    for ((kind, retention), purges) in cases.flat_map(|case| [(case, 0), (case, 5)]) {
+        let mut world = World::new(kind);
+        world.retention = retention;
+        world.bill(10).await;
+        let backup = world.database().backup();
+        world.bill(20).await;
+        // The checkpoints then know no canary of the backup, and their group has been idle for long.
+        for _ in 0..purges {
+            world.purge().await;
+            world.run().await;
+        }
+        assert_repaired(&world, &backup, 10).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_is_noticed_after_a_crash_and_although_the_last_messages_were_second_copies() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill(10).await;
+        let process = world.start();
+        sleep(SECOND).await;
+        let backup = world.database().backup();
+        world.publish(20);
+        world.broker.lock().log.extend(["m0", "m1"].map(Into::into));
+        world.settled().await;
+        process.crash().await;
+        assert_repaired(&world, &backup, 10).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_consumer_notices_a_restore_before_it_skips_or_takes_a_new_witness() {
+    for (kind, meanwhile) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 5)]) {
+        let mut world = World::new(kind);
+        let process = world.start();
+        world.publish(10);
+        world.settled().await;
+        let backup = world.database().backup();
+        world.publish(20);
+        world.settled().await;
+        world.database().restore_records(&backup);
+        world.publish(meanwhile);
+        world.drained().await;
+        if meanwhile > 0 {
+            world.settled().await;
+        }
+        world.broker.lock().move_to(10);
+        world.settled().await;
+        let counts = process.stop().await;
+        assert_eq!((counts.unchecked, world.tally()), (1, [0, 30 + meanwhile, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_stays_noticed_if_the_backup_is_purged_meanwhile() {
+    let mut world = World::new(Kind::Owned);
+    world.retention = Some(RETENTION);
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.purge().await;
+    world.bill(20).await;
+    let purge = async {
+        sleep(SECOND / 2).await;
+        world.purge_blindly().await;
+    };
+    tokio::join!(assert_repaired(&world, &backup, 10), purge);
+}
+
+#[tokio::test(start_paused = true)]
+async fn witness_that_was_purged_is_replaced_at_once() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.publish(20);
+    let process = world.start();
+    world.settled().await;
+    world.database().server.lock().data.records.clear();
+    // Long enough to notice that, but not for the next regular canary.
+    sleep(20 * SECOND).await;
+    process.crash().await;
+    assert_repaired(&world, &backup, 10).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_from_before_the_first_checkpoint_is_noticed_by_a_consumer_with_a_retention() {
+    let mut world = World::new(Kind::Owned);
+    (world.checkpointing, world.retention) = (Checkpointing::Off, Some(100 * RETENTION));
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.checkpointing = Checkpointing::On;
+    world.bill(20).await;
+    assert_repaired(&world, &backup, 10).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_without_records_looks_like_a_purge_and_the_warning_says_what_repairs_it() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(20).await;
+    world.database().restore_records(&Data::default());
+    let said = warnings(IN_DOUBT, async { assert_eq!(world.run().await.unchecked, 0) }).await;
+    assert!(matches!(&said[..], [one] if one.contains("`inbox checkpoints reset`")));
+
+    world.inbox().reset_checkpoints().await.unwrap();
+    world.broker.lock().move_to(0);
+    assert_eq!((world.run().await.skipped, world.tally()), (0, [0, 20, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_can_stop_until_the_checkpoints_are_reset() {
+    let mut world = World::new(Kind::Shared);
+    world.checkpointing = Checkpointing::StopAtLoss;
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.bill(20).await;
+    world.database().restore_records(&backup);
+    let ended = tokio::time::timeout(60 * SECOND, world.start().task).await;
+    let error = ended.unwrap().unwrap().unwrap_err();
+    assert!(error.to_string().contains("inbox checkpoints reset"), "{error}");
+
+    world.inbox().reset_checkpoints().await.unwrap();
+    world.broker.lock().move_to(10);
+    assert_eq!((world.run().await.unchecked, world.tally()), (0, [0, 30, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn purges_under_an_idle_consumer_raise_no_doubt() {
+    let mut world = World::new(Kind::Shared);
+    world.retention = Some(RETENTION);
+    world.publish(20);
+    let test = async {
+        let process = world.start();
+        sleep(20 * RETENTION).await;
+        world.broker.lock().move_to(0);
+        world.settled().await;
+        let counts = process.stop().await;
+        assert_eq!((counts.skipped, counts.unchecked), (20, 0));
+    };
+    assert_eq!(warnings(IN_DOUBT, test).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn forgotten_witness_is_no_sign_of_a_restore() {
+    let mut world = World::new(Kind::Shared);
+    world.bill(10).await;
+    world.bill(1).await;
+    assert!(world.inbox().forget(MessageId::new("m10").unwrap()).await.unwrap());
+    world.broker.lock().move_to(0);
+    let counts = world.run().await;
+    assert_eq!((counts.skipped, counts.unchecked, world.tally()), (10, 0, [0, 10, 1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn canary_that_has_outlived_expired_records_is_no_sign_of_a_restore() {
+    let mut world = World::new(Kind::Shared);
+    // The canaries are from a time with a longer expiry.
+    let process = world.start();
+    sleep(7 * RETENTION + SECOND).await;
+    world.publish(20);
+    world.settled().await;
+    process.stop().await;
+    world.database().server.lock().expiry = Some(RETENTION);
+    sleep(RETENTION).await;
+    world.database().delete_records(20);
+    world.broker.lock().move_to(0);
+    let test = async { assert_eq!(world.run().await.skipped, 20) };
+    assert_eq!(warnings(IN_DOUBT, test).await.len(), 1);
+}
