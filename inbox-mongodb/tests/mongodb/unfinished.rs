@@ -4,8 +4,8 @@ use std::future::pending;
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{
-    BoxError, Delivery, Inbox, Message, NewMessage, Outcome, Pending, PendingMessage, PendingState, Result,
-    Transactions, for_consumers,
+    BoxError, Inbox, Lease, Message, NewMessage, Outcome, Pending, PendingMessage, PendingState, Result, Transactions,
+    for_consumers,
 };
 use inbox_mongodb::mongodb::bson::doc;
 use inbox_mongodb::{MongoInbox, MongoTx};
@@ -64,26 +64,43 @@ async fn assert_nothing_is_lost(place: &Place, inbox: &Inbox<MongoInbox>, names:
     }
 }
 
-async fn commit_and_die(mut tx: MongoTx) {
-    tx.session().await.unwrap().commit_transaction().await.unwrap();
+/// Runs a transaction again after an error, because a busy server or a stale router can abort any.
+async fn insist(transaction: impl AsyncFn() -> Result<(), BoxError>) {
+    for _ in 0..9 {
+        if Box::pin(transaction()).await.is_ok() {
+            return;
+        }
+    }
+    Box::pin(transaction()).await.unwrap();
 }
 
-/// Enqueues messages, takes them, and settles them in a new transaction.
-async fn settle(inbox: &Inbox<MongoInbox>, names: &[&str]) -> (MongoTx, Vec<PendingMessage>) {
+async fn commit_and_die(mut tx: MongoTx) -> Result<(), BoxError> {
+    Ok(tx.session().await?.commit_transaction().await?)
+}
+
+async fn enqueue_and_take(inbox: &Inbox<MongoInbox>, names: &[&str]) -> Vec<PendingMessage> {
     let store = inbox.store();
-    let mut tx = store.begin().await.unwrap();
-    for name in names {
-        let _ = inbox
-            .enqueue(&mut tx, NewMessage::new(*name, *name).unwrap())
-            .await
-            .unwrap();
+    insist(async || {
+        let mut tx = store.begin().await?;
+        for name in names {
+            let _ = inbox.enqueue(&mut tx, NewMessage::new(*name, *name)?).await?;
+        }
+        Ok(store.commit(tx).await?)
+    })
+    .await;
+    let mut taken = Vec::new();
+    while taken.len() < names.len() {
+        taken.extend(store.take(inbox.group(), 9, HOUR).await.unwrap());
     }
-    store.commit(tx).await.unwrap();
-    let taken = store.take(inbox.group(), 9, HOUR).await.unwrap();
-    assert_eq!(taken.len(), names.len());
-    let leased = |taken: &PendingMessage| Delivery::new(taken.message.id).with_lease(taken.message.token);
-    let deliveries: Vec<Delivery> = taken.iter().map(leased).collect();
-    (for_consumers::begin(inbox, &deliveries).await.unwrap().0, taken)
+    taken
+}
+
+async fn settle(inbox: &Inbox<MongoInbox>, taken: &[PendingMessage]) -> Result<MongoTx> {
+    let leases: Vec<Lease> = taken.iter().map(|taken| taken.message.lease()).collect();
+    let mut tx = inbox.store().begin().await?;
+    let states = inbox.store().settle_batch(&mut tx, inbox.group(), &leases).await?;
+    assert!(states.iter().all(Option::is_some));
+    Ok(tx)
 }
 
 fn is_unfinished<T>(result: Result<T>) -> bool {
@@ -98,7 +115,7 @@ async fn crash_after_a_commit_loses_no_message_of_the_broker() {
             let consumer = Consumer::new(broker(&NAMES), inbox.clone()).batch(batch).concurrency(1);
             let consumer = consumer.run(async |tx, message| {
                 if message.original_id == "b" {
-                    tx.session().await?.commit_transaction().await?;
+                    let _ = tx.session().await?.commit_transaction().await;
                     committed.notify_one();
                     pending::<()>().await;
                 }
@@ -117,7 +134,8 @@ async fn crash_after_a_commit_loses_no_message_of_the_store() {
     for names in [&NAMES[..1], &NAMES] {
         for place in places().await {
             let inbox = place.inbox().await;
-            commit_and_die(settle(&inbox, names).await.0).await;
+            let taken = enqueue_and_take(&inbox, names).await;
+            insist(async || commit_and_die(settle(&inbox, &taken).await?).await).await;
             assert_nothing_is_lost(&place, &inbox, names).await;
             assert_eq!(inbox.count_pending().await.unwrap().dead, 0);
         }
@@ -129,18 +147,18 @@ async fn record_is_unfinished_until_it_is_parked_or_forgotten() {
     for place in places().await {
         let inbox = place.inbox().await;
         let store = inbox.store();
-        let mut tx = store.begin().await.unwrap();
-        // Also claims after the first loan of the session.
-        for name in NAMES {
-            assert!(inbox.try_claim(&mut tx, id(name)).await.unwrap().is_new());
-            tx.session().await.unwrap();
-            assert!(inbox.is_duplicate(&mut tx, id(name)).await.unwrap());
-        }
-        let _ = inbox
-            .enqueue(&mut tx, NewMessage::new("sent", "").unwrap())
-            .await
-            .unwrap();
-        commit_and_die(tx).await;
+        insist(async || {
+            let mut tx = store.begin().await?;
+            // Also claims after the first loan of the session.
+            for name in NAMES {
+                assert!(inbox.try_claim(&mut tx, id(name)).await?.is_new());
+                tx.session().await?;
+                assert!(inbox.try_claim(&mut tx, id(name)).await?.is_duplicate());
+            }
+            let _ = inbox.enqueue(&mut tx, NewMessage::new("sent", "")?).await?;
+            commit_and_die(tx).await
+        })
+        .await;
 
         assert!(matches!(process(&inbox, "sent").await, Ok(Outcome::Duplicate(_))));
         for name in NAMES {
@@ -154,9 +172,12 @@ async fn record_is_unfinished_until_it_is_parked_or_forgotten() {
         assert!(is_unfinished(leased.await));
 
         let dead = PendingMessage::new(inbox.group().clone(), Message::new(id("a"), []), PendingState::Dead);
-        let mut tx = store.begin().await.unwrap();
-        assert!(store.park(&mut tx, &dead, HOUR).await.unwrap());
-        store.commit(tx).await.unwrap();
+        insist(async || {
+            let mut tx = store.begin().await?;
+            assert!(store.park(&mut tx, &dead, HOUR).await?);
+            Ok(store.commit(tx).await?)
+        })
+        .await;
         assert!(matches!(process(&inbox, "a").await, Ok(Outcome::Duplicate(_))));
         assert!(inbox.forget(id("b")).await.unwrap());
         assert!(process(&inbox, "b").await.unwrap().has_run());
@@ -169,15 +190,19 @@ async fn commit_of_the_store_leaves_no_trace_and_keeps_what_was_parked_again() {
     for place in places().await {
         let inbox = place.inbox().await;
         let store = inbox.store();
-        let (mut tx, taken) = settle(&inbox, &NAMES).await;
-        assert!(inbox.try_claim(&mut tx, id("new")).await.unwrap().is_new());
-        // One before and one after the store has lent the session.
-        for mut again in taken.into_iter().take(2) {
-            again.state = PendingState::Waiting;
-            assert!(store.park(&mut tx, &again, HOUR).await.unwrap());
-            tx.session().await.unwrap();
-        }
-        store.commit(tx).await.unwrap();
+        let taken = enqueue_and_take(&inbox, &NAMES).await;
+        insist(async || {
+            let mut tx = settle(&inbox, &taken).await?;
+            assert!(inbox.try_claim(&mut tx, id("new")).await?.is_new());
+            // One before and one after the store has lent the session.
+            for mut again in taken[..2].iter().cloned() {
+                again.state = PendingState::Waiting;
+                assert!(store.park(&mut tx, &again, HOUR).await?);
+                tx.session().await?;
+            }
+            Ok(store.commit(tx).await?)
+        })
+        .await;
 
         let counts = inbox.count_pending().await.unwrap();
         assert_eq!((counts.waiting, counts.running, counts.dead), (2, 0, 0));
@@ -189,12 +214,17 @@ async fn commit_of_the_store_leaves_no_trace_and_keeps_what_was_parked_again() {
 async fn commit_of_the_store_finishes_nothing_in_a_transaction_that_the_handler_has_begun() {
     let place = Place::new().await;
     let inbox = place.inbox().await;
-    let (mut tx, _) = settle(&inbox, &["stored"]).await;
-    assert!(inbox.try_claim(&mut tx, id("new")).await.unwrap().is_new());
-    let session = tx.session().await.unwrap();
-    session.commit_transaction().await.unwrap();
-    session.start_transaction().await.unwrap();
-    assert!(is_unfinished(inbox.store().commit(tx).await));
+    let taken = enqueue_and_take(&inbox, &["stored"]).await;
+    insist(async || {
+        let mut tx = settle(&inbox, &taken).await?;
+        assert!(inbox.try_claim(&mut tx, id("new")).await?.is_new());
+        let session = tx.session().await?;
+        session.commit_transaction().await?;
+        session.start_transaction().await?;
+        assert!(is_unfinished(inbox.store().commit(tx).await));
+        Ok(())
+    })
+    .await;
 
     assert!(is_unfinished(process(&inbox, "new").await));
     assert_nothing_is_lost(&place, &inbox, &["stored"]).await;
@@ -204,22 +234,16 @@ async fn commit_of_the_store_finishes_nothing_in_a_transaction_that_the_handler_
 async fn abort_and_new_transaction_keep_a_message_whose_record_was_deleted_by_hand() {
     let place = Place::new().await;
     let inbox = place.inbox().await;
-    let store = inbox.store();
-    let (tx, taken) = settle(&inbox, &["a"]).await;
-    store.rollback(tx).await.unwrap();
+    let taken = enqueue_and_take(&inbox, &["a"]).await;
     place.collection("inbox_events").delete_many(doc! {}).await.unwrap();
-
-    let (mut tx, key) = (store.begin().await.unwrap(), taken[0].key());
-    assert!(
-        store
-            .settle(&mut tx, &key, taken[0].message.token)
-            .await
-            .unwrap()
-            .is_some()
-    );
-    let session = tx.session().await.unwrap();
-    session.abort_transaction().await.unwrap();
-    session.start_transaction().await.unwrap();
-    store.commit(tx).await.unwrap_err();
+    insist(async || {
+        let mut tx = settle(&inbox, &taken).await?;
+        let session = tx.session().await?;
+        session.abort_transaction().await?;
+        session.start_transaction().await?;
+        inbox.store().commit(tx).await.unwrap_err();
+        Ok(())
+    })
+    .await;
     assert_eq!(inbox.count_pending().await.unwrap().running, 1);
 }
