@@ -16,7 +16,7 @@ use inbox::uuid::Uuid;
 use inbox::{
     BoxError, Broker, Committed, Consumer, Fetched, Inbox, Message, MessageId, Transactions, Upkeep, async_trait,
 };
-use inbox_test_servers::{mysql_url, postgres_url, unique_name};
+use inbox_test_servers::{MySql, postgres_url, unique_name};
 use tokio::time::sleep;
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
@@ -37,6 +37,9 @@ struct Arguments {
     /// Purges nothing, and runs until the table has this many records.
     #[arg(long)]
     until: Option<u64>,
+    /// The size of MariaDB's cache, whose default is 128M. The other stores also use that of the system.
+    #[arg(long, default_value = "1G")]
+    buffer_pool: String,
     /// `cargo bench` passes this.
     #[arg(long, hide = true)]
     bench: bool,
@@ -62,7 +65,8 @@ async fn main() -> Result {
                 run(PostgresInbox::builder(pool).table(unique_name()).build()?, &arguments).await?;
             }
             Store::Mysql => {
-                let pool = sqlx::MySqlPool::connect(&mysql_url()).await?;
+                let server = MySql::start_with(&format!("innodb_buffer_pool_size = {}", arguments.buffer_pool));
+                let pool = sqlx::MySqlPool::connect(&server.url()).await?;
                 run(MySqlInbox::builder(pool).table(unique_name()).build()?, &arguments).await?;
             }
         }

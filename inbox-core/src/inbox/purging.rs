@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Result, RetryPolicy, Upkeep, meter};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// How often a long purge updates the age of the oldest record.
+/// How often a long purge looks at the age of the oldest record, unless its interval is shorter.
 const METER_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The most steps that run at the same time. Each needs a connection, and has to pass over the records of the others.
+const MOST_LANES: usize = 4;
 
 impl<S: Upkeep> Inbox<S> {
     /// Deletes old records regularly. Returns a future that purges about every `interval` until you drop it.
@@ -26,8 +30,9 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Every process can do this, because several purges can run at the same time. Each pause has a random length, from
     /// half of `interval` to all of it, so that processes do not purge together. A purge begins by using the database for a
-    /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. It logs
-    /// errors, and tries again after the next pause.
+    /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. If the
+    /// oldest record still gets older, it runs up to four steps at once, each on a connection of its own. It logs errors, and
+    /// tries again after the next pause.
     ///
     /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
     ///
@@ -85,6 +90,8 @@ struct Purging<S> {
     purge: Purge,
     interval: Duration,
     start: Option<Start>,
+    /// How many steps run at the same time.
+    lanes: usize,
 }
 
 impl<S: Upkeep> Purging<S> {
@@ -94,6 +101,7 @@ impl<S: Upkeep> Purging<S> {
             purge: inbox.checked(purge)?,
             interval: interval.max(Duration::from_secs(1)),
             start: None,
+            lanes: 1,
         })
     }
 
@@ -101,12 +109,13 @@ impl<S: Upkeep> Purging<S> {
         self.purge.group.as_ref().unwrap_or(self.inbox.group())
     }
 
-    async fn run(self, first: First) {
-        let (group, store) = (self.group(), self.inbox.store());
+    async fn run(mut self, first: First) {
+        let group = self.group().clone();
         let pauses = RetryPolicy::never().with_pauses(self.interval / 2, self.interval / 2);
         let mut waits = first == First::AfterPause;
         loop {
-            if let Err(error) = self.in_time(store.keep_records_for(group, self.purge.older_than)).await {
+            let keep = self.inbox.store().keep_records_for(&group, self.purge.older_than);
+            if let Err(error) = in_time(self.interval, keep).await {
                 tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
             }
             if waits {
@@ -115,44 +124,71 @@ impl<S: Upkeep> Purging<S> {
             if let Err(error) = self.purge_once().await {
                 tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
             }
-            self.measure().await;
+            if cfg!(feature = "metrics") {
+                self.measure().await;
+            }
+            self.lanes = self.lanes.div_ceil(2);
             waits = true;
         }
     }
 
-    async fn purge_once(&self) -> Result<()> {
-        let mut purge = self.purge.clone();
+    async fn purge_once(&mut self) -> Result<()> {
+        let mut lanes = vec![self.purge.clone(); self.lanes];
         let began = Instant::now();
-        let mut measured = began;
+        let (mut measured, mut oldest) = (began, None);
         loop {
             let started = Instant::now();
-            let start = self.start.as_ref().filter(|start| start.at.elapsed() < start.grace);
-            let delay = start.map_or(Duration::ZERO, |start| start.idle.saturating_add(start.at.elapsed()));
-            if !self.in_time(self.inbox.purge_step(&mut purge, delay)).await?.more {
+            lanes = self.advance(lanes).await?;
+            let Some(last) = lanes.last().cloned() else {
                 return Ok(());
-            }
+            };
             let work = started.elapsed().max(Duration::from_millis(1));
             let ease = 1.0 - began.elapsed().div_duration_f64(self.interval / 2);
-            sleep(work.mul_f64(9.0 * ease.max(0.0))).await;
-            if measured.elapsed() >= METER_INTERVAL {
-                self.measure().await;
+            if ease > 0.0 {
+                sleep(work.mul_f64(9.0 * ease)).await;
+            }
+            if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
+                let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));
+                if before.is_some() && oldest > before {
+                    self.lanes = MOST_LANES.min(self.lanes + 1);
+                    lanes.resize(self.lanes, last);
+                }
                 measured = Instant::now();
             }
         }
     }
 
-    async fn measure(&self) {
-        if cfg!(feature = "metrics") {
-            let ages = self.in_time(self.inbox.store().record_ages(self.group())).await;
-            if let Ok(ages) = ages {
-                meter::oldest_record(self.group(), ages.oldest, self.purge.older_than);
+    /// Runs a step in each lane, and returns the lanes that have more to do.
+    async fn advance(&self, lanes: Vec<Purge>) -> Result<Vec<Purge>> {
+        let start = self.start.as_ref().filter(|start| start.at.elapsed() < start.grace);
+        let delay = start.map_or(Duration::ZERO, |start| start.idle.saturating_add(start.at.elapsed()));
+        let step = |mut lane: Purge| {
+            let (inbox, interval) = (self.inbox.clone(), self.interval);
+            async move {
+                let purged = in_time(interval, inbox.purge_step(&mut lane, delay)).await?;
+                Ok(purged.more.then_some(lane))
             }
+        };
+        let mut steps: JoinSet<Result<_>> = lanes.into_iter().map(step).collect();
+        let mut unfinished = Vec::new();
+        while let Some(ended) = steps.join_next().await {
+            let failed = |cause| Error::new(ErrorKind::Store, "a step of the purge has failed").with_source(cause);
+            unfinished.extend(ended.map_err(failed)??);
         }
+        Ok(unfinished)
     }
 
-    /// Keeps a connection that hangs from stopping all later purges.
-    async fn in_time<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
-        let answer = timeout(self.interval.max(10 * MINUTE), call).await;
-        answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the store did not answer")))
+    /// Updates the metric for the age of the oldest record, and returns that age.
+    async fn measure(&self) -> Option<Duration> {
+        let ages = in_time(self.interval, self.inbox.store().record_ages(self.group()));
+        let oldest = ages.await.ok()?.oldest;
+        meter::oldest_record(self.group(), oldest, self.purge.older_than);
+        Some(oldest)
     }
+}
+
+/// Keeps a connection that hangs from stopping all later purges.
+async fn in_time<T>(interval: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let answer = timeout(interval.max(10 * MINUTE), call).await;
+    answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the store did not answer")))
 }

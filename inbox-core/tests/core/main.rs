@@ -19,6 +19,7 @@ mod model;
 mod opentelemetry;
 mod operators;
 mod process;
+mod purging;
 mod retry;
 mod robustness;
 mod selection;

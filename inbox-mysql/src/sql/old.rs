@@ -79,7 +79,7 @@ fn cutoff(purge: &Purge) -> String {
     format!("{NOW} - INTERVAL {} MICROSECOND", duration_to_micros(purge.older_than))
 }
 
-/// A join is as fast as a list after `IN`, but it never reads other rows, and so never waits for a consumer.
+/// A list after `IN` would be a third faster, but a join never reads other rows, and so never waits for a consumer.
 fn delete(table: &str, group: &ConsumerGroup, ids: &[Uuid], condition: &str) -> Vec<String> {
     let statement = |ids: &[Uuid]| {
         let ids: Vec<String> = ids.iter().map(|id| format!("SELECT {} AS id", literal(id))).collect();

@@ -1,0 +1,102 @@
+//! How hard a background purge works.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use inbox_core::{
+    Claim, ConsumerGroup, Delivery, Inbox, InboxStore, Key, Purge, Purged, Record, RecordAges, Result, Upkeep,
+    async_trait,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+const MINUTE: Duration = Duration::from_secs(60);
+const STEP_TIME: Duration = Duration::from_secs(1);
+
+/// A table that gets records at a constant rate.
+struct Table {
+    /// A step deletes the records that were written in this time.
+    span_of_step: Duration,
+    state: Mutex<State>,
+}
+
+struct State {
+    oldest: Instant,
+    steps: usize,
+    most_steps: usize,
+}
+
+#[async_trait]
+impl InboxStore for Table {
+    type Tx = ();
+
+    async fn try_claim(&self, (): &mut (), _: &ConsumerGroup, _: Delivery) -> Result<Claim> {
+        Ok(Claim::New)
+    }
+}
+
+#[async_trait]
+impl Upkeep for Table {
+    async fn setup(&self) -> Result<()> {
+        Ok(())
+    }
+
+    async fn find(&self, _: &Key) -> Result<Option<Record>> {
+        Ok(None)
+    }
+
+    async fn forget(&self, _: &Key) -> Result<bool> {
+        Ok(false)
+    }
+
+    async fn purge(&self, purge: &Purge) -> Result<Purged> {
+        self.state.lock().unwrap().steps += 1;
+        sleep(STEP_TIME).await;
+        let mut state = self.state.lock().unwrap();
+        state.most_steps = state.most_steps.max(state.steps);
+        state.steps -= 1;
+        if state.oldest.elapsed() < purge.older_than + self.span_of_step {
+            return Ok(Purged::new(0, false));
+        }
+        state.oldest += self.span_of_step;
+        Ok(Purged::new(1_000, true))
+    }
+
+    async fn record_ages(&self, _: &ConsumerGroup) -> Result<RecordAges> {
+        let oldest = self.state.lock().unwrap().oldest.elapsed();
+        Ok(RecordAges::new(oldest, Duration::ZERO))
+    }
+}
+
+/// Purges for two hours, after `backlog` without a purge. Returns the oldest record's age, and the most steps at once.
+async fn purge(span_of_step: Duration, backlog: Duration) -> (Duration, usize) {
+    let state = Mutex::new(State {
+        oldest: Instant::now(),
+        steps: 0,
+        most_steps: 0,
+    });
+    let inbox = Inbox::new(Table { span_of_step, state }, "billing").unwrap();
+    sleep(backlog).await;
+    let purging = inbox.purge_every(MINUTE, Purge::older_than(4 * MINUTE)).unwrap();
+    timeout(120 * MINUTE, purging).await.unwrap_err();
+    let state = inbox.store().state.lock().unwrap();
+    (state.oldest.elapsed(), state.most_steps)
+}
+
+#[tokio::test(start_paused = true)]
+async fn purge_that_loses_ground_runs_more_steps_at_once() {
+    let (oldest, most_steps) = purge(STEP_TIME * 2 / 5, Duration::ZERO).await;
+    assert!(oldest < 8 * MINUTE, "{oldest:?}");
+    assert_eq!(most_steps, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn purge_that_gains_ground_keeps_to_one_connection() {
+    let (oldest, most_steps) = purge(2 * STEP_TIME, 60 * MINUTE).await;
+    assert!(oldest < 8 * MINUTE, "{oldest:?}");
+    assert_eq!(most_steps, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn purge_leaves_connections_to_the_consumer() {
+    assert_eq!(purge(STEP_TIME / 100, Duration::ZERO).await.1, 4);
+}
