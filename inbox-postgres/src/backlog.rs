@@ -39,6 +39,17 @@ impl Backlog {
         });
     }
 
+    /// Returns whether a take in bulk is likely to work. Those do not sweep, so this only lasts until the next sweep.
+    pub(crate) fn expects_bulk(&self, group: &ConsumerGroup) -> bool {
+        self.with(group, |group| {
+            group.bulk_since.is_some_and(|start| start.elapsed() < Sweep::PAUSE)
+        })
+    }
+
+    pub(crate) fn set_bulk(&self, group: &ConsumerGroup, is_bulk: bool) {
+        self.with(group, |group| group.bulk_since = is_bulk.then(Instant::now));
+    }
+
     /// Returns the key to start with, if it is time for a sweep.
     pub(crate) fn start_sweep(&self, group: &ConsumerGroup) -> Option<String> {
         self.with(group, |Group { sweep, .. }| {
@@ -66,6 +77,7 @@ impl Backlog {
 struct Group {
     /// How many takes in a row have found nothing.
     empty_takes: u8,
+    bulk_since: Option<Instant>,
     sweep: Sweep,
 }
 

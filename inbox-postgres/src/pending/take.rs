@@ -7,6 +7,7 @@ use inbox_core::{
     ConsumerGroup, Lease, Pending, PendingMessage, PendingState, Result, Take, Transactions, duration_to_micros,
 };
 
+use super::bulk::is_bulk;
 use super::row::{read, state};
 use crate::connection::one;
 use crate::driver::Pool;
@@ -41,6 +42,22 @@ struct Round {
 
 impl<P: Pool> PostgresInbox<P> {
     pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        let backlog = &self.shared.backlog;
+        if backlog.expects_bulk(group) {
+            let taken = self.take_in_bulk(group, take).await?;
+            if !is_bulk(take, &taken) {
+                backlog.set_bulk(group, false);
+            }
+            if !taken.is_empty() {
+                return Ok(taken);
+            }
+        }
+        let taken = self.search(group, take).await?;
+        backlog.set_bulk(group, is_bulk(take, &taken));
+        Ok(taken)
+    }
+
+    async fn search(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
         let mut search = Search {
             take,
             busy: Vec::new(),

@@ -34,6 +34,9 @@ pub(crate) struct TakeSql {
     /// Returns whole messages with their position and previous state, or one row of NULLs. Each row ends with the number
     /// of messages that it looked at, how many of those lack a hint, and the size of the table.
     pub(crate) take: String,
+    /// Takes the group, the limit, the lease, and the limit in bytes. Leases the next waiting messages if none has a key, all
+    /// fit, and no message is interrupted. Otherwise, it leases nothing. Returns whole messages with their position.
+    pub(crate) take_in_bulk: String,
     /// Takes the group, and how many waiting messages to look at. Returns the number of new hints.
     pub(crate) set_hints: String,
     /// Takes the group, the ids and tokens of new leases, their distinct keys, the last leased position of each key, and
@@ -49,6 +52,7 @@ impl TakeSql {
         Self {
             glance: glance(pending),
             take: take(pending),
+            take_in_bulk: take_in_bulk(pending),
             set_hints: set_hints(pending),
             give_way: give_way(pending),
             sweep: sweep(pending),
@@ -155,12 +159,8 @@ fn take(pending: &str) -> String {
              -- This usually leaves `give_way` nothing to write, so that its commit does not wait for the disk.
              {clear}
          ), taken AS (
-             UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {NEXT_TOKEN},
-                 available_at = (SELECT clock_timestamp() + $4 * interval '1 microsecond'), is_behind = false
-             WHERE p.ctid = ANY (ARRAY(SELECT place FROM chosen))
-             RETURNING {COLUMNS}, p.headers, p.payload, p.position,
-                 CASE WHEN p.event_id IN (SELECT event_id FROM chosen WHERE state = 'running')
-                     THEN 'running' ELSE 'waiting' END
+             {lease}, CASE WHEN p.event_id IN (SELECT event_id FROM chosen WHERE state = 'running')
+                 THEN 'running' ELSE 'waiting' END
          ), summary AS MATERIALIZED (
              SELECT count(*) AS looked_at, count(*) FILTER (
                      WHERE state_in_front = 'waiting' AND event_id NOT IN (SELECT event_id FROM chosen)) AS unhinted,
@@ -173,7 +173,33 @@ fn take(pending: &str) -> String {
         waiting = due(pending, "waiting", "$8"),
         same_key = queue(pending, "= p.ordering_key"),
         clear = clear_hints(pending, &format!("SELECT event_id FROM ({successors}) AS successors")),
+        lease = lease(pending, "$4", "SELECT place FROM chosen"),
         relation = regclass(pending),
+    )
+}
+
+fn take_in_bulk(pending: &str) -> String {
+    let places = format!(
+        "SELECT place FROM due WHERE (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due)
+             AND (SELECT true FROM {} LIMIT 1) IS NULL",
+        ready(pending, "running")
+    );
+    format!(
+        "WITH due AS MATERIALIZED (
+             SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM {waiting}
+             LIMIT $2 FOR UPDATE SKIP LOCKED
+         ) {lease}",
+        waiting = ready(pending, "waiting"),
+        lease = lease(pending, "$3", &places),
+    )
+}
+
+/// Returns a statement that leases the locked rows at `places`, and returns whole messages with their position.
+fn lease(pending: &str, micros: &str, places: &str) -> String {
+    format!(
+        "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {NEXT_TOKEN},
+             available_at = (SELECT clock_timestamp() + {micros} * interval '1 microsecond'), is_behind = false
+         WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position"
     )
 }
 
