@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use inbox_core::{
-    Acquired, Checkpoints, ClaimIn, Delivery, Enqueued, Inbox, Outcome, Pending, Result, Transactions, Upkeep,
+    Acquired, BoxError, Checkpoints, ClaimIn, Delivery, EnqueueIn, Enqueued, Inbox, Outcome, Pending, Result,
+    Transactions, Upkeep,
 };
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{Galera, Stop};
@@ -69,17 +70,20 @@ async fn handler_that_another_node_overtakes_gets_a_duplicate() {
     }
 }
 
-/// Lets all nodes run `transaction` for the same names at once, and expects that one of them says that it has stored each.
-async fn race(nodes: &[Node], rounds: usize, transaction: impl AsyncFn(&Node, &str) -> Result<bool>) {
+/// Lets all nodes run `transaction` for the same names at once. At most one of them may say that it has stored a name.
+async fn race(nodes: &[Node], rounds: usize, transaction: impl AsyncFn(&Node, &str) -> Result<bool, BoxError>) {
     let lanes = names(8).into_iter().map(async |lane| {
+        let mut has_stored = false;
         for round in names(rounds) {
             let name = format!("{lane}-{round}");
             let answers = join_all(nodes.iter().map(|node| transaction(node, &name))).await;
-            let stored = answers.iter().filter(|answer| matches!(answer, Ok(true)));
-            assert!(stored.count() <= 1, "{name}: {answers:?}");
+            let stored = answers.iter().filter(|answer| matches!(answer, Ok(true))).count();
+            assert!(stored <= 1, "{name}: {answers:?}");
+            has_stored |= stored == 1;
         }
+        has_stored
     });
-    join_all(lanes).await;
+    assert!(join_all(lanes).await.contains(&true));
 }
 
 /// A node reports an abort at the end of a request, but forgets it if a statement with autocommit runs before that.
@@ -90,7 +94,8 @@ async fn commit_that_another_node_aborts_is_not_reported_as_a_success() {
         message.ordering_key = None;
         let mut tx = store.begin().await?;
         let enqueued = store.enqueue(&mut tx, &message, HOUR).await?;
-        store.commit(tx).await.map(|()| enqueued == Enqueued::New)
+        store.commit(tx).await?;
+        Ok(enqueued == Enqueued::New)
     })
     .await;
 }
@@ -105,7 +110,7 @@ async fn callers_transaction_that_another_node_aborts_stores_no_record() {
         let others = names(20).into_iter().map(|number| format!("{name}-{number}"));
         let batch: Vec<String> = [name.to_owned(), "old".to_owned()].into_iter().chain(others).collect();
         let deliveries: Vec<Delivery> = batch.iter().map(|name| id(name).into()).collect();
-        let mut tx = node.store().pool().begin().await.unwrap();
+        let mut tx = node.store().pool().begin().await?;
         let claims = node.store().claim_batch_in(&mut tx, node.group(), &deliveries).await?;
         let new = batch.iter().zip(&claims).filter(|(_, claim)| claim.is_new());
         let effects: Vec<String> = new.map(|(name, _)| format!("('{name}')")).collect();
@@ -120,6 +125,26 @@ async fn callers_transaction_that_another_node_aborts_stores_no_record() {
     let records = column(&nodes[0], "SELECT HEX(event_id) FROM inbox_events").await;
     assert_eq!(effects.iter().collect::<HashSet<_>>().len(), effects.len());
     assert_eq!(records.len(), effects.len());
+}
+
+#[tokio::test]
+async fn callers_transaction_that_another_node_aborts_enqueues_nothing() {
+    let nodes = nodes(&CLUSTER).await;
+    race(&nodes, 40, async |node, name| {
+        let mut tx = node.store().pool().begin().await?;
+        node.store().enqueue_in(&mut tx, &waiting(name, name), HOUR).await?;
+        if std::ptr::eq(node, &raw const nodes[0]) {
+            return Ok(tx.commit().await.is_ok());
+        }
+        for number in names(3) {
+            let message = waiting(&format!("{name}-{number}"), "rolled back");
+            node.store().enqueue_in(&mut tx, &message, HOUR).await?;
+        }
+        Ok(false)
+    })
+    .await;
+    let stored = "SELECT payload FROM inbox_pending WHERE ordering_key = 'rolled back'";
+    assert_eq!(column(&nodes[0], stored).await, [""; 0]);
 }
 
 #[tokio::test]
