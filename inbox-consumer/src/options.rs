@@ -126,6 +126,11 @@ impl Options {
         }
     }
 
+    /// Lets the step before each transaction run under a lease.
+    pub(crate) fn lease_steps(&mut self, lease: Duration) {
+        (self.step, self.lease) = (Step::Leased, lease.min(YEAR));
+    }
+
     /// Returns the batch size for messages from the store. A step can be slow, and must not delay other retries.
     pub(crate) fn store_batch(&self) -> usize {
         if self.step == Step::None { self.batch } else { 1 }

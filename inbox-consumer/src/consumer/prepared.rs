@@ -9,7 +9,6 @@ use super::Consumer;
 use crate::broker::Broker;
 use crate::counts::ConsumerCounts;
 use crate::handler::application::{AnyError, Closures, Parallel, Single};
-use crate::options::{Step, YEAR};
 use crate::routes::Routes;
 
 /// A [`Consumer`] with a step before the transaction.
@@ -37,8 +36,7 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn leased(mut self, lease: Duration) -> Self {
-        self.consumer.options.step = Step::Leased;
-        self.consumer.options.lease = lease.min(YEAR);
+        self.consumer.options.lease_steps(lease);
         self
     }
 

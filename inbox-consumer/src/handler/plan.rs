@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_core::Message;
 
-use crate::options::{Options, Selector, Step, YEAR};
+use crate::options::{Options, Selector, Step};
 
 /// What routes need of their consumer.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 impl Plan {
     pub(crate) fn apply_to(self, options: &mut Options) {
         if let Some(lease) = self.lease {
-            (options.step, options.lease) = (Step::Leased, lease.min(YEAR));
+            options.lease_steps(lease);
         } else if self.has_steps {
             options.step = Step::Plain;
         }
