@@ -170,57 +170,65 @@ fn group_that_has_lost_its_offsets_skips_what_was_purged() {
     });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_skipped_in_a_topic_that_was_created_again() {
-    let (topic, database) = ten_finished(Protocol::Classic).await;
-    create_again(&topic).await;
-    topic.fill(10..25, 1).await;
-    assert_eq!(database.consume(&topic).await, (0, 0));
-    database.assert_effects(0..25);
+#[test]
+fn nothing_is_skipped_in_a_topic_that_was_created_again() {
+    with_both_protocols(async |protocol| {
+        let (topic, database) = ten_finished(protocol).await;
+        create_again(&topic).await;
+        topic.fill(10..25, 1).await;
+        assert_eq!(database.consume(&topic).await, (0, 0));
+        database.assert_effects(0..25);
+    });
 }
 
 /// To a client, this is a log that has lost its last five messages and got three others, while the group kept its offset.
-#[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_skipped_at_offsets_that_a_truncated_log_reuses() {
-    let (topic, database) = ten_finished(Protocol::Classic).await;
-    create_again(&topic).await;
-    topic.fill((0..5).chain(10..13), 1).await;
-    topic.move_to(10, "inbox-since:0..10").await;
-    assert_eq!(database.consume(&topic).await, (0, 0));
-    database.assert_effects(0..13);
+#[test]
+fn nothing_is_skipped_at_offsets_that_a_truncated_log_reuses() {
+    with_both_protocols(async |protocol| {
+        let (topic, database) = ten_finished(protocol).await;
+        create_again(&topic).await;
+        topic.fill((0..5).chain(10..13), 1).await;
+        topic.move_to(10, "inbox-since:0..10").await;
+        assert_eq!(database.consume(&topic).await, (0, 0));
+        database.assert_effects(0..13);
 
-    // The checkpoint is that of the new log now.
-    database.purge().await;
-    topic.move_to(0, "").await;
-    assert_eq!(database.consume(&topic).await, (8, 0));
-    database.assert_effects(0..13);
+        // The checkpoint is that of the new log now.
+        database.purge().await;
+        topic.move_to(0, "").await;
+        assert_eq!(database.consume(&topic).await, (8, 0));
+        database.assert_effects(0..13);
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn group_that_began_at_the_end_gets_the_earlier_messages_when_it_is_rewound() {
-    let (topic, database) = (Protocol::Classic.topic(1, &[]), Database::new(Vec::new()));
-    topic.fill(0..10, 1).await;
-    topic.move_to(10, "").await;
-    topic.fill(10..15, 1).await;
-    database.consume(&topic).await;
-    database.assert_effects(10..15);
+#[test]
+fn group_that_began_at_the_end_gets_the_earlier_messages_when_it_is_rewound() {
+    with_both_protocols(async |protocol| {
+        let (topic, database) = (protocol.topic(1, &[]), Database::new(Vec::new()));
+        topic.fill(0..10, 1).await;
+        topic.move_to(10, "").await;
+        topic.fill(10..15, 1).await;
+        database.consume(&topic).await;
+        database.assert_effects(10..15);
 
-    database.purge().await;
-    topic.move_to(0, "").await;
-    assert_eq!(database.consume(&topic).await, (5, 0));
-    database.assert_effects(0..15);
+        database.purge().await;
+        topic.move_to(0, "").await;
+        assert_eq!(database.consume(&topic).await, (5, 0));
+        database.assert_effects(0..15);
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn move_forward_is_not_overruled_even_after_a_restore() {
-    let (topic, database) = ten_finished(Protocol::Classic).await;
-    let backup = database.backup().await;
-    topic.fill(10..25, 1).await;
-    topic.move_to(20, "").await;
-    for (database, reread) in [(database, 0), (backup, 5)] {
-        assert_eq!(database.consume(&topic).await, (0, reread));
-        database.assert_effects((0..10).chain(20..25));
-    }
+#[test]
+fn move_forward_is_not_overruled_even_after_a_restore() {
+    with_both_protocols(async |protocol| {
+        let (topic, database) = ten_finished(protocol).await;
+        let backup = database.backup().await;
+        topic.fill(10..25, 1).await;
+        topic.move_to(20, "").await;
+        for (database, reread) in [(database, 0), (backup, 5)] {
+            assert_eq!(database.consume(&topic).await, (0, reread));
+            database.assert_effects((0..10).chain(20..25));
+        }
+    });
 }
 
 #[test]

@@ -1,6 +1,8 @@
-//! The read-only page, and the page of one group.
+//! The read-only page, the page behind a login, and the page of one group.
 
+use axum::extract::Request;
 use axum::http::StatusCode;
+use axum::middleware::{self, Next};
 use inbox_core::{Inbox, MemoryInbox, PendingState};
 use inbox_ui::Ui;
 
@@ -57,6 +59,19 @@ async fn read_only_page_has_no_buttons_and_refuses_changes() {
         }
     }
     assert_refuses_changes(&router, &inbox, StatusCode::FORBIDDEN).await;
+}
+
+/// Mounted as in the guide, with a layer that lets nobody in.
+#[tokio::test]
+async fn page_behind_a_login_neither_shows_nor_changes_anything() {
+    let inbox = billing();
+    park(&inbox, &dead(&inbox, "order-1", "no amount")).await;
+    let login = middleware::from_fn(async |_: Request, _: Next| StatusCode::UNAUTHORIZED);
+    let router = Ui::new(inbox.clone()).router().layer(login);
+    for path in ["/", "/group?name=billing", "/message?group=billing&id=order-1"] {
+        assert_eq!(get(&router, path).await.status, StatusCode::UNAUTHORIZED, "{path}");
+    }
+    assert_refuses_changes(&router, &inbox, StatusCode::UNAUTHORIZED).await;
 }
 
 #[tokio::test]
