@@ -3,7 +3,7 @@
 //! ```text
 //! PATH=$PATH:$(scripts/program kafka)
 //! cargo bench --features kafka,postgres --bench kafka          # everything
-//! cargo bench --features kafka,postgres --bench kafka -- order # or: pipeline, memory
+//! cargo bench --features kafka,postgres --bench kafka -- order # or: pipeline, replay, memory
 //! ```
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
@@ -66,6 +66,7 @@ impl Bench for Topics {
     // Many, so that joining the group does not count.
     const MESSAGES: u32 = 300_000;
     const BACKLOGS: [u32; 2] = [100_000, 1_000_000];
+    const IS_LOG: bool = true;
 
     async fn connect(address: &str) -> Self {
         Self {

@@ -61,6 +61,7 @@ impl Bench for QuorumQueues {
 
     const MESSAGES: u32 = 20_000;
     const BACKLOGS: [u32; 2] = [20_000, 200_000];
+    const IS_LOG: bool = false;
 
     async fn connect(url: &str) -> Self {
         Self {

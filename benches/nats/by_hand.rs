@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::{Stream, StreamExt};
 use inbox::MessageId;
 use inbox::nats::async_nats::jetstream::Message;
 use inbox::postgres::sqlx::{self, PgConnection};
@@ -44,14 +44,7 @@ pub(crate) async fn simple_loop(work: &Work, batch: usize) -> Duration {
 /// of its last ack only.
 pub(crate) async fn pipeline(work: &Work, records: Records) -> Duration {
     let start = Instant::now();
-    let messages = work
-        .consumer
-        .stream()
-        .max_messages_per_batch(PREFETCH)
-        .messages()
-        .await
-        .unwrap();
-    let batches = messages.map(Result::unwrap).take(work.messages as usize).chunks(BATCH);
+    let batches = batches(work).await;
     let process = async |batch: Vec<Message>| {
         let mut tx = work.pool.begin().await.unwrap();
         let new = match records {
@@ -62,14 +55,31 @@ pub(crate) async fn pipeline(work: &Work, records: Records) -> Duration {
             .await
             .unwrap();
         tx.commit().await.unwrap();
-        let (last, others) = batch.split_last().unwrap();
-        for message in others {
-            message.ack().await.unwrap();
-        }
-        last.double_ack().await.unwrap();
+        acknowledge(batch).await;
     };
     batches.for_each_concurrent(CONCURRENCY, process).await;
     start.elapsed()
+}
+
+/// Pulls and acknowledges like the pipeline, without a database. No program can skip messages with less work.
+pub(crate) async fn only_acks(work: &Work) -> Duration {
+    let start = Instant::now();
+    batches(work).await.for_each_concurrent(CONCURRENCY, acknowledge).await;
+    start.elapsed()
+}
+
+async fn batches(work: &Work) -> impl Stream<Item = Vec<Message>> {
+    let pull = work.consumer.stream().max_messages_per_batch(PREFETCH);
+    let messages = pull.messages().await.unwrap().map(Result::unwrap);
+    messages.take(work.messages as usize).chunks(BATCH)
+}
+
+async fn acknowledge(batch: Vec<Message>) {
+    let (last, others) = batch.split_last().unwrap();
+    for message in others {
+        message.ack().await.unwrap();
+    }
+    last.double_ack().await.unwrap();
 }
 
 /// Writes records, and returns the messages that had none.

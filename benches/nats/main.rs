@@ -30,6 +30,9 @@ const ROUNDS: usize = 45;
 /// For programs that mostly wait, and therefore vary little.
 const FEW_ROUNDS: usize = 9;
 
+/// For programs that run for seconds.
+const LONG_ROUNDS: usize = 16;
+
 #[derive(Debug, Clone, Copy)]
 enum Program {
     /// Handwritten and without an inbox, with batches of this size.
@@ -45,6 +48,8 @@ enum Program {
     WithCheckpoints(Calls),
     /// Skips a stream that another durable consumer has processed.
     Replay(Calls),
+    /// The same by hand, without looking at anything.
+    OnlyAcks,
 }
 
 /// What one call of the handler gets.
@@ -100,10 +105,12 @@ async fn main() {
     }
     if is_wanted("checkpoints") {
         // Each run lasts for several checkpoints.
-        for (calls, messages) in [(Calls::WholeBatches, 150_000), (Calls::SingleMessages, 4_000)] {
-            let programs = [Program::WithoutCheckpoints, Program::WithCheckpoints, Program::Replay];
-            compare(&setup, FEW_ROUNDS, messages, &programs.map(|program| program(calls))).await;
-        }
+        let programs = |calls| {
+            [Program::WithoutCheckpoints, Program::WithCheckpoints, Program::Replay].map(|program| program(calls))
+        };
+        let whole_batches = [&programs(Calls::WholeBatches)[..], &[Program::OnlyAcks]].concat();
+        compare(&setup, LONG_ROUNDS, 150_000, &whole_batches).await;
+        compare(&setup, LONG_ROUNDS, 4_000, &programs(Calls::SingleMessages)).await;
     }
     if is_wanted("order") {
         compare(
@@ -141,7 +148,13 @@ async fn compare(setup: &Setup, rounds: usize, messages: u32, programs: &[Progra
     let mut rounds = vec![vec![0.0; programs.len()]; rounds];
     for (round, rates) in rounds.iter_mut().enumerate() {
         for turn in 0..programs.len() {
-            let which = (round + turn) % programs.len();
+            // Every other round goes backwards, so that no program always follows the same one.
+            let turn = if round % 2 == 0 {
+                turn
+            } else {
+                programs.len() - 1 - turn
+            };
+            let which = (round / 2 + turn) % programs.len();
             let mut work = setup.work(messages).await;
             let time = match programs[which] {
                 Program::Loop(batch) => by_hand::simple_loop(&work, batch).await,
@@ -157,6 +170,10 @@ async fn compare(setup: &Setup, rounds: usize, messages: u32, programs: &[Progra
                 Program::Replay(calls) => {
                     consumers::whole_batches(&setup.work(messages).await).await;
                     calls.run(&work).await
+                }
+                Program::OnlyAcks => {
+                    consumers::whole_batches(&setup.work(messages).await).await;
+                    by_hand::only_acks(&work).await
                 }
             };
             work.check_and_clear().await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox::postgres::sqlx::postgres::PgPoolOptions;
 use inbox::postgres::sqlx::{self, Connection, PgPool};
-use inbox::postgres::{PostgresInbox, PostgresTx, deadpool_postgres, driver, tokio_postgres};
+use inbox::postgres::{Builder, PostgresInbox, PostgresTx, deadpool_postgres, driver, tokio_postgres};
 use inbox::{EnqueueIn, Enqueued, NewMessage};
 
 use crate::measure::now;
@@ -16,6 +16,8 @@ const CONNECTIONS: u16 = 20;
 
 pub(crate) trait Driver: driver::Pool + Clone {
     async fn open(url: &str) -> Result<Self>;
+    /// Returns a builder whose store gets wake-ups.
+    fn store(self, url: &str) -> Result<Builder<Self>>;
     /// Enqueues in one transaction of the driver. Returns the time just before the commit.
     async fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> Result<u128>;
     async fn one(tx: &mut PostgresTx<Self>, sql: &'static str, n: i64) -> Result;
@@ -53,6 +55,10 @@ impl Driver for PgPool {
         Ok(options.connect(url).await?)
     }
 
+    fn store(self, _: &str) -> Result<Builder<Self>> {
+        Ok(PostgresInbox::builder(self))
+    }
+
     async fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> Result<u128> {
         let mut tx = self.begin().await?;
         let time = enqueue_in(inbox, &mut tx, numbers).await?;
@@ -75,6 +81,10 @@ impl Driver for deadpool_postgres::Pool {
     async fn open(url: &str) -> Result<Self> {
         let manager = deadpool_postgres::Manager::new(url.parse()?, tokio_postgres::NoTls);
         Ok(Self::builder(manager).max_size(CONNECTIONS.into()).build()?)
+    }
+
+    fn store(self, url: &str) -> Result<Builder<Self>> {
+        Ok(PostgresInbox::builder(self).listen_with(url.parse()?, tokio_postgres::NoTls))
     }
 
     async fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> Result<u128> {

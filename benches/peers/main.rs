@@ -40,8 +40,9 @@ async fn main() -> Result {
 }
 
 async fn run<P: Driver>(command: &[&str]) -> Result {
-    let pool = P::open(&std::env::var("DATABASE_URL")?).await?;
-    let mut store = PostgresInbox::builder(pool.clone());
+    let url = std::env::var("DATABASE_URL")?;
+    let pool = P::open(&url).await?;
+    let mut store = pool.clone().store(&url)?;
     if let ["writers", _, wakeups] = *command {
         store = store.wakeups(wakeups == "on");
     }

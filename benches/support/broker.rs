@@ -1,6 +1,6 @@
 //! What the benchmarks of Kafka and RabbitMQ share. Each program writes one row per message to PostgreSQL.
 //!
-//! The cases are `pipeline`, `order` and `memory`. The programs of a comparison take turns on the same servers, and each
+//! The cases are `pipeline`, `replay`, `order` and `memory`. The programs of a comparison take turns on the same servers, and each
 //! figure is the median over all rounds. The variable `ROUNDS` sets their number.
 
 use std::collections::HashSet;
@@ -35,6 +35,8 @@ pub(crate) trait Bench {
     const MESSAGES: u32;
     /// The sizes of the backlogs in `memory`.
     const BACKLOGS: [u32; 2];
+    /// Whether a backlog can be read again.
+    const IS_LOG: bool;
 
     async fn connect(address: &str) -> Self;
 
@@ -75,7 +77,11 @@ pub(crate) async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
     let (bench, database) = (B::connect(&address).await, Database::connect(&postgres.url()).await);
     if is_wanted("pipeline") {
         let programs = [Program::Pipeline, Program::BatchConsumer].map(|program| (program, B::MESSAGES));
-        compare(&bench, &database, 7, programs).await;
+        compare(&bench, &database, 15, programs).await;
+    }
+    if is_wanted("replay") && B::IS_LOG {
+        let programs = [Program::BatchConsumer, Program::Replay].map(|program| (program, B::MESSAGES));
+        compare(&bench, &database, 5, programs).await;
     }
     if is_wanted("order") {
         compare(
@@ -108,6 +114,8 @@ pub(crate) async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
 enum Program {
     Pipeline,
     BatchConsumer,
+    /// The same, after another subscriber has processed the backlog.
+    Replay,
     Loop,
     OrderedConsumer,
 }
@@ -123,6 +131,10 @@ async fn compare(bench: &impl Bench, database: &Database, rounds: usize, program
             let time = match program {
                 Program::Pipeline => bench.pipeline(&backlog, messages, database).await,
                 Program::BatchConsumer => whole_batches(bench.broker(&backlog).await, messages, database).await,
+                Program::Replay => {
+                    whole_batches(bench.broker(&backlog).await, messages, database).await;
+                    whole_batches(bench.broker(&backlog).await, messages, database).await
+                }
                 Program::Loop => bench.sequential(&backlog, messages, database).await,
                 Program::OrderedConsumer => in_order(bench.broker(&backlog).await, messages, database).await,
             };
@@ -154,7 +166,7 @@ fn peak_memory() -> u64 {
     peak.trim_end_matches("kB").trim().parse().unwrap()
 }
 
-/// Returns a consumer that stops when it has committed all messages, and the time until then.
+/// Returns a consumer that stops when it has committed or skipped all messages, and the time until then.
 fn consumer<B: Broker>(
     broker: B,
     messages: u32,
@@ -165,9 +177,10 @@ fn consumer<B: Broker>(
     let (counts, messages) = (consumer.counts(), u64::from(messages));
     let (send_time, time) = oneshot::channel();
     let done = async move {
-        while counts.get().processed < messages {
+        let finished = || counts.get().processed + counts.get().skipped;
+        while finished() < messages {
             // Look seldom at first, because the handwritten programs do not pay for this.
-            let is_near = counts.get().processed > messages * 9 / 10;
+            let is_near = finished() > messages * 9 / 10;
             sleep(Duration::from_millis(if is_near { 1 } else { 20 })).await;
         }
         let _ = send_time.send(start.elapsed());
