@@ -13,7 +13,7 @@ const SIZE: u32 = 200;
 
 async fn park(inbox: &Inbox<Store>, numbers: Range<u32>, key: Option<&str>, payload: &[u8]) {
     let message = |number: u32| {
-        let message = Message::new(id(&number.to_string()), payload);
+        let message = Message::new(id(number.to_string()), payload);
         let mut pending = PendingMessage::new(inbox.group().clone(), message, PendingState::Waiting);
         pending.ordering_key = key.map(Into::into);
         pending
