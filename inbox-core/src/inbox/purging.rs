@@ -90,8 +90,6 @@ struct Purging<S> {
     purge: Purge,
     interval: Duration,
     start: Option<Start>,
-    /// How many steps run at the same time.
-    lanes: usize,
 }
 
 impl<S: Upkeep> Purging<S> {
@@ -101,7 +99,6 @@ impl<S: Upkeep> Purging<S> {
             purge: inbox.checked(purge)?,
             interval: interval.max(Duration::from_secs(1)),
             start: None,
-            lanes: 1,
         })
     }
 
@@ -109,12 +106,12 @@ impl<S: Upkeep> Purging<S> {
         self.purge.group.as_ref().unwrap_or(self.inbox.group())
     }
 
-    async fn run(mut self, first: First) {
-        let group = self.group().clone();
+    async fn run(self, first: First) {
+        let group = self.group();
         let pauses = RetryPolicy::never().with_pauses(self.interval / 2, self.interval / 2);
         let mut waits = first == First::AfterPause;
         loop {
-            let keep = self.inbox.store().keep_records_for(&group, self.purge.older_than);
+            let keep = self.inbox.store().keep_records_for(group, self.purge.older_than);
             if let Err(error) = in_time(self.interval, keep).await {
                 tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
             }
@@ -127,13 +124,13 @@ impl<S: Upkeep> Purging<S> {
             if cfg!(feature = "metrics") {
                 self.measure().await;
             }
-            self.lanes = self.lanes.div_ceil(2);
             waits = true;
         }
     }
 
-    async fn purge_once(&mut self) -> Result<()> {
-        let mut lanes = vec![self.purge.clone(); self.lanes];
+    async fn purge_once(&self) -> Result<()> {
+        // Each lane has a cursor of its own.
+        let mut lanes = vec![self.purge.clone()];
         let began = Instant::now();
         let (mut measured, mut oldest) = (began, None);
         loop {
@@ -149,9 +146,8 @@ impl<S: Upkeep> Purging<S> {
             }
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));
-                if before.is_some() && oldest > before {
-                    self.lanes = MOST_LANES.min(self.lanes + 1);
-                    lanes.resize(self.lanes, last);
+                if before.is_some() && oldest > before && lanes.len() < MOST_LANES {
+                    lanes.push(last);
                 }
                 measured = Instant::now();
             }

@@ -17,9 +17,11 @@ async fn new_messages_take_one_round_trip() {
     let pool = pool(options, 1).await;
     let inbox = Inbox::new(MySqlInbox::new(pool.clone()), "billing").unwrap();
     let mut tx = pool.begin().await.unwrap();
-    // The first executions also prepare the statements.
+    // The first executions also prepare the statements, and the first duplicates ask whether the server is in a cluster.
     let _ = inbox.try_claim(&mut tx, id("first")).await.unwrap();
-    let _ = inbox.try_claim_batch(&mut tx, &ids("first", 100)).await.unwrap();
+    for _ in 0..2 {
+        let _ = inbox.try_claim_batch(&mut tx, &ids("first", 100)).await.unwrap();
+    }
     proxy.round_trips();
     for (single, batch) in [(1, 1), (2, 3)] {
         let _ = inbox.try_claim(&mut tx, id("a")).await.unwrap();
