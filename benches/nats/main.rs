@@ -30,8 +30,8 @@ const ROUNDS: usize = 45;
 /// For programs that mostly wait, and therefore vary little.
 const FEW_ROUNDS: usize = 9;
 
-/// For programs that run for seconds.
-const LONG_ROUNDS: usize = 16;
+/// For programs that run for seconds. Four of them have each place twice.
+const LONG_ROUNDS: usize = 8;
 
 #[derive(Debug, Clone, Copy)]
 enum Program {
