@@ -11,6 +11,7 @@ use mongodb::bson::doc;
 use mongodb::error::ErrorKind as Cause;
 
 use crate::MongoInbox;
+use crate::error::During;
 use crate::server::require_majority;
 use crate::work::{Owner, Work, only};
 
@@ -58,6 +59,7 @@ impl ClaimIn<ClientSession> for MongoInbox {
     }
 }
 
+/// A call that is cancelled aborts the transaction. The session then refuses all writes and commits, so start a new one.
 #[async_trait]
 impl EnqueueIn<ClientSession> for MongoInbox {
     async fn enqueue_in(
@@ -66,7 +68,7 @@ impl EnqueueIn<ClientSession> for MongoInbox {
         message: &PendingMessage,
         delay: Duration,
     ) -> Result<Enqueued> {
-        only(self.work_in(session).await?.enqueue(&[(message, delay)]).await?)?
+        only(self.enqueue_batch_in(session, &[(message, delay)]).await?)?
     }
 
     async fn enqueue_batch_in(
@@ -74,6 +76,42 @@ impl EnqueueIn<ClientSession> for MongoInbox {
         session: &mut ClientSession,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        self.work_in(session).await?.enqueue(messages).await
+        let mut guard = CancelGuard::new(session).await?;
+        let answers = async { self.work_in(guard.session).await?.enqueue(messages).await }.await;
+        guard.stand_in = None;
+        answers
+    }
+}
+
+/// Keeps the caller from committing after a cancelled enqueue, which may have written a record but not its message.
+///
+/// Aborting would not do, because the driver then sends further writes outside any transaction. So the session is dropped,
+/// which aborts it, and a snapshot session takes its place, which can neither write nor commit.
+struct CancelGuard<'s> {
+    session: &'s mut ClientSession,
+    stand_in: Option<ClientSession>,
+}
+
+impl<'s> CancelGuard<'s> {
+    /// Sends nothing to the server.
+    async fn new(session: &'s mut ClientSession) -> Result<Self> {
+        let client = session.client();
+        let stand_in = client
+            .start_session()
+            .snapshot(true)
+            .await
+            .during("enqueue a message")?;
+        Ok(Self {
+            session,
+            stand_in: Some(stand_in),
+        })
+    }
+}
+
+impl Drop for CancelGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(stand_in) = self.stand_in.take() {
+            *self.session = stand_in;
+        }
     }
 }

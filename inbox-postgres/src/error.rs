@@ -325,6 +325,16 @@ pub(crate) fn is_lock_timeout<C: Connection>(error: &Error) -> bool {
     error.source().and_then(code_of::<C>).as_deref() == Some("55P03")
 }
 
+/// Explains the error of an enqueue whose message somebody has leased after the statement had looked at it.
+pub(crate) fn of_enqueue<C: Connection>(error: Error) -> Error {
+    if error.source().and_then(code_of::<C>).as_deref() != Some(crate::sql::REFUSAL_CODE) {
+        return error;
+    }
+    let message = "could not enqueue a message, because someone else is working on one with its id and may still fail; \
+                   roll back, and run the transaction again";
+    Error::new(ErrorKind::InFlight, message).with_source(error)
+}
+
 /// Returns `true` if the server returned this error, so that this is not an outage.
 pub(crate) fn is_from_server<C: Connection>(error: &Error) -> bool {
     error.source().and_then(code_of::<C>).is_some()

@@ -170,10 +170,6 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     async fn commit(&self, tx: PostgresTx<P>) -> Result<()> {
-        if let Err(refusal) = tx.enqueues.check() {
-            // Boxed, so that the future of every commit stays small.
-            return Box::pin(tx.rollback()).await.and(Err(refusal));
-        }
         tx.commit().await
     }
 
@@ -229,24 +225,20 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     /// Takes one round trip for a new message, and two for a duplicate. Waits for another open transaction with the
     /// same message, whatever the wait policy is.
     async fn enqueue(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        tx.enqueues.begin();
-        let (conn, identity) = tx.parts();
-        let enqueued = self.enqueue_on(conn, identity, message, delay).await;
-        tx.enqueues.finish();
-        tx.close_if_broken(enqueued)
+        self.enqueue_batch(tx, &[(message, delay)]).await?.remove(0)
     }
 
-    /// Takes two round trips, and one more if there are duplicates. A batch of more than 10,000 messages or 16 MB takes
-    /// more. Waits like [`enqueue`](Self::enqueue).
+    /// Takes one round trip, and one more if there are duplicates. Waits like [`enqueue`](Self::enqueue).
+    ///
+    /// A batch of more than 30,000 messages or 16 MB takes more. If two such batches overlap, one can fail with
+    /// [`ErrorKind::Conflict`].
     async fn enqueue_batch(
         &self,
         tx: &mut PostgresTx<P>,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        tx.enqueues.begin();
         let (conn, identity) = tx.parts();
-        let enqueued = self.enqueue_batch_on(conn, identity, messages).await;
-        tx.enqueues.finish();
+        let enqueued = self.enqueue_on(conn, identity, messages).await;
         tx.close_if_broken(enqueued)
     }
 }

@@ -4,7 +4,6 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
 
-use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{BoxError, ErrorKind, Result};
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
@@ -46,7 +45,6 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     interrupter: AssertUnwindSafe<Box<Interrupter<P>>>,
     /// Whether to close the connection after the transaction.
     broken: bool,
-    pub(crate) enqueues: UnfinishedEnqueues,
 }
 
 impl<P: Pool> PostgresTx<P> {
@@ -81,7 +79,6 @@ impl<P: Pool> PostgresTx<P> {
             guard,
             interrupter: AssertUnwindSafe(Box::new(interrupter)),
             broken: false,
-            enqueues: UnfinishedEnqueues::default(),
         })
     }
 

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use inbox_core::{BoxError, EarlyEnd, Enqueued, ErrorKind, Inbox, Key, NewMessage, Outcome, Pending, Transactions};
+use inbox_core::{
+    Acquired, BoxError, EarlyEnd, Enqueued, ErrorKind, Inbox, Key, NewMessage, Outcome, Pending, Transactions,
+};
 
 use super::{eventually, id, pool, process, proxy};
 use crate::database::sqlx::{AssertSqlSafe, raw_sql};
-use crate::database::{Database, ENQUEUE_ROUND_TRIPS, Store, WAITING_PARKS};
+use crate::database::{Database, ENQUEUE_ROUND_TRIPS, Store, WAITING_CLAIMS, WAITING_PARKS};
 
 const PENDING: &str = "SELECT count(*) FROM inbox_pending";
 
@@ -138,12 +140,16 @@ async fn callers_commit_after_a_message_that_the_server_rejects_stores_no_record
     commit_after_failures(&database, &inbox, "rejected").await;
 }
 
-#[tokio::test]
-async fn commit_after_a_cancelled_enqueue_fails() {
-    let database = Database::new(3).await;
-    let inbox = database
+async fn patient_inbox(database: &Database) -> Inbox<Store> {
+    database
         .inbox_with(|store| store.longest_wait(Duration::from_mins(5)))
-        .await;
+        .await
+}
+
+#[tokio::test]
+async fn commit_after_a_cancelled_enqueue_stores_no_record_without_its_message() {
+    let database = Database::new(3).await;
+    let inbox = patient_inbox(&database).await;
     let store = inbox.store();
     let mut obstacle = store.begin().await.unwrap();
     let (row, delay) = message("a").into_pending(inbox.group().clone());
@@ -155,8 +161,82 @@ async fn commit_after_a_cancelled_enqueue_fails() {
         () = eventually("the wait", async || database.number(WAITING_PARKS).await > 0) => {}
     }
     store.rollback(obstacle).await.unwrap();
-    store.commit(tx).await.unwrap_err();
-    assert_eq!((database.counts().await, database.number(PENDING).await), ((0, 0), 0));
+    let stored = if store.commit(tx).await.is_ok() { 2 } else { 0 };
+    assert_eq!(
+        (database.counts().await, database.number(PENDING).await),
+        ((stored, 0), stored)
+    );
+}
+
+#[tokio::test]
+async fn callers_commit_after_an_enqueue_that_was_cancelled_in_its_claim_loses_no_message() {
+    for names in [&["a"][..], &["a", "b"]] {
+        let database = Database::new(3).await;
+        let inbox = patient_inbox(&database).await;
+        let batch = || names.iter().copied().map(message).collect::<Vec<_>>();
+        let mut obstacle = inbox.store().begin().await.unwrap();
+        assert!(inbox.try_claim(&mut obstacle, id("a")).await.unwrap().is_new());
+
+        let mut tx = database.pool.begin().await.unwrap();
+        raw_sql("INSERT INTO effects VALUES ('a')")
+            .execute(&mut *tx)
+            .await
+            .unwrap();
+        tokio::select! {
+            answers = inbox.enqueue_batch(&mut tx, batch()) => panic!("{answers:?}"),
+            () = eventually("the wait", async || database.number(WAITING_CLAIMS).await > 0) => {}
+        }
+        inbox.store().rollback(obstacle).await.unwrap();
+        tx.commit().await.unwrap();
+
+        let mut tx = database.pool.begin().await.unwrap();
+        inbox.enqueue_batch(&mut tx, batch()).await.unwrap();
+        tx.commit().await.unwrap();
+        let all = i64::try_from(names.len()).unwrap();
+        assert_eq!(
+            (database.counts().await, database.number(PENDING).await),
+            ((all, 1), all)
+        );
+    }
+}
+
+/// The lease is committed after the enqueue has looked for one.
+#[tokio::test]
+async fn callers_commit_after_a_lease_that_came_in_between_stores_no_record() {
+    let database = Database::new(3).await;
+    let inbox = patient_inbox(&database).await;
+    let mut names = ["a", "b"];
+    names.sort_by_key(|name| id(name).as_uuid());
+    let mut obstacle = inbox.store().begin().await.unwrap();
+    assert!(inbox.try_claim(&mut obstacle, id(names[0])).await.unwrap().is_new());
+    let (mut tx, observer) = (database.pool.begin().await.unwrap(), database.observer().await);
+    let lease = async {
+        eventually("the wait", async || database.number(WAITING_CLAIMS).await > 0).await;
+        let (key, store) = (
+            Key::new(inbox.group().clone(), id(names[1])),
+            Store::new(observer.pool.clone()),
+        );
+        let acquired = store.acquire(&key, Duration::from_hours(1)).await.unwrap();
+        assert!(matches!(acquired, Acquired::Leased(_)), "{acquired:?}");
+        inbox.store().rollback(obstacle).await.unwrap();
+    };
+    let (answers, ()) = tokio::join!(inbox.enqueue_batch(&mut tx, names.map(message)), lease);
+    assert_eq!(answers.unwrap_err().kind(), ErrorKind::InFlight);
+    tx.commit().await.unwrap();
+    assert_eq!(database.counts().await, (0, 0));
+}
+
+/// The second message must not get a hint, because the first of its key is not stored.
+#[tokio::test]
+async fn message_behind_a_duplicate_of_its_batch_is_due_at_once() {
+    let database = Database::new(2).await;
+    let inbox = database.inbox().await;
+    assert_eq!(process(&inbox, "old").await.unwrap(), Outcome::Processed(()));
+    let mut tx = database.pool.begin().await.unwrap();
+    let answers = inbox.enqueue_batch(&mut tx, ["old", "new"].map(message)).await.unwrap();
+    tx.commit().await.unwrap();
+    assert_eq!(answers, [Enqueued::Duplicate, Enqueued::New]);
+    assert_eq!(database.number(&format!("{PENDING} WHERE NOT is_behind")).await, 1);
 }
 
 /// A constraint keeps the store from revoking the expired lease of the later message.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use inbox_consumer::Consumer;
-use inbox_core::{ErrorKind, MessageId, NewMessage, Transactions};
+use inbox_core::{ErrorKind, Key, MessageId, NewMessage, Pending, Transactions};
 use tokio::time::sleep;
 
+use crate::logs::warnings;
 use crate::store::{Setup, Store, handle};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -72,4 +73,20 @@ async fn commit_in_the_same_process_wakes_the_consumer() {
 async fn store_without_pending_messages_is_refused() {
     let run = Consumer::from_store(Setup::with(Store::without_pending()).inbox).run(handle);
     assert_eq!(run.await.unwrap_err().kind(), ErrorKind::Unsupported);
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_that_cannot_refuse_the_commit_after_a_failed_enqueue_says_so() {
+    let setup = Setup::new();
+    let leased = Key::new(setup.inbox.group().clone(), MessageId::new("leased").unwrap());
+    let _lease = setup.store().acquire(&leased, HOUR).await.unwrap();
+    let test = async {
+        let mut tx = setup.store().begin().await.unwrap();
+        for _ in 0..2 {
+            setup.inbox.enqueue(&mut tx, job("free")).await.unwrap();
+        }
+        setup.inbox.enqueue(&mut tx, job("leased")).await.unwrap_err();
+    };
+    let said = warnings("roll back its transaction", test).await;
+    assert!(matches!(&said[..], [one] if one.contains("leased")), "{said:?}");
 }

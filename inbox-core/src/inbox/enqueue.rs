@@ -36,9 +36,8 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Cancel safety
     ///
-    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it may have the id's record
-    /// without the message. The included stores refuse to commit such a transaction of their own. **They cannot stop the
-    /// commit of one that you began with your driver**: the message is then lost, and its id is a duplicate.
+    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it is unknown whether the
+    /// message is in it. If you commit anyway, the included stores fail, or store no record without its message.
     ///
     /// # Errors
     ///

@@ -1,10 +1,12 @@
 //! [`NewMessage`], and [`EnqueueIn`], by which a store enqueues it in an open transaction.
 
+use std::mem;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use serde::Serialize;
 
+use super::UnfinishedEnqueues;
 use crate::telemetry::trace::is_trace_header;
 use crate::{
     Claim, ConsumerGroup, Error, ErrorKind, Fingerprint, InboxStore, Key, Message, MessageId, PendingMessage,
@@ -273,9 +275,8 @@ pub(super) async fn claim_and_park<S: Transactions + ?Sized>(
         let why = "this store cannot enqueue messages, because it keeps no pending messages";
         return Err(Error::new(ErrorKind::Unsupported, why));
     };
-    if let Some(enqueues) = store.unfinished_enqueues(tx) {
-        enqueues.begin();
-    }
+    let is_guarded = store.unfinished_enqueues(tx).map(UnfinishedEnqueues::begin).is_some();
+    let alarm = Alarm((!is_guarded).then_some(message));
     let answer = match store.try_claim(tx, &message.group, message.delivery()).await? {
         Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
         Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
@@ -283,8 +284,25 @@ pub(super) async fn claim_and_park<S: Transactions + ?Sized>(
         // No method undoes a claim, so the enqueue stays unfinished.
         Claim::New => return Err(Error::not_enqueued(&message.key())),
     };
+    mem::forget(alarm);
     if let Some(enqueues) = store.unfinished_enqueues(tx) {
         enqueues.finish();
     }
     answer
+}
+
+/// Reports an unfinished enqueue when it is dropped, for stores that cannot refuse the commit.
+struct Alarm<'m>(Option<&'m PendingMessage>);
+
+impl Drop for Alarm<'_> {
+    fn drop(&mut self) {
+        if let Some(PendingMessage { group, message, .. }) = self.0 {
+            tracing::warn!(
+                %group,
+                message_id = message.original_id,
+                "an enqueue has failed or was cancelled; roll back its transaction. This store does not implement \
+                 `unfinished_enqueues`, so a commit could lose the message and make its id a duplicate"
+            );
+        }
+    }
 }

@@ -367,7 +367,7 @@ pub trait Transactions: InboxStore {
     /// Returns where the default [`enqueue`](Self::enqueue) notes that `tx` may have a record without its message.
     /// [`commit`](Self::commit) must then [check](UnfinishedEnqueues::check) it.
     ///
-    /// The default implementation returns `None`. A caller that commits after a failed enqueue can then lose that message.
+    /// The default implementation returns `None`. Such an enqueue then only logs a warning, and a commit can lose its message.
     fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {
         let _ = tx;
         None

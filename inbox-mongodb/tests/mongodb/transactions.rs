@@ -143,6 +143,31 @@ async fn cancelled_enqueue_is_not_committed() {
 }
 
 #[tokio::test]
+async fn callers_session_can_neither_write_nor_commit_after_a_cancelled_enqueue() {
+    let server = MongoDb::start();
+    let place = Place::at(server.url("shop")).await;
+    let (inbox, effects) = (place.inbox().await, place.collection("effects"));
+    let mut session = place.database.client().start_session().await.unwrap();
+    session.start_transaction().await.unwrap();
+    effects.insert_one(doc! {}).session(&mut session).await.unwrap();
+
+    // The server holds the claim while its future is dropped.
+    let hold = doc! { "failCommands": ["update"], "blockConnection": true, "blockTimeMS": 1_500 };
+    let hold = doc! { "configureFailPoint": "failCommand", "mode": { "times": 1 }, "data": hold };
+    let entered = place.admin(hold).await.unwrap().get_i32("count").unwrap();
+    let is_held = doc! { "waitForFailPoint": "failCommand", "timesEntered": entered + 1, "maxTimeMS": 45_000 };
+    let enqueue = async { inbox.enqueue(&mut session, NewMessage::new("a", "").unwrap()).await };
+    tokio::select! {
+        answer = enqueue => panic!("{answer:?}"),
+        answer = place.admin(is_held) => drop(answer.unwrap()),
+    }
+    effects.insert_one(doc! {}).session(&mut session).await.unwrap_err();
+    session.commit_transaction().await.unwrap_err();
+    eventually("the abort", async || open_transactions(&place).await == 0).await;
+    assert_eq!(place.counts().await, (0, 0));
+}
+
+#[tokio::test]
 #[ignore = "waits until the server aborts a transaction, which takes up to 90 seconds"]
 async fn transaction_that_outlasts_its_lifetime_is_not_retried() {
     let server = MongoDb::start();

@@ -16,7 +16,7 @@ use inbox_core::{
 use sqlx::{MySql, MySqlConnection, Transaction};
 
 use super::park::{self, NewRow};
-use super::unclaim::{Claimed, SAVEPOINT};
+use super::savepoint::all_or_nothing;
 use crate::claim::{Target, find_records};
 use crate::error;
 use crate::script::{self, REQUEST_SIZE, Replies, Sending};
@@ -35,8 +35,8 @@ type Duplicates = HashMap<Uuid, Processed>;
 ///
 /// Enqueuing reads a table. At REPEATABLE READ, the first read of a transaction fixes its snapshot.
 ///
-/// A call that fails leaves no record without its message. If it cannot delete one, it ends the connection. A call that is
-/// cancelled can leave such a record, so roll back after it.
+/// A call that fails or is cancelled is undone by a savepoint, which costs two round trips. If that fails, the store ends
+/// the connection.
 #[async_trait]
 impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
     async fn enqueue_in(
@@ -54,16 +54,12 @@ impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
         let mut enqueues = UnfinishedEnqueues::default();
-        let answers = self.enqueue_on(tx, &mut enqueues, messages).await;
-        if enqueues.check().is_err() {
-            // Nothing else keeps the caller from committing. The reply is always an error.
-            let _ = script::run(tx, vec!["KILL CONNECTION_ID()".into()]).await;
-        }
-        answers
+        all_or_nothing(tx, async |conn| self.enqueue_on(conn, &mut enqueues, messages).await).await
     }
 }
 
 impl MySqlInbox {
+    /// Notes in `enqueues` whether a record may lack its message.
     pub(crate) async fn enqueue_on(
         &self,
         conn: &mut MySqlConnection,
@@ -73,26 +69,7 @@ impl MySqlInbox {
         let Some((PendingMessage { group, .. }, _)) = messages.first() else {
             return Ok(Vec::new());
         };
-        let (sql, mut claimed) = (self.qualified_statements(conn).await?, Claimed::Nothing);
-        enqueues.begin();
-        let answers = self.claim_and_park(conn, sql, messages, &mut claimed).await;
-        let is_whole = match &answers {
-            Ok(_) => true,
-            Err(error) => claimed.undo(conn, &sql.records, group, error).await,
-        };
-        if is_whole {
-            enqueues.finish();
-        }
-        answers
-    }
-
-    async fn claim_and_park(
-        &self,
-        conn: &mut MySqlConnection,
-        sql: &Qualified,
-        messages: &[(&PendingMessage, Duration)],
-        claimed: &mut Claimed,
-    ) -> Result<Vec<Result<Enqueued>>> {
+        let sql = self.qualified_statements(conn).await?;
         let mut rows: Vec<NewRow> = messages
             .iter()
             .map(|&(pending, delay)| NewRow::new(pending, delay))
@@ -106,17 +83,17 @@ impl MySqlInbox {
         if largest > limit {
             return Err(error::too_large("the message", largest, limit));
         }
-        let group = &messages[0].0.group;
 
         let mut deliveries: Vec<Delivery> = rows.iter().map(|row| row.pending.delivery()).collect();
         deliveries.sort_unstable_by_key(|delivery| delivery.id().as_uuid());
         let (sending, mut duplicates) = (self.sending_for_caller(conn).await?, Duplicates::new());
+        enqueues.begin();
         for deliveries in deliveries.chunks(CLAIMS) {
             duplicates.extend(match deliveries {
                 [delivery] if messages.len() == 1 && sending == Sending::Together => {
-                    self.claim_one(conn, sql, group, *delivery, claimed).await?
+                    self.claim_one(conn, sql, group, *delivery).await?
                 }
-                _ => self.claim_many(conn, sql, group, deliveries, claimed).await?,
+                _ => self.claim_many(conn, sql, group, deliveries).await?,
             });
         }
         let record_of = |pending: &PendingMessage| duplicates.get(&pending.message.id.as_uuid()).copied();
@@ -129,6 +106,7 @@ impl MySqlInbox {
                 return Err(Error::not_enqueued(&row.pending.key()));
             }
         }
+        enqueues.finish();
         let answer = |&(pending, _): &(&PendingMessage, Duration)| {
             record_of(pending).map_or(Ok(Enqueued::New), |record| Enqueued::duplicate_of(pending, record))
         };
@@ -142,18 +120,14 @@ impl MySqlInbox {
         sql: &Qualified,
         group: &ConsumerGroup,
         delivery: Delivery,
-        claimed: &mut Claimed,
     ) -> Result<Duplicates> {
         let (id, mut replies) = (delivery.id().as_uuid(), Replies::default());
         let claim = sql
             .records
             .claim_unless(&sql.pending.find_running(group, &[id]), group, delivery);
         match replies.collect(conn, claim).await {
-            Ok(()) if replies.changed.last() == Some(&1) => {
-                *claimed = Claimed::One(id);
-                Ok(Duplicates::new())
-            }
-            Ok(()) => self.claim_many(conn, sql, group, &[delivery], claimed).await,
+            Ok(()) if replies.changed.last() == Some(&1) => Ok(Duplicates::new()),
+            Ok(()) => self.claim_many(conn, sql, group, &[delivery]).await,
             Err(error) => {
                 let claim = self.rejected(Target::of_caller(conn, &sql.records), group, delivery, error);
                 Ok(duplicate(delivery, &claim.await?).into_iter().collect())
@@ -168,17 +142,13 @@ impl MySqlInbox {
         sql: &Qualified,
         group: &ConsumerGroup,
         deliveries: &[Delivery],
-        claimed: &mut Claimed,
     ) -> Result<Duplicates> {
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
-        let savepoint = matches!(claimed, Claimed::Nothing).then(|| SAVEPOINT.to_owned());
         let find = ids.chunks(LIST_SIZE).map(|ids| sql.pending.find_running(group, ids));
-        let statements = savepoint.into_iter().chain(find).collect();
-        let running: Vec<Uuid> = script::run(conn, statements)
+        let running: Vec<Uuid> = script::run(conn, find.collect())
             .await
             .map_err(error::of_statement)?
             .ids()?;
-        *claimed = Claimed::SinceSavepoint;
         let mut found = find_records(conn, &sql.records, group, &running, ReadLock::None).await?;
         self.replicas.confirm(conn, found.primary).await?;
 

@@ -6,9 +6,9 @@ mod operators;
 mod ordering;
 mod park;
 mod rivals;
+mod savepoint;
 mod search;
 mod take;
-mod unclaim;
 
 use std::borrow::Cow;
 use std::time::Duration;

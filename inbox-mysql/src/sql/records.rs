@@ -137,15 +137,6 @@ impl Records {
         )
     }
 
-    /// Deletes a record that the transaction has just inserted.
-    pub(crate) fn unclaim(&self, group: &ConsumerGroup, id: Uuid) -> String {
-        format!(
-            "DELETE r FROM {} r FORCE INDEX (PRIMARY) WHERE {}",
-            self.table,
-            is_message(group, id)
-        )
-    }
-
     /// A claim after which the server continues with the next statement, even if the message is a duplicate.
     pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
         format!(

@@ -179,7 +179,7 @@ async fn consumer_stops_with_the_cause_or_waits_for_the_repair() {
 }
 
 #[tokio::test]
-async fn commit_fails_after_an_enqueue_that_may_not_delete_its_record() {
+async fn failed_enqueue_leaves_no_record_without_the_privilege_to_delete_it() {
     let case = Case::new(Database::new(1).await, DELETE_RECORDS).await;
     let message = NewMessage::new("leased", "").unwrap();
     let key = Key::new(case.inbox.group().clone(), message.message.id);
@@ -196,7 +196,7 @@ async fn commit_fails_after_an_enqueue_that_may_not_delete_its_record() {
     let mut tx = store.pool().begin().await.unwrap();
     let error = case.inbox.enqueue(&mut tx, message).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InFlight, "{error}");
-    tx.commit().await.unwrap_err();
+    tx.commit().await.unwrap();
     assert_eq!(case.database.counts().await, (0, 0));
 }
 

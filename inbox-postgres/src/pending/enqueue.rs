@@ -8,7 +8,7 @@ use inbox_core::{
     ConsumerGroup, EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, async_trait, duration_to_micros,
 };
 
-use super::park::check_size;
+use super::park::{Delayed, bind_all, portions};
 use super::row::{stored_key, text, ticks};
 use crate::claim::ATTEMPTS;
 use crate::connection::{one, rows};
@@ -18,18 +18,14 @@ use crate::identity::Identity;
 use crate::sql::{Enqueues, fingerprint};
 use crate::store::PostgresInbox;
 
-/// The most ids that one statement claims.
-const CLAIMS_PER_STATEMENT: usize = 10_000;
-
 /// Enqueues messages in a transaction that you began with your database driver. They go to the tables that the store's
 /// pool uses, whatever the transaction's `search_path` is.
 ///
-/// A call that fails leaves no record without its message, or makes PostgreSQL reject the whole transaction. One that is
-/// cancelled can leave such a record, so roll back after it.
+/// A call that fails or is cancelled leaves no record without its message, or makes PostgreSQL reject the whole transaction.
 #[async_trait]
 impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
     async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        self.enqueue_on(tx, &mut None, message, delay).await
+        self.enqueue_on(tx, &mut None, &[(message, delay)]).await?.remove(0)
     }
 
     async fn enqueue_batch_in(
@@ -37,7 +33,7 @@ impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
         tx: &mut T,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        self.enqueue_batch_on(tx, &mut None, messages).await
+        self.enqueue_on(tx, &mut None, messages).await
     }
 }
 
@@ -46,98 +42,13 @@ impl<P: Pool> PostgresInbox<P> {
         &self,
         conn: &mut C,
         identity: &mut Option<Identity>,
-        pending: &PendingMessage,
-        delay: Duration,
-    ) -> Result<Enqueued> {
-        check_size(&pending.message)?;
-        let store = self.with_qualified_names(conn).await?;
-        let (sql, message) = (store.enqueue_sql(conn).await?, &pending.message);
-        for attempt in 0..ATTEMPTS {
-            let query = store
-                .on_pending(&sql.one, &pending.group)
-                .bind(message.id.as_uuid())
-                .bind(fingerprint(pending.delivery()).unwrap_or_default())
-                .bind(skips_pending(attempt))
-                .bind(text(&message.original_id))
-                .bind(text(&message.subject))
-                .bind(text(&message.origin))
-                .bind(message.headers.to_json())
-                .bind(&message.payload[..])
-                .bind(duration_to_micros(delay))
-                .bind(message.published_at.map(ticks))
-                .bind(pending.ordering_key.as_deref().map(stored_key));
-            let mut row = one(rows(conn, query).await?)?;
-            Identity::remember(identity, &mut row)?;
-            self.shared.backlog.set_size(row.take(5)?);
-            let (is_claimed, is_parked) = (row.take::<i64>(3)? > 0, row.take::<i64>(4)? > 0);
-            if is_parked {
-                if delay.is_zero() {
-                    store.announce(*identity, &pending.group);
-                }
-                return Ok(Enqueued::New);
-            }
-            let ids = vec![message.id.as_uuid()];
-            if is_claimed {
-                store.unclaim(conn, &pending.group, ids).await;
-                return Err(Error::not_enqueued(&pending.key()));
-            }
-            if let Some(found) = store.find_durable(conn, &pending.group, ids).await?.pop() {
-                return Enqueued::duplicate_of(pending, found.processed);
-            }
-        }
-        Err(error::record_missing(&store.sql.names.table))
-    }
-
-    pub(crate) async fn enqueue_batch_on<C: Connection>(
-        &self,
-        conn: &mut C,
-        identity: &mut Option<Identity>,
-        messages: &[(&PendingMessage, Duration)],
+        messages: &[Delayed<'_>],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let Some((first, _)) = messages.first() else {
-            return Ok(Vec::new());
-        };
-        messages
-            .iter()
-            .try_for_each(|(pending, _)| check_size(&pending.message))?;
-        let (store, mut claimed) = (self.with_qualified_names(conn).await?, Vec::new());
-        let answers = store.claim_and_park(conn, identity, messages, &mut claimed).await;
-        if answers.is_err() && !claimed.is_empty() {
-            store.unclaim(conn, &first.group, claimed).await;
-        }
-        answers
-    }
-
-    /// Deletes the records of those `claimed` messages that were not parked, because the caller may commit after an error.
-    async fn unclaim<C: Connection>(&self, conn: &mut C, group: &ConsumerGroup, claimed: Vec<Uuid>) {
-        let query = Query::unprepared(&self.sql.enqueue.unclaim).bind(group.as_str());
-        // If this fails, so has the transaction.
-        let _ = conn.execute(query.bind(claimed)).await;
-    }
-
-    /// Claims all ids in ascending order, so that batches cannot deadlock. Then parks the new messages in the given order.
-    async fn claim_and_park<C: Connection>(
-        &self,
-        conn: &mut C,
-        identity: &mut Option<Identity>,
-        messages: &[(&PendingMessage, Duration)],
-        claimed: &mut Vec<Uuid>,
-    ) -> Result<Vec<Result<Enqueued>>> {
-        let mut ascending: Vec<&PendingMessage> = messages.iter().map(|(pending, _)| *pending).collect();
-        ascending.sort_unstable_by_key(|pending| id(pending));
+        let portions: Vec<_> = portions(messages)?.collect();
         let mut duplicates = HashMap::new();
-        for chunk in ascending.chunks(CLAIMS_PER_STATEMENT) {
-            duplicates.extend(self.claim_for_queue(conn, identity, chunk.to_vec(), claimed).await?);
-        }
-
-        let mut new = messages.to_vec();
-        new.retain(|(pending, _)| !duplicates.contains_key(&id(pending)));
-        let parked = self.park_all(conn, identity, &new).await?;
-        if let Some((leased, _)) = new.iter().find(|(pending, _)| !parked.contains(&id(pending))) {
-            return Err(Error::not_enqueued(&leased.key()));
-        }
-        if new.iter().any(|(_, delay)| delay.is_zero()) {
-            self.announce(*identity, &messages[0].0.group);
+        for portion in portions {
+            let store = self.with_qualified_names(conn).await?;
+            duplicates.extend(store.enqueue_portion(conn, identity, portion.to_vec()).await?);
         }
         let answer = |pending| match duplicates.get(&id(pending)) {
             Some(&record) => Enqueued::duplicate_of(pending, record),
@@ -146,41 +57,75 @@ impl<P: Pool> PostgresInbox<P> {
         Ok(messages.iter().map(|&(pending, _)| answer(pending)).collect())
     }
 
-    /// Claims at least one message, adds the new ones to `claimed`, and returns the records of the duplicates.
-    async fn claim_for_queue<C: Connection>(
+    /// Enqueues at least one message, and returns the records of the duplicates.
+    async fn enqueue_portion<C: Connection>(
         &self,
         conn: &mut C,
         identity: &mut Option<Identity>,
-        mut open: Vec<&PendingMessage>,
-        claimed: &mut Vec<Uuid>,
+        mut open: Vec<Delayed<'_>>,
     ) -> Result<HashMap<Uuid, Processed>> {
-        let (sql, group) = (self.enqueue_sql(conn).await?, &open[0].group);
-        let ids = |open: &[&PendingMessage]| open.iter().map(|pending| id(pending)).collect::<Vec<_>>();
+        let (sql, group) = (self.enqueue_sql(conn).await?, &open[0].0.group);
         let mut duplicates = HashMap::new();
         for attempt in 0..ATTEMPTS {
-            let fingerprints = open
-                .iter()
-                .map(|pending| fingerprint(pending.delivery()).unwrap_or_default());
-            let query = self
-                .on_pending(&sql.claim_batch, group)
-                .bind(ids(&open))
-                .bind(fingerprints.collect::<Vec<_>>())
-                .bind(skips_pending(attempt));
-            let mut row = one(rows(conn, query).await?)?;
+            // Only the first attempt trusts that a pending message has a record. Another program may have deleted it.
+            let query = self.enqueue_query(sql, group, &open).bind(i64::from(attempt == 0));
+            let mut row = one(rows(conn, query).await.map_err(error::of_enqueue::<C>)?)?;
             Identity::remember(identity, &mut row)?;
             let new: HashSet<Uuid> = row.take::<Vec<Uuid>>(3)?.into_iter().collect();
-            claimed.extend(&new);
-            open.retain(|pending| !new.contains(&id(pending)));
+            let leased: Vec<Uuid> = row.take(4)?;
+            self.shared.backlog.set_size(row.take(5)?);
+            if open
+                .iter()
+                .any(|(pending, delay)| delay.is_zero() && new.contains(&id(pending)))
+            {
+                self.announce(*identity, group);
+            }
+
+            open.retain(|(pending, _)| !new.contains(&id(pending)));
             if !open.is_empty() {
-                let records = self.find_durable(conn, group, ids(&open)).await?;
+                let ids = open.iter().map(|(pending, _)| id(pending)).collect();
+                let records = self.find_durable(conn, group, ids).await?;
                 duplicates.extend(records.into_iter().map(|found| (found.id, found.processed)));
-                open.retain(|pending| !duplicates.contains_key(&id(pending)));
+                open.retain(|(pending, _)| !duplicates.contains_key(&id(pending)));
+            }
+            if let Some((pending, _)) = open.iter().find(|(pending, _)| leased.contains(&id(pending))) {
+                return Err(Error::not_enqueued(&pending.key()));
             }
             if open.is_empty() {
                 return Ok(duplicates);
             }
         }
         Err(error::record_missing(&self.sql.names.table))
+    }
+
+    /// Returns the statement with all arguments but the last. It claims the ids in ascending order, so that batches cannot
+    /// deadlock, and parks the messages in the given order.
+    fn enqueue_query<'q>(&self, sql: &Enqueues, group: &'q ConsumerGroup, messages: &[Delayed<'q>]) -> Query<'q> {
+        let fingerprint = |pending: &PendingMessage| fingerprint(pending.delivery()).unwrap_or_default();
+        if let [(pending, delay)] = *messages {
+            let message = &pending.message;
+            return self
+                .on_pending(&sql.one, group)
+                .bind(text(&message.original_id))
+                .bind(text(&message.subject))
+                .bind(text(&message.origin))
+                .bind(message.headers.to_json())
+                .bind(&message.payload[..])
+                .bind(duration_to_micros(delay))
+                .bind(message.published_at.map(ticks))
+                .bind(pending.ordering_key.as_deref().map(stored_key))
+                .bind(id(pending))
+                .bind(fingerprint(pending));
+        }
+        let mut claims: Vec<_> = messages
+            .iter()
+            .map(|(pending, _)| (id(pending), fingerprint(pending)))
+            .collect();
+        claims.sort_unstable();
+        let (ids, fingerprints): (Vec<Uuid>, Vec<Uuid>) = claims.into_iter().unzip();
+        bind_all(self.on_pending(&sql.batch, group), messages)
+            .bind(ids)
+            .bind(fingerprints)
     }
 
     async fn with_qualified_names<C: Connection>(&self, conn: &mut C) -> Result<Self> {
@@ -206,9 +151,4 @@ impl<P: Pool> PostgresInbox<P> {
 
 const fn id(pending: &PendingMessage) -> Uuid {
     pending.message.id.as_uuid()
-}
-
-/// Only the first attempt trusts that a pending message has a record. Another program may have deleted it.
-fn skips_pending(attempt: usize) -> i64 {
-    i64::from(attempt == 0)
 }

@@ -1,5 +1,6 @@
 //! Stores many messages with one statement.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -9,14 +10,20 @@ use inbox_core::{ConsumerGroup, Error, ErrorKind, Message, PendingMessage, Pendi
 
 use super::row::{stored_key, text, ticks};
 use crate::connection::{one, rows};
-use crate::driver::{Connection, Pool};
+use crate::driver::{Connection, Pool, Query};
 use crate::identity::Identity;
 use crate::sql::PARKED_TEXTS;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
+/// A message, and the time until it is due.
+pub(crate) type Delayed<'m> = (&'m PendingMessage, Duration);
+
 /// A statement is sent when its messages have this many bytes. This bounds the memory of the client and the server.
 const PORTION_BYTES: usize = 16 << 20;
+
+/// About the memory that the arguments of an empty message take.
+const ROW_BYTES: usize = 512;
 
 /// A larger payload could not be backed up: a value has at most 1 GB, and a dump writes two digits per byte.
 const MAX_PAYLOAD_BYTES: usize = 500_000_000;
@@ -27,16 +34,11 @@ impl<P: Pool> PostgresInbox<P> {
         &self,
         conn: &mut C,
         identity: &mut Option<Identity>,
-        messages: &[(&PendingMessage, Duration)],
+        messages: &[Delayed<'_>],
     ) -> Result<HashSet<Uuid>> {
         let mut parked = HashSet::with_capacity(messages.len());
-        let mut portion = Portion::default();
-        for (index, &(message, delay)) in messages.iter().enumerate() {
-            portion.push(message, delay)?;
-            if portion.bytes >= PORTION_BYTES || index + 1 == messages.len() {
-                let portion = std::mem::take(&mut portion);
-                parked.extend(self.park_portion(conn, identity, &message.group, portion).await?);
-            }
+        for portion in portions(messages)? {
+            parked.extend(self.park_portion(conn, identity, &portion[0].0.group, portion).await?);
         }
         Ok(parked)
     }
@@ -44,7 +46,7 @@ impl<P: Pool> PostgresInbox<P> {
     /// Runs the statement without a message, which still needs its privileges.
     pub(crate) async fn park_nothing(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<()> {
         let (conn, identity) = tx.parts();
-        let parked = self.park_portion(conn, identity, group, Portion::default()).await;
+        let parked = self.park_portion(conn, identity, group, &[]).await;
         tx.close_if_broken(parked.map(drop))
     }
 
@@ -53,19 +55,14 @@ impl<P: Pool> PostgresInbox<P> {
         conn: &mut C,
         identity: &mut Option<Identity>,
         group: &ConsumerGroup,
-        portion: Portion,
+        messages: &[Delayed<'_>],
     ) -> Result<Vec<Uuid>> {
-        let count = portion.ids.len();
-        let mut query = self
-            .on_pending(&self.sql.pending.park, group)
-            .bind(portion.ids)
-            .bind(portion.payloads);
-        query.arguments.extend(portion.texts.map(Into::into));
+        let query = bind_all(self.on_pending(&self.sql.pending.park, group), messages);
         let mut row = one(rows(conn, query).await?)?;
         Identity::remember(identity, &mut row)?;
         self.shared.backlog.set_size(row.take(4)?);
         let parked: Vec<Uuid> = row.take(3)?;
-        if parked.len() < count && !portion.waiting_keys.is_empty() {
+        if parked.len() < messages.len() && messages.iter().any(|(pending, _)| pending.ordering_key.is_some()) {
             // Others may have got their hint behind a message that was refused.
             rows(
                 conn,
@@ -78,7 +75,34 @@ impl<P: Pool> PostgresInbox<P> {
     }
 }
 
-pub(super) fn check_size(message: &Message) -> Result<()> {
+/// Divides messages among statements, in their order. Fails if one is too large.
+pub(super) fn portions<'s, 'm>(messages: &'s [Delayed<'m>]) -> Result<impl Iterator<Item = &'s [Delayed<'m>]>> {
+    messages
+        .iter()
+        .try_for_each(|(pending, _)| check_size(&pending.message))?;
+    let mut bytes = 0;
+    Ok(messages.split_inclusive(move |(pending, _)| {
+        bytes += ROW_BYTES + pending.message.size() + pending.error.len();
+        let is_full = bytes >= PORTION_BYTES;
+        if is_full {
+            bytes = 0;
+        }
+        is_full
+    }))
+}
+
+/// Adds the arguments of the statement `park`.
+pub(super) fn bind_all<'q>(query: Query<'q>, messages: &[Delayed<'_>]) -> Query<'q> {
+    let mut columns = Columns::default();
+    for &(pending, delay) in messages {
+        columns.push(pending, delay);
+    }
+    let mut query = query.bind(columns.ids).bind(columns.payloads);
+    query.arguments.extend(columns.texts.map(Into::into));
+    query
+}
+
+fn check_size(message: &Message) -> Result<()> {
     if message.payload.len() <= MAX_PAYLOAD_BYTES {
         return Ok(());
     }
@@ -92,20 +116,17 @@ pub(super) fn check_size(message: &Message) -> Result<()> {
 
 /// The arguments of one statement.
 #[derive(Default)]
-struct Portion {
+struct Columns {
     ids: Vec<Uuid>,
     payloads: Vec<u8>,
     texts: [Vec<String>; PARKED_TEXTS.len()],
-    /// About the memory that the arguments take.
-    bytes: usize,
     /// The keys that have a waiting message in this statement. Their later messages get the hint `is_behind`.
     waiting_keys: HashSet<String>,
 }
 
-impl Portion {
-    fn push(&mut self, pending: &PendingMessage, delay: Duration) -> Result<()> {
+impl Columns {
+    fn push(&mut self, pending: &PendingMessage, delay: Duration) {
         let message = &pending.message;
-        check_size(message)?;
         let is_dead = pending.state == PendingState::Dead;
         let key = pending.ordering_key.as_deref().map(stored_key);
         let (state, token) = Blocker::of(pending).map_or((pending.state, message.token), |row| (row.state, row.token));
@@ -114,30 +135,37 @@ impl Portion {
             Some(key) if state == PendingState::Waiting && !self.waiting_keys.insert(key.clone()) => "behind",
             Some(_) => "first",
         };
-        let number = |number: Option<i64>| number.map(|number| number.to_string()).unwrap_or_default();
-        let texts: [String; PARKED_TEXTS.len()] = [
+        let texts: [Cow<str>; PARKED_TEXTS.len()] = [
             state.as_str().into(),
-            message.attempt.to_string(),
-            token.to_string(),
-            text(&message.original_id),
-            text(&pending.error),
-            text(&message.subject),
-            text(&message.origin),
-            key.unwrap_or_default(),
+            number(Some(message.attempt.into())),
+            number(Some(token)),
+            text(&message.original_id).into(),
+            text(&pending.error).into(),
+            text(&message.subject).into(),
+            text(&message.origin).into(),
+            key.unwrap_or_default().into(),
             role.into(),
-            message.headers.to_json(),
-            self.payloads.len().to_string(),
-            message.payload.len().to_string(),
+            message.headers.to_json().into(),
+            self.payloads.len().to_string().into(),
+            message.payload.len().to_string().into(),
             number((!is_dead).then(|| duration_to_micros(delay))),
             number(message.published_at.map(ticks)),
         ];
-        for (column, text) in self.texts.iter_mut().zip(texts) {
-            self.bytes += size_of::<String>() + text.len();
-            column.push(text);
+        for ((column, text), (_, usual)) in self.texts.iter_mut().zip(texts).zip(PARKED_TEXTS) {
+            if text != usual {
+                column.resize_with(self.ids.len(), || usual.into());
+                column.push(text.into_owned());
+            }
         }
         self.ids.push(message.id.as_uuid());
         self.payloads.extend_from_slice(&message.payload);
-        self.bytes += message.payload.len();
-        Ok(())
+    }
+}
+
+fn number(number: Option<i64>) -> Cow<'static, str> {
+    match number {
+        None => "".into(),
+        Some(0) => "0".into(),
+        Some(number) => number.to_string().into(),
     }
 }

@@ -1,12 +1,21 @@
-//! Statements that claim a new message for the queue. They do not read its key's other messages: see `sql::take`.
+//! Statements that claim and park new messages. They do not read their keys' other messages: see `sql::take`.
+//!
+//! Each writes both the records and the messages, or fails. So a caller that cancels it, or ignores its error, cannot commit
+//! a record without its message.
 
 use std::sync::OnceLock;
 
 use super::fragments::IN_GROUP;
 use super::names::{Names, regclass};
-use super::pending::REPLACE_UNLESS_LEASED;
+use super::pending::{PARKED_TEXTS, REPLACE_UNLESS_LEASED, parked};
 use crate::identity::IDENTITY;
 use crate::wakeup::HOLD_LOCK;
+
+/// Fails with [`REFUSAL_CODE`]. Plain SQL has no other way to raise an error with a text for the server's log.
+const REFUSE: &str = "current_setting('inbox: a message was leased while it was being enqueued')";
+
+/// `undefined_object`
+pub(crate) const REFUSAL_CODE: &str = "42704";
 
 pub(crate) struct EnqueueSql {
     /// Returns the number of columns `fingerprint`, or no row if the table is missing. That of nats-outbox has none.
@@ -15,17 +24,18 @@ pub(crate) struct EnqueueSql {
     pub(crate) has_fingerprints: OnceLock<bool>,
     pub(crate) plain: Enqueues,
     pub(crate) with_fingerprint: Enqueues,
-    /// Takes the group, and ids that the transaction has claimed. Deletes the records of those that it has not parked.
-    pub(crate) unclaim: String,
 }
 
-/// These take the group, the ids, their fingerprints (the nil UUID for none), and whether to leave out the ids of pending
-/// messages (0 or 1). They return the transaction's identity first.
+/// These take the group first. Their last arguments are the *claims*: the ids in ascending order, their fingerprints (the nil
+/// UUID for none), and whether to leave out the ids of pending messages (0 or 1).
+///
+/// They return the transaction's identity, the bytes of the new ids, those of the ids that were left out for their leases,
+/// and the size of the table.
 pub(crate) struct Enqueues {
-    /// Also parks the message. Returns the numbers of new records and of new pending messages, and the size of the table.
+    /// Takes one message, and no arrays.
     pub(crate) one: String,
-    /// Claims the ids in their order. Returns the bytes of the new ones.
-    pub(crate) claim_batch: String,
+    /// Takes the arguments of `park`.
+    pub(crate) batch: String,
 }
 
 impl EnqueueSql {
@@ -37,12 +47,6 @@ impl EnqueueSql {
                 regclass(&names.table)
             ),
             has_fingerprints: OnceLock::new(),
-            unclaim: format!(
-                "DELETE FROM {} r WHERE r.consumer_group = $1 AND r.event_id = ANY ($2) AND (
-                     SELECT p.state = 'waiting' FROM {} p WHERE p.event_id = r.event_id AND {IN_GROUP}
-                 ) IS NOT TRUE",
-                names.table, names.pending
-            ),
             plain: Enqueues::new(names, "", ""),
             with_fingerprint: Enqueues::new(
                 names,
@@ -56,40 +60,54 @@ impl EnqueueSql {
 impl Enqueues {
     /// `column` and `value` complete the record.
     fn new(Names { table, pending, .. }: &Names, column: &str, value: &str) -> Self {
-        // A handler that has settled a message is updating its record, and the insert would wait for it. Others still see
-        // the pending message. At SERIALIZABLE, looking for it would make transactions with different ids conflict.
-        let claim = |rows: &str| {
+        let statement = |claims: &str, count: &str, skips_pending: &str, parked: &str| {
+            // A handler that has settled a message is updating its record, and the insert would wait for it. Others still
+            // see the pending message. At SERIALIZABLE, looking for it would make transactions with different ids conflict.
+            let looks =
+                format!("(SELECT {skips_pending} = 1 AND current_setting('transaction_isolation') <> 'serializable')");
+            let row =
+                |fact: &str| format!("(SELECT {fact} FROM {pending} p WHERE p.event_id = new.event_id AND {IN_GROUP})");
             format!(
-                "claimed AS (
+                "WITH claimed AS (
                      INSERT INTO {table} (consumer_group, event_id{column})
-                     SELECT $1, event_id{value} FROM ({rows}) AS new (event_id, fingerprint)
-                     WHERE $4 = 0 OR (SELECT current_setting('transaction_isolation') = 'serializable') OR (
-                         SELECT p.state = 'leased' FROM {pending} p WHERE p.event_id = new.event_id AND {IN_GROUP}
-                     ) IS NOT FALSE
+                     SELECT $1, event_id{value} FROM ({claims}) AS new (event_id, fingerprint)
+                     WHERE NOT {looks} OR {is_free} IS NOT FALSE
                      ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id
-                 )"
+                 ), {parked}
+                 SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''),
+                     CASE WHEN count(*) < {count} AND {looks} THEN (
+                         SELECT string_agg(uuid_send(event_id), '') FROM ({claims}) AS new (event_id, fingerprint)
+                         WHERE {is_leased}) END,
+                     pg_relation_size({relation}), {HOLD_LOCK},
+                     CASE WHEN count(*) < (SELECT count(*) FROM claimed) THEN {REFUSE} END
+                 FROM parked",
+                is_free = row("p.state = 'leased' AND p.available_at <= clock_timestamp()"),
+                is_leased = row("p.state = 'leased'"),
+                relation = regclass(pending),
             )
         };
+        let one = format!(
+            "parked AS (
+                 INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, subject,
+                     origin, headers, payload, available_at, published_at, ordering_key)
+                 SELECT $1, event_id, 'waiting', 0, 0, $2, $3, $4, $5, $6,
+                     clock_timestamp() + $7 * interval '1 microsecond',
+                     timestamptz 'epoch' + $8 * interval '1 microsecond', $9
+                 FROM claimed {REPLACE_UNLESS_LEASED} RETURNING p.event_id
+             )"
+        );
+
+        let [ids, fingerprints, skips_pending] = [4, 5, 6].map(|number| format!("${}", PARKED_TEXTS.len() + number));
+        // The subqueries hide the number of ids, so that one plan serves all calls.
+        let claims = format!("SELECT unnest((SELECT {ids}::uuid[])), unnest((SELECT {fingerprints}::uuid[]))");
+        // This also makes all claims precede the first message. With a duplicate, a hint might lack its witness.
+        let are_all_new = "(SELECT count(*) = cardinality($2::uuid[]) FROM claimed)";
+        // `IS TRUE` prevents a join, which could change the order.
+        let is_new = format!("({are_all_new} OR event_id IN (SELECT event_id FROM claimed)) IS TRUE");
+        let batch = parked(pending, &is_new, are_all_new);
         Self {
-            one: format!(
-                "WITH {claim}, parked AS (
-                     INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, subject,
-                         origin, headers, payload, available_at, published_at, ordering_key)
-                     SELECT $1, $2, 'waiting', 0, 0, $5, $6, $7, $8, $9,
-                         clock_timestamp() + $10 * interval '1 microsecond',
-                         timestamptz 'epoch' + $11 * interval '1 microsecond', $12
-                     FROM claimed {REPLACE_UNLESS_LEASED} RETURNING 1
-                 )
-                 SELECT {IDENTITY}, (SELECT count(*) FROM claimed), count(*), pg_relation_size({relation}), {HOLD_LOCK}
-                 FROM parked",
-                claim = claim("SELECT $2::uuid, $3::uuid"),
-                relation = regclass(pending),
-            ),
-            // The subqueries hide the number of ids, so that one plan serves all calls.
-            claim_batch: format!(
-                "WITH {claim} SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), {HOLD_LOCK} FROM claimed",
-                claim = claim("SELECT unnest((SELECT $2::uuid[])), unnest((SELECT $3::uuid[]))"),
-            ),
+            one: statement("SELECT $10::uuid, $11::uuid", "1", "$12", &one),
+            batch: statement(&claims, "cardinality($2::uuid[])", &skips_pending, &batch),
         }
     }
 }

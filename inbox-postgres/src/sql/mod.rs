@@ -15,7 +15,7 @@ mod take;
 mod upkeep;
 
 pub(crate) use claim::fingerprint;
-pub(crate) use enqueue::Enqueues;
+pub(crate) use enqueue::{Enqueues, REFUSAL_CODE};
 pub(crate) use names::Names;
 pub(crate) use pending::PARKED_TEXTS;
 pub(crate) use schema::{SETUP_LOCK, Step};

@@ -1,5 +1,7 @@
 //! Statements that store, change and read pending messages. `$1` is the group, and `$2` usually the id or the ids.
 
+use std::fmt::Write;
+
 use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, STATE, clear_hints, queue};
 use super::names::{Names, regclass};
 use crate::identity::IDENTITY;
@@ -81,7 +83,11 @@ impl PendingSql {
             )
         };
         Self {
-            park: park(pending),
+            park: format!(
+                "WITH {} SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), pg_relation_size({}) FROM parked",
+                parked(pending, "true", "true"),
+                regclass(pending),
+            ),
             clear_hints: clear_hints(pending, "SELECT unnest($2::uuid[])"),
             acquire: acquire(pending, &is_this),
             remaining: format!(
@@ -135,47 +141,49 @@ impl PendingSql {
     }
 }
 
-/// The texts that `park` takes of each message, as one array each. An empty number is NULL. `role` is empty without an
-/// ordering key, and otherwise `first` or `behind`.
-pub(crate) const PARKED_TEXTS: [&str; 14] = [
-    "state",
-    "attempts",
-    "token",
-    "message_id",
-    "error",
-    "subject",
-    "origin",
-    "ordering_key",
-    "role",
-    "headers",
-    "payload_start",
-    "payload_length",
-    "delay",
-    "published_at",
+/// The texts that `park` takes of each message, as one array each, and their usual values. An array may leave those out at
+/// its end. An empty number is NULL. `role` is empty without an ordering key, and otherwise `first` or `behind`.
+pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
+    ("state", "waiting"),
+    ("attempts", "0"),
+    ("token", "0"),
+    ("message_id", ""),
+    ("error", ""),
+    ("subject", ""),
+    ("origin", ""),
+    ("ordering_key", ""),
+    ("role", ""),
+    ("headers", "[]"),
+    ("payload_start", "0"),
+    ("payload_length", "0"),
+    ("delay", "0"),
+    ("published_at", ""),
 ];
 
-/// `$3` contains all payloads, and the [`PARKED_TEXTS`] follow. A message that is not returned is leased to someone else.
-fn park(pending: &str) -> String {
-    let texts = PARKED_TEXTS.iter().zip(4..);
-    let texts: Vec<String> = texts
-        .map(|(name, number)| format!("unnest((SELECT ${number}::text[])) AS {name}"))
-        .collect();
+/// Returns a query `parked`, which stores the messages that meet a `condition`, with their hints if `has_hints` holds. It
+/// returns their ids, except for those that are leased to someone else.
+///
+/// `$3` contains all payloads, and the [`PARKED_TEXTS`] follow.
+pub(super) fn parked(pending: &str, condition: &str, has_hints: &str) -> String {
+    let (mut arrays, mut texts) = (String::new(), String::new());
+    for ((name, usual), number) in PARKED_TEXTS.iter().zip(4..) {
+        let _ = write!(arrays, ", unnest((SELECT ${number}::text[])) AS {name}");
+        let _ = write!(texts, ", coalesce({name}, '{usual}') AS {name}");
+    }
     format!(
-        "WITH parked AS (
+        "parked AS (
              INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, error, subject,
                                          origin, ordering_key, is_behind, headers, payload, available_at, published_at)
              SELECT $1, event_id, state, attempts::bigint, token::bigint, message_id, error, subject, origin,
-                 CASE WHEN role <> '' THEN ordering_key END, role = 'behind', headers,
+                 CASE WHEN role <> '' THEN ordering_key END, role = 'behind' AND {has_hints}, headers,
                  substr($3, payload_start::int + 1, payload_length::int),
                  clock_timestamp() + nullif(delay, '')::bigint * interval '1 microsecond',
                  timestamptz 'epoch' + nullif(published_at, '')::bigint * interval '1 microsecond'
-             FROM (SELECT unnest((SELECT $2::uuid[])) AS event_id, {texts}) AS m
+             FROM (SELECT event_id{texts} FROM (SELECT unnest((SELECT $2::uuid[])) AS event_id{arrays}) AS given) AS m
+             WHERE {condition}
              {REPLACE_UNLESS_LEASED}
              RETURNING p.event_id
-         )
-         SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), pg_relation_size({relation}) FROM parked",
-        texts = texts.join(", "),
-        relation = regclass(pending),
+         )"
     )
 }
 

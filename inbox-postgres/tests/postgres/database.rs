@@ -17,6 +17,10 @@ pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 1;
 pub(crate) const WAITING_PARKS: &str = "SELECT count(*) FROM pg_locks waiting JOIN pg_locks held USING (pid) \
     WHERE NOT waiting.granted AND held.relation = 'inbox_pending'::regclass AND held.mode = 'RowExclusiveLock'";
 
+/// Counts the statements that wait after they have begun to write records.
+pub(crate) const WAITING_CLAIMS: &str = "SELECT count(*) FROM pg_locks waiting JOIN pg_locks held USING (pid) \
+    WHERE NOT waiting.granted AND held.relation = 'inbox_events'::regclass AND held.mode = 'RowExclusiveLock'";
+
 pub(crate) struct Database {
     pub(crate) schema: String,
     pub(crate) pool: Pool,

@@ -117,7 +117,7 @@ async fn enqueue_does_not_read_what_an_old_snapshot_keeps() {
 }
 
 #[tokio::test]
-async fn batch_takes_two_round_trips() {
+async fn batch_takes_one_round_trip() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
     let (proxy, options) = proxy(&database);
@@ -133,5 +133,5 @@ async fn batch_takes_two_round_trips() {
             [Enqueued::New; 50]
         );
     }
-    assert_eq!(proxy.round_trips(), 2);
+    assert_eq!(proxy.round_trips(), 1);
 }
