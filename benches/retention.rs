@@ -14,7 +14,8 @@ use inbox::postgres::PostgresInbox;
 use inbox::sqlite::SqliteInbox;
 use inbox::uuid::Uuid;
 use inbox::{
-    BoxError, Broker, Committed, Consumer, Fetched, Inbox, Message, MessageId, Transactions, Upkeep, async_trait,
+    BoxError, Broker, Committed, Consumer, Fetched, Inbox, LiveCounts, Message, MessageId, Transactions, Upkeep,
+    async_trait,
 };
 use inbox_test_servers::{MySql, postgres_url, unique_name};
 use tokio::time::sleep;
@@ -23,9 +24,14 @@ type Result<T = ()> = std::result::Result<T, BoxError>;
 
 const RETENTION: Duration = Duration::from_secs(30);
 
-/// The first period gives the rate on an empty table.
-const FIRST_PERIOD: Duration = Duration::from_secs(5);
 const PERIOD: Duration = Duration::from_secs(30);
+
+/// The rate on an empty table is the median of this many short runs before the long one, and as many after it.
+const EMPTY_RUNS: usize = 3;
+const EMPTY_RUN: Duration = Duration::from_secs(4);
+
+/// A purge begins after a minute, and then has to catch up.
+const SETTLING: Duration = Duration::from_secs(3 * 60);
 
 #[derive(Parser)]
 struct Arguments {
@@ -59,55 +65,123 @@ async fn main() -> Result {
     for store in &arguments.stores {
         println!("{store:?}: batches of 250 random ids, without effects");
         match store {
-            Store::Sqlite => run(SqliteInbox::open(folder.path().join("inbox.db")).await?, &arguments).await?,
+            Store::Sqlite => {
+                compare(
+                    async || SqliteInbox::open(folder.path().join(unique_name())).await,
+                    &arguments,
+                )
+                .await?
+            }
             Store::Postgres => {
                 let pool = sqlx::PgPool::connect(&postgres_url()).await?;
-                run(PostgresInbox::builder(pool).table(unique_name()).build()?, &arguments).await?;
+                compare(
+                    async || PostgresInbox::builder(pool.clone()).table(unique_name()).build(),
+                    &arguments,
+                )
+                .await?;
             }
             Store::Mysql => {
                 let server = MySql::start_with(&format!("innodb_buffer_pool_size = {}", arguments.buffer_pool));
                 let pool = sqlx::MySqlPool::connect(&server.url()).await?;
-                run(MySqlInbox::builder(pool).table(unique_name()).build()?, &arguments).await?;
+                compare(
+                    async || MySqlInbox::builder(pool.clone()).table(unique_name()).build(),
+                    &arguments,
+                )
+                .await?;
             }
         }
     }
     Ok(())
 }
 
-async fn run<S: Transactions + Upkeep>(store: S, arguments: &Arguments) -> Result {
+/// `new_store` returns a store with tables of its own.
+async fn compare<S: Transactions + Upkeep>(
+    new_store: impl AsyncFn() -> inbox::Result<S>,
+    arguments: &Arguments,
+) -> Result {
+    let mut empty = Vec::new();
+    let short = async |_: &Inbox<S>, counts: &LiveCounts| {
+        sleep(EMPTY_RUN / 10).await;
+        let start = Reading::of(counts);
+        sleep(EMPTY_RUN).await;
+        Reading::of(counts).rate_since(start)
+    };
+    for _ in 0..EMPTY_RUNS {
+        empty.push(run(new_store().await?, None, short).await?);
+    }
+    let long = async |inbox: &Inbox<S>, counts: &LiveCounts| observe(inbox, counts, arguments).await;
+    let rate = run(new_store().await?, arguments.until.is_none().then_some(RETENTION), long).await?;
+    for _ in 0..EMPTY_RUNS {
+        empty.push(run(new_store().await?, None, short).await?);
+    }
+    println!("empty tables: {empty:.0?}/s");
+    empty.sort_by(f64::total_cmp);
+    let empty = f64::midpoint(empty[EMPTY_RUNS - 1], empty[EMPTY_RUNS]);
+    println!("{rate:.0}/s against {empty:.0}/s: {:.2}", rate / empty);
+    Ok(())
+}
+
+/// Runs a consumer until `observe` returns its rate.
+async fn run<S: Transactions + Upkeep>(
+    store: S,
+    retention: Option<Duration>,
+    observe: impl AsyncFnOnce(&Inbox<S>, &LiveCounts) -> Result<f64>,
+) -> Result<f64> {
     let inbox = Inbox::new(store, "billing")?;
     inbox.setup().await?;
     let mut consumer = Consumer::new(Endless, inbox.clone()).batch(250);
-    if arguments.until.is_none() {
-        consumer = consumer.retention(RETENTION);
+    if let Some(retention) = retention {
+        consumer = consumer.retention(retention);
     }
     let counts = consumer.counts();
-    let began = Instant::now();
-    let is_over = |processed| match arguments.until {
-        Some(records) => processed >= records,
-        None => began.elapsed().as_secs() >= 60 * arguments.minutes,
-    };
-    let observe = async {
-        let (mut first, mut last) = (None, (0, began));
-        while !is_over(last.0) {
-            sleep(if first.is_none() { FIRST_PERIOD } else { PERIOD }).await;
-            let now = (counts.get().processed, Instant::now());
-            let rate = f64::from(u32::try_from(now.0 - last.0)?) / (now.1 - last.1).as_secs_f64();
-            let oldest = inbox.store().record_ages(inbox.group()).await?.oldest;
-            println!(
-                "{:>5} s {:>10} messages {rate:>8.0}/s {:>5.2}   oldest record: {} s",
-                began.elapsed().as_secs(),
-                now.0,
-                rate / *first.get_or_insert(rate),
-                oldest.as_secs(),
-            );
-            last = now;
-        }
-        Ok(())
-    };
     tokio::select! {
-        observed = observe => observed,
-        ended = consumer.run_batches(async |_, _| Ok::<_, BoxError>(())) => Ok(ended.map(drop)?),
+        rate = observe(&inbox, &counts) => rate,
+        ended = consumer.run_batches(async |_, _| Ok::<_, BoxError>(())) => Err(format!("the consumer has ended: {ended:?}").into()),
+    }
+}
+
+/// Prints each period. Returns the rate after the [`SETTLING`], or without a purge, that of the last period.
+async fn observe<S: Upkeep>(inbox: &Inbox<S>, counts: &LiveCounts, arguments: &Arguments) -> Result<f64> {
+    let began = Reading::of(counts);
+    let (mut from, mut last) = (began, began);
+    let is_over = |reading: Reading| match arguments.until {
+        Some(records) => reading.messages >= records,
+        None => (reading.at - began.at).as_secs() >= 60 * arguments.minutes,
+    };
+    while !is_over(last) {
+        if arguments.until.is_some() || last.at - began.at < SETTLING + PERIOD / 2 {
+            from = last;
+        }
+        sleep(PERIOD).await;
+        let now = Reading::of(counts);
+        println!(
+            "{:>5} s {:>10} messages {:>8.0}/s   oldest record: {} s",
+            (now.at - began.at).as_secs(),
+            now.messages,
+            now.rate_since(last)?,
+            inbox.store().record_ages(inbox.group()).await?.oldest.as_secs(),
+        );
+        last = now;
+    }
+    last.rate_since(from)
+}
+
+#[derive(Clone, Copy)]
+struct Reading {
+    at: Instant,
+    messages: u64,
+}
+
+impl Reading {
+    fn of(counts: &LiveCounts) -> Self {
+        Self {
+            at: Instant::now(),
+            messages: counts.get().processed,
+        }
+    }
+
+    fn rate_since(self, earlier: Self) -> Result<f64> {
+        Ok(f64::from(u32::try_from(self.messages - earlier.messages)?) / (self.at - earlier.at).as_secs_f64())
     }
 }
 

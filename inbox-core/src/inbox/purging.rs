@@ -30,9 +30,9 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Every process can do this, because several purges can run at the same time. Each pause has a random length, from
     /// half of `interval` to all of it, so that processes do not purge together. A purge begins by using the database for a
-    /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. If the
-    /// oldest record still gets older, it runs up to four steps at once, each on a connection of its own. It logs errors, and
-    /// tries again after the next pause.
+    /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. While it
+    /// is more than `interval` behind and still loses ground, it adds steps that run at once, up to four, each on a connection
+    /// of its own. It logs errors, and tries again after the next pause.
     ///
     /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
     ///
@@ -146,7 +146,10 @@ impl<S: Upkeep> Purging<S> {
             }
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));
-                if before.is_some() && oldest > before && lanes.len() < MOST_LANES {
+                if oldest <= Some(self.purge.older_than.saturating_add(self.interval)) {
+                    // Lanes are wasteful, and records get this old between two purges anyway.
+                    lanes.truncate(1);
+                } else if before.is_some() && oldest > before && lanes.len() < MOST_LANES {
                     lanes.push(last);
                 }
                 measured = Instant::now();

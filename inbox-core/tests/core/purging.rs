@@ -23,6 +23,8 @@ struct State {
     oldest: Instant,
     steps: usize,
     most_steps: usize,
+    /// The least age of the oldest record while several steps were running.
+    youngest_in_company: Duration,
 }
 
 #[async_trait]
@@ -53,6 +55,9 @@ impl Upkeep for Table {
         sleep(STEP_TIME).await;
         let mut state = self.state.lock().unwrap();
         state.most_steps = state.most_steps.max(state.steps);
+        if state.steps > 1 {
+            state.youngest_in_company = state.youngest_in_company.min(state.oldest.elapsed());
+        }
         state.steps -= 1;
         if state.oldest.elapsed() < purge.older_than + self.span_of_step {
             return Ok(Purged::new(0, false));
@@ -73,12 +78,17 @@ async fn purge(span_of_step: Duration, backlog: Duration) -> (Duration, usize) {
         oldest: Instant::now(),
         steps: 0,
         most_steps: 0,
+        youngest_in_company: Duration::MAX,
     });
     let inbox = Inbox::new(Table { span_of_step, state }, "billing").unwrap();
     sleep(backlog).await;
     let purging = inbox.purge_every(MINUTE, Purge::older_than(4 * MINUTE)).unwrap();
     timeout(120 * MINUTE, purging).await.unwrap_err();
     let state = inbox.store().state.lock().unwrap();
+    assert!(
+        state.youngest_in_company > 9 * MINUTE / 2,
+        "several steps at once, although it has caught up"
+    );
     (state.oldest.elapsed(), state.most_steps)
 }
 

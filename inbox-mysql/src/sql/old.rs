@@ -3,9 +3,10 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Purge, PurgeCursor, duration_to_micros};
 
-use super::LIST_SIZE;
 use super::fragments::{EPOCH, NOW, is_group, literal, time};
 use super::schema::Schema;
+
+const IDS_PER_DELETE: usize = 1_000;
 
 pub(crate) struct Old {
     table: String,
@@ -79,16 +80,17 @@ fn cutoff(purge: &Purge) -> String {
     format!("{NOW} - INTERVAL {} MICROSECOND", duration_to_micros(purge.older_than))
 }
 
-/// A list after `IN` would be a third faster, but a join never reads other rows, and so never waits for a consumer.
+/// Unlike a list after `IN`, a join never reads other rows, and so never waits for a consumer. The server reads the ids from
+/// JSON much faster than from a union.
 fn delete(table: &str, group: &ConsumerGroup, ids: &[Uuid], condition: &str) -> Vec<String> {
     let statement = |ids: &[Uuid]| {
-        let ids: Vec<String> = ids.iter().map(|id| format!("SELECT {} AS id", literal(id))).collect();
+        let ids: Vec<String> = ids.iter().map(|id| format!("\"{}\"", id.simple())).collect();
         format!(
-            "DELETE r FROM ({}) ids STRAIGHT_JOIN {table} r FORCE INDEX (PRIMARY) ON r.event_id = ids.id AND r.{} \
-             WHERE {condition}",
-            ids.join(" UNION ALL "),
+            "DELETE r FROM JSON_TABLE('[{}]', '$[*]' COLUMNS (id CHAR(32) CHARACTER SET ascii PATH '$')) ids \
+             STRAIGHT_JOIN {table} r FORCE INDEX (PRIMARY) ON r.event_id = UNHEX(ids.id) AND r.{} WHERE {condition}",
+            ids.join(","),
             is_group(group)
         )
     };
-    ids.chunks(LIST_SIZE).map(statement).collect()
+    ids.chunks(IDS_PER_DELETE).map(statement).collect()
 }

@@ -44,7 +44,7 @@ impl PurgeSql {
             format!(
                 "locked AS (
                      SELECT tableoid, ctid, processed_at FROM {table} AS record
-                     WHERE processed_at < {CUTOFF} AND {is_free} AND {which} LIMIT $3 FOR UPDATE SKIP LOCKED
+                     WHERE processed_at < (SELECT {CUTOFF}) AND {is_free} AND {which} LIMIT $3 FOR UPDATE SKIP LOCKED
                  ), removed AS (
                      DELETE FROM {table} AS record USING locked
                      WHERE record.ctid = locked.ctid AND record.tableoid = locked.tableoid RETURNING true
@@ -55,8 +55,11 @@ impl PurgeSql {
         let number = |minute: &str| format!("(date_part('epoch', {minute}) / 60)::bigint");
         let minute = "(timestamp 'epoch' + $4 * interval '1 minute')";
         let from_minute = format!("consumer_group = $1 AND {MINUTE} >= coalesce({minute}, '-infinity')");
-        // `IS TRUE` keeps the planner from using an index.
-        let is_of_minute = format!("(consumer_group = $1 AND {MINUTE} = {minute}) IS TRUE");
+        // `IS TRUE` keeps the planner from using an index. The server computes a subquery once, and not for each row.
+        let is_of_minute = format!(
+            "(consumer_group = $1 AND processed_at >= (SELECT {minute} AT TIME ZONE 'UTC')
+              AND processed_at < (SELECT ({minute} + interval '1 minute') AT TIME ZONE 'UTC')) IS TRUE"
+        );
         let age = |time: &str| format!("(date_part('epoch', clock_timestamp() - {time}) * 1000000)::bigint");
         let in_index = format!("{table} AS record WHERE consumer_group = $1 AND {MINUTE} IS NOT NULL");
         Self {
@@ -118,7 +121,7 @@ impl PurgeSql {
                 "WITH seen AS (
                      SELECT count(*), {last_place} AS last FROM (
                          SELECT ctid FROM {table} WHERE ctid > $5::tid AND ctid < $6::tid AND {is_of_minute}
-                             AND processed_at < {CUTOFF} LIMIT $3) AS places
+                             AND processed_at < (SELECT {CUTOFF}) LIMIT $3) AS places
                  ), {delete}
                  SELECT (SELECT count(*) FROM removed), CASE WHEN count = $3 THEN last::text END FROM seen",
                 delete = delete(&format!(
