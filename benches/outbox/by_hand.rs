@@ -14,7 +14,8 @@ pub(crate) async fn with_leases(setup: &Setup) -> Duration {
         UPDATE inbox_pending SET state = 'running', available_at = now() + interval '30 s'
         WHERE ctid = ANY (ARRAY(
             SELECT ctid FROM inbox_pending
-            WHERE consumer_group = 'billing-outbox' AND state = 'waiting' AND available_at <= now()
+            WHERE consumer_group COLLATE \"POSIX\" = 'billing-outbox' AND state COLLATE \"POSIX\" = 'waiting'
+                AND NOT is_behind AND available_at <= now()
             ORDER BY available_at LIMIT 250 FOR UPDATE SKIP LOCKED))
         RETURNING message_id, subject, payload";
     const SETTLE: &str = "DELETE FROM inbox_pending WHERE consumer_group = 'billing-outbox' AND event_id = ANY ($1)";

@@ -7,6 +7,14 @@ use std::time::{Duration, Instant};
 
 use inbox_core::ConsumerGroup;
 
+/// The result of a cheap look at a group.
+#[derive(Clone, Copy)]
+pub(crate) struct Glance {
+    pub(crate) is_due: bool,
+    /// Whether a waiting or running message has an ordering key.
+    pub(crate) has_keys: bool,
+}
+
 #[derive(Default)]
 pub(crate) struct Backlog {
     size_class: AtomicU32,
@@ -24,30 +32,28 @@ impl Backlog {
         self.size_class.store((bytes / SMALL).max(1).ilog(8), Ordering::Relaxed);
     }
 
-    /// Returns whether the last takes have found nothing.
-    pub(crate) fn is_idle(&self, group: &ConsumerGroup) -> bool {
-        self.with(group, |group| group.empty_takes >= 2)
-    }
-
-    pub(crate) fn count_take(&self, group: &ConsumerGroup, messages: usize) {
+    /// Returns what the next take can assume, or `None` if it should begin with a glance.
+    pub(crate) fn guess(&self, group: &ConsumerGroup) -> Option<Glance> {
         self.with(group, |group| {
-            group.empty_takes = if messages == 0 {
-                group.empty_takes.saturating_add(1)
-            } else {
-                0
-            };
-        });
-    }
-
-    /// Returns whether a take in bulk is likely to work. Those do not sweep, so this only lasts until the next sweep.
-    pub(crate) fn expects_bulk(&self, group: &ConsumerGroup) -> bool {
-        self.with(group, |group| {
-            group.bulk_since.is_some_and(|start| start.elapsed() < Sweep::PAUSE)
+            group.busy_since.filter(|start| start.elapsed() < Sweep::PAUSE)?;
+            Some(Glance {
+                is_due: true,
+                has_keys: group.has_keys,
+            })
         })
     }
 
-    pub(crate) fn set_bulk(&self, group: &ConsumerGroup, is_bulk: bool) {
-        self.with(group, |group| group.bulk_since = is_bulk.then(Instant::now));
+    pub(crate) fn note_glance(&self, group: &ConsumerGroup, glance: Glance) {
+        self.with(group, |group| {
+            (group.busy_since, group.has_keys) = (glance.is_due.then(Instant::now), glance.has_keys);
+        });
+    }
+
+    /// Notes whether the next take is likely to find a message.
+    pub(crate) fn set_busy(&self, group: &ConsumerGroup, is_busy: bool) {
+        self.with(group, |group| {
+            group.busy_since = is_busy.then(|| group.busy_since.unwrap_or_else(Instant::now));
+        });
     }
 
     /// Returns the key to start with, if it is time for a sweep.
@@ -75,9 +81,10 @@ impl Backlog {
 
 #[derive(Default)]
 struct Group {
-    /// How many takes in a row have found nothing.
-    empty_takes: u8,
-    bulk_since: Option<Instant>,
+    /// Since when takes have done without a glance.
+    busy_since: Option<Instant>,
+    /// As of the last glance.
+    has_keys: bool,
     sweep: Sweep,
 }
 

@@ -128,16 +128,22 @@ fn prepare(query: Query<'_>) -> sqlx::query::Query<'static, Postgres, PgArgument
 }
 
 pub(super) fn read(row: &PgRow) -> sqlx::Result<Row> {
-    let value = |column: &PgColumn| {
+    let value = |column: &PgColumn| -> sqlx::Result<Value<'static>> {
         let index = column.ordinal();
+        // sqlx need not check a type again.
         Ok(match column.type_info().name() {
-            "UUID" => Value::Uuid(row.try_get(index)?),
-            "INT8" => Value::BigInt(row.try_get(index)?),
-            "BYTEA" => row.try_get::<Option<Vec<u8>>, _>(index)?.into(),
+            "UUID" => Value::Uuid(row.try_get_unchecked(index)?),
+            "INT8" => Value::BigInt(row.try_get_unchecked(index)?),
+            "BYTEA" => row.try_get_unchecked::<Option<Vec<u8>>, _>(index)?.into(),
+            "TEXT" => row.try_get_unchecked::<Option<String>, _>(index)?.into(),
             _ => row.try_get::<Option<String>, _>(index)?.into(),
         })
     };
-    row.columns().iter().map(value).collect()
+    let mut values = Vec::with_capacity(row.len());
+    for column in row.columns() {
+        values.push(value(column)?);
+    }
+    Ok(values.into_iter().collect())
 }
 
 pub(super) fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {

@@ -1,6 +1,5 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
-mod bulk;
 mod enqueue;
 mod operators;
 mod park;

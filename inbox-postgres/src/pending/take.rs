@@ -7,10 +7,10 @@ use inbox_core::{
     ConsumerGroup, Lease, Pending, PendingMessage, PendingState, Result, Take, Transactions, duration_to_micros,
 };
 
-use super::bulk::is_bulk;
-use super::row::{read, state};
+use super::row::read;
+use crate::backlog::Glance;
 use crate::connection::one;
-use crate::driver::Pool;
+use crate::driver::{Pool, Row};
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -40,24 +40,18 @@ struct Round {
     may_have_missed: bool,
 }
 
+impl Round {
+    /// Adds a whole message that is followed by its position.
+    fn add(&mut self, mut row: Row, group: &ConsumerGroup, previous_state: PendingState) -> Result<()> {
+        let (position, mut pending) = (row.take(14)?, read(row, group)?);
+        pending.state = previous_state;
+        self.taken.push((position, pending));
+        Ok(())
+    }
+}
+
 impl<P: Pool> PostgresInbox<P> {
     pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        let backlog = &self.shared.backlog;
-        if backlog.expects_bulk(group) {
-            let taken = self.take_in_bulk(group, take).await?;
-            if !is_bulk(take, &taken) {
-                backlog.set_bulk(group, false);
-            }
-            if !taken.is_empty() {
-                return Ok(taken);
-            }
-        }
-        let taken = self.search(group, take).await?;
-        backlog.set_bulk(group, is_bulk(take, &taken));
-        Ok(taken)
-    }
-
-    async fn search(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
         let mut search = Search {
             take,
             busy: Vec::new(),
@@ -123,21 +117,57 @@ impl<P: Pool> PostgresInbox<P> {
         let mut tx = self.begin_with(&self.shared.with_indexes).await?;
         self.remember_session(&mut tx).await?;
         let backlog = &self.shared.backlog;
-        let (mut may_be_due, mut may_have_keys) = (true, true);
-        // The statement that takes is expensive to plan, and a connection that many stores share cannot keep all plans.
-        if backlog.is_idle(group) {
-            let mut row = one(tx.rows(self.on_pending(&self.sql.take.glance, group)).await?)?;
-            (may_be_due, may_have_keys) = (row.take(0)?, row.take(1)?);
-        }
+        // The statement that takes any message is expensive to plan and to start, so cheaper ones come first.
+        let guess = backlog.guess(group);
+        let mut glance = match guess {
+            Some(guess) => guess,
+            None => self.glance(&mut tx, group).await?,
+        };
         let mut round = Round::default();
-        if may_be_due {
-            round = self.lease_due(&mut tx, group, search).await?;
-            backlog.count_take(group, round.taken.len());
+        if glance.is_due && !glance.has_keys {
+            round = self.lease_without_keys(&mut tx, group, search.take).await?;
+            if round.taken.is_empty() && guess.is_some() {
+                glance = self.glance(&mut tx, group).await?;
+            }
         }
-        if may_have_keys && let Some(first_key) = backlog.start_sweep(group) {
+        if glance.is_due && round.taken.is_empty() {
+            round = self.lease_due(&mut tx, group, search).await?;
+            backlog.set_busy(group, !round.taken.is_empty());
+        }
+        if glance.has_keys
+            && let Some(first_key) = backlog.start_sweep(group)
+        {
             round.may_have_missed |= self.sweep(&mut tx, group, first_key).await?;
         }
         self.commit(tx).await?;
+        round.taken.sort_by_cached_key(|(position, _)| *position);
+        Ok(round)
+    }
+
+    async fn glance(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<Glance> {
+        let mut row = one(tx.rows(self.on_pending(&self.sql.take.glance, group)).await?)?;
+        let glance = Glance {
+            is_due: row.take(0)?,
+            has_keys: row.take(1)?,
+        };
+        self.shared.backlog.note_glance(group, glance);
+        Ok(glance)
+    }
+
+    /// Can lease nothing although messages are due.
+    async fn lease_without_keys(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, take: Take) -> Result<Round> {
+        let query = self
+            .on_pending(&self.sql.take.take_without_keys, group)
+            .bind(i64::from(take.limit))
+            .bind(duration_to_micros(take.lease))
+            .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX));
+        let (mut round, mut rows) = (Round::default(), tx.rows(query).await?);
+        if let Some(first) = rows.first_mut() {
+            self.shared.backlog.set_size(first.take(15)?);
+        }
+        for row in rows {
+            round.add(row, group, PendingState::Waiting)?;
+        }
         Ok(round)
     }
 
@@ -156,13 +186,14 @@ impl<P: Pool> PostgresInbox<P> {
         let (mut looked_at, mut unhinted, mut size) = (0, 0, 0);
         for mut row in tx.rows(query).await? {
             (looked_at, unhinted, size) = (row.take(16)?, row.take(17)?, row.take(18)?);
-            let Some(position) = row.take(14)? else { continue };
-            let previous_state = state(&mut row, 15)?;
-            let mut pending = read(row, group)?;
-            pending.state = previous_state;
-            round.taken.push((position, pending));
+            if let Some(previous_state) = row
+                .take::<Option<String>>(15)?
+                .as_deref()
+                .and_then(PendingState::from_name)
+            {
+                round.add(row, group, previous_state)?;
+            }
         }
-        round.taken.sort_by_cached_key(|(position, _)| *position);
         self.shared.backlog.set_size(size);
 
         let mut hinted = 0;

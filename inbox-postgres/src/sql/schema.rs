@@ -177,7 +177,10 @@ CREATE INDEX IF NOT EXISTS {purge_index} ON {table}
 
 /// `position` is the order in which messages were parked. Only programs of version 2 use the index `order`.
 ///
-/// In tables from earlier releases, `due` also has running messages, and `order` those without a key. That only costs time.
+/// A take adds a second entry to `list` for each message, so its pages leave room for that.
+///
+/// In tables from earlier releases, they do not, `due` also has waiting and running messages, and `order` those without a
+/// key. That only costs time.
 fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
     let [due_index, list_index, order_index] = ["due", "list", "order"].map(|suffix| names.index(suffix));
@@ -207,8 +210,9 @@ CREATE TABLE IF NOT EXISTS {pending} (
     is_behind      boolean NOT NULL DEFAULT false,
     PRIMARY KEY (event_id, consumer_group)
 );
-CREATE INDEX IF NOT EXISTS {due_index} ON {pending} (consumer_group, state, available_at) WHERE state <> 'running';
-CREATE INDEX IF NOT EXISTS {list_index} ON {pending} (consumer_group, created_at, event_id);
+CREATE INDEX IF NOT EXISTS {due_index} ON {pending} (consumer_group, state, available_at)
+    WHERE state IN ('dead', 'discarded', 'leased');
+CREATE INDEX IF NOT EXISTS {list_index} ON {pending} (consumer_group, created_at, event_id) WITH (fillfactor = 45);
 CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_key, position)
     WHERE ordering_key IS NOT NULL AND state IN ('waiting', 'running');
 {indexes_for_take}

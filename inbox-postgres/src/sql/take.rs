@@ -34,9 +34,9 @@ pub(crate) struct TakeSql {
     /// Returns whole messages with their position and previous state, or one row of NULLs. Each row ends with the number
     /// of messages that it looked at, how many of those lack a hint, and the size of the table.
     pub(crate) take: String,
-    /// Takes the group, the limit, the lease, and the limit in bytes. Leases the next waiting messages if none has a key, all
-    /// fit, and no message is interrupted. Otherwise, it leases nothing. Returns whole messages with their position.
-    pub(crate) take_in_bulk: String,
+    /// Takes the group, the limit, the lease, and the limit in bytes. Leases the next waiting messages if the group has no
+    /// keys, all fit, and no message is interrupted. Returns whole messages with their position, and the size of the table.
+    pub(crate) take_without_keys: String,
     /// Takes the group, and how many waiting messages to look at. Returns the number of new hints.
     pub(crate) set_hints: String,
     /// Takes the group, the ids and tokens of new leases, their distinct keys, the last leased position of each key, and
@@ -52,7 +52,7 @@ impl TakeSql {
         Self {
             glance: glance(pending),
             take: take(pending),
-            take_in_bulk: take_in_bulk(pending),
+            take_without_keys: take_without_keys(pending),
             set_hints: set_hints(pending),
             give_way: give_way(pending),
             sweep: sweep(pending),
@@ -104,14 +104,22 @@ fn hinted_successors(pending: &str, last_leased: &str) -> String {
     format!("SELECT next.event_id, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next WHERE next.is_behind")
 }
 
+/// Returns an expression that is true if a message in a state is due, and otherwise NULL.
+fn is_any_due(pending: &str, state: &str) -> String {
+    format!("(SELECT true FROM {} LIMIT 1)", ready(pending, state))
+}
+
+/// Returns an expression that is true if a waiting or running message has an ordering key, and otherwise NULL.
+fn has_keys(pending: &str) -> String {
+    let keyed = queue(pending, ">= ''");
+    format!("(SELECT true FROM {keyed} ORDER BY q.ordering_key {POSIX}, q.position LIMIT 1)")
+}
+
 fn glance(pending: &str) -> String {
-    let first = |state| format!("(SELECT true FROM {} LIMIT 1)", ready(pending, state));
+    let [waiting, running] = ["waiting", "running"].map(|state| is_any_due(pending, state));
     format!(
-        "SELECT coalesce({waiting}, {running}, false)::text,
-             coalesce((SELECT true FROM {keyed} ORDER BY q.ordering_key {POSIX}, q.position LIMIT 1), false)::text",
-        waiting = first("waiting"),
-        running = first("running"),
-        keyed = queue(pending, ">= ''"),
+        "SELECT coalesce({waiting}, {running}, false)::text, coalesce({}, false)::text",
+        has_keys(pending)
     )
 }
 
@@ -178,19 +186,22 @@ fn take(pending: &str) -> String {
     )
 }
 
-fn take_in_bulk(pending: &str) -> String {
+/// A row that has changed since the statement began can have got a key, so the locked rows are checked too.
+fn take_without_keys(pending: &str) -> String {
     let places = format!(
-        "SELECT place FROM due WHERE (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due)
-             AND (SELECT true FROM {} LIMIT 1) IS NULL",
-        ready(pending, "running")
+        "SELECT place FROM due WHERE CASE WHEN coalesce({}, {}) IS NULL
+             THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END",
+        has_keys(pending),
+        is_any_due(pending, "running"),
     );
     format!(
         "WITH due AS MATERIALIZED (
              SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM {waiting}
              LIMIT $2 FOR UPDATE SKIP LOCKED
-         ) {lease}",
+         ) {lease}, (SELECT pg_relation_size({relation}))",
         waiting = ready(pending, "waiting"),
         lease = lease(pending, "$3", &places),
+        relation = regclass(pending),
     )
 }
 

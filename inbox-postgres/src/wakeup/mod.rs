@@ -37,7 +37,11 @@ impl<P: Pool> PostgresInbox<P> {
             return Ok(());
         }
         let topic = Topic::of(&self.statements_of_pool().await?.names, group);
-        self.shared.spares.listeners.listen(&self.pool, topic, wake).await
+        let wake = || {
+            self.shared.backlog.set_busy(group, true);
+            wake();
+        };
+        self.shared.spares.listeners.listen(&self.pool, topic, &wake).await
     }
 }
 

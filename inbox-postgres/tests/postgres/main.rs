@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, also in their helper functions")]
 
-mod bulk;
 mod checkpoints;
 mod claims;
 mod conformance;
@@ -29,4 +28,5 @@ mod strict;
 mod support;
 mod transactions;
 mod upkeep;
+mod without_keys;
 mod wrapped_errors;

@@ -1,4 +1,4 @@
-//! Large takes from a backlog without ordering keys keep the rules of all takes.
+//! Takes from a group without ordering keys have a statement of their own, which keeps the rules of all takes.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -29,7 +29,7 @@ async fn take(inbox: &Inbox<Store>, take: Take) -> Vec<PendingMessage> {
     inbox.store().take_batch(inbox.group(), take).await.unwrap()
 }
 
-/// Returns an inbox whose last take was full, so that it expects a backlog.
+/// Returns an inbox whose last take has found messages without keys, so that it expects more.
 async fn in_a_backlog(database: &Database) -> Inbox<Store> {
     let inbox = database.inbox().await;
     park(&inbox, 10_000..10_000 + SIZE, None, b"").await;
