@@ -39,7 +39,8 @@ class Queue:
         return measure
 
     def latency(self, program: Command) -> Measure:
-        count, warm_up = 12, 2
+        # PostgreSQL plans a prepared statement anew the first five times, on each connection.
+        count, warm_up = 45, 25
 
         def measure() -> list[float]:
             with self.postgres.temporary() as env:
@@ -91,7 +92,7 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
     }
     comparisons = [
         enqueue(total // 40, 1),
-        enqueue(max(total // 4_000, 2) * 1_000, 1_000),
+        enqueue(max(total // 1_000, 2) * 1_000, 1_000),
         Comparison(
             "16 writers that enqueue",
             [Contender("with wake-up", queue.rate([*sqlx, "writers", total // 4, "on"]))],

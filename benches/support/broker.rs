@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use inbox::postgres::PostgresInbox;
@@ -23,6 +24,9 @@ pub(crate) const PREFETCH: usize = 1_000;
 
 /// How long the slow handler takes.
 const SLOW: Duration = Duration::from_millis(10);
+
+/// When the current program has written effects, and how many.
+static WRITES: Mutex<Vec<(Instant, u32)>> = Mutex::new(Vec::new());
 
 /// The first argument of the process whose memory is measured.
 const MEMORY_CHILD: &str = "memory-child";
@@ -120,11 +124,12 @@ enum Program {
     OrderedConsumer,
 }
 
-/// Runs each program with its number of messages. Prints its rate, and the ratio to that of the first one.
+/// Runs each program with its number of messages. Prints its rate, and the ratio to that of the first one. If both write
+/// effects, also prints these without the first tenth of the writes, and so without the time to connect and start.
 async fn compare(bench: &impl Bench, database: &Database, rounds: usize, programs: [(Program, u32); 2]) {
     let rounds = std::env::var("ROUNDS").map_or(rounds, |rounds| rounds.parse().unwrap());
-    let mut rounds = vec![[0.0; 2]; rounds];
-    for (round, rates) in rounds.iter_mut().enumerate() {
+    let (mut whole, mut warm) = (vec![[0.0; 2]; rounds], vec![[0.0; 2]; rounds]);
+    for round in 0..rounds {
         for which in [round % 2, 1 - round % 2] {
             let (program, messages) = programs[which];
             let backlog = bench.backlog(messages).await;
@@ -139,9 +144,24 @@ async fn compare(bench: &impl Bench, database: &Database, rounds: usize, program
                 Program::OrderedConsumer => in_order(bench.broker(&backlog).await, messages, database).await,
             };
             database.check_and_clear(messages).await;
-            rates[which] = f64::from(messages) / time.as_secs_f64();
+            whole[round][which] = f64::from(messages) / time.as_secs_f64();
+            warm[round][which] = warm_rate(&std::mem::take(&mut *WRITES.lock().unwrap()));
         }
     }
+    report(&programs, &whole);
+    if !matches!(programs[1].0, Program::Replay) {
+        println!("without the first tenth:");
+        report(&programs, &warm);
+    }
+}
+
+fn warm_rate(writes: &[(Instant, u32)]) -> f64 {
+    let warm = &writes[writes.len() / 10..];
+    let messages: u32 = warm[1..].iter().map(|(_, count)| count).sum();
+    f64::from(messages) / (warm[warm.len() - 1].0 - warm[0].0).as_secs_f64()
+}
+
+fn report(programs: &[(Program, u32)], rounds: &[[f64; 2]]) {
     for (which, (program, _)) in programs.iter().enumerate() {
         let [_, rate, _] = spread(rounds.iter().map(|rates| rates[which]));
         let [least, ratio, most] = spread(rounds.iter().map(|rates| rates[which] / rates[0]));
@@ -260,5 +280,7 @@ fn number(payload: &[u8]) -> i64 {
 
 async fn write_effects(tx: &mut PgConnection, numbers: Vec<i64>) -> sqlx::Result<()> {
     let insert = sqlx::query("INSERT INTO effects SELECT unnest($1)").bind(numbers);
-    insert.execute(tx).await.map(drop)
+    let rows = insert.execute(tx).await?.rows_affected();
+    WRITES.lock().unwrap().push((Instant::now(), rows.try_into().unwrap()));
+    Ok(())
 }
