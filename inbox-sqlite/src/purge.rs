@@ -1,4 +1,4 @@
-//! One step of a purge. It finds old records on the connection for reading, and takes the write lock only to delete them.
+//! One step of a purge.
 
 use inbox_core::{ConsumerGroup, Purge, PurgeCursor, Purged, Result};
 use rusqlite::types::Value;
@@ -14,16 +14,32 @@ type RowKey = (Value, Value);
 impl SqliteInbox {
     pub(crate) async fn purge_step(&self, purge: &Purge) -> Result<Purged> {
         const WHAT: &str = "purge old records";
-        let (asked, step) = (purge.clone(), purge.step.get() as usize);
-        let found = self.read(WHAT, move |table, connection| table.find_old(connection, &asked));
-        let (keys, cursors): (Vec<_>, Vec<_>) = found.await?.into_iter().unzip();
         let asked = purge.clone();
-        let removed = self.write(WHAT, move |table, tx| table.delete_old(tx, &asked, &keys));
-        let removed = removed.await?;
-        let mut purged = Purged::new(removed.into(), cursors.len() == step || removed == purge.step.get());
-        purged.cursor = cursors.last().copied().unwrap_or(purge.cursor);
-        Ok(purged)
+        // With a cursor, the search is short. Under the write lock, purges that run at once then never find the same records.
+        let found = if is_continued(purge) {
+            None
+        } else {
+            Some(
+                self.read(WHAT, move |table, connection| table.find_old(connection, &asked))
+                    .await?,
+            )
+        };
+        let purge = purge.clone();
+        self.write(WHAT, move |table, tx| {
+            let found = found.map_or_else(|| table.find_old(tx, &purge), Ok)?;
+            let (keys, cursors): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+            let (removed, step) = (table.delete_old(tx, &purge, &keys)?, purge.step.get());
+            let mut purged = Purged::new(removed.into(), cursors.len() == step as usize || removed == step);
+            purged.cursor = cursors.last().copied().unwrap_or(purge.cursor);
+            Ok(purged)
+        })
+        .await
     }
+}
+
+/// Returns whether the next step begins where this one ends. Otherwise, this one must read past all records that are kept.
+const fn is_continued(purge: &Purge) -> bool {
+    purge.group.is_some() && purge.follows_cursors
 }
 
 impl SqliteTable {
@@ -39,15 +55,13 @@ impl SqliteTable {
         let group = purge.group.as_ref().map(ConsumerGroup::as_str);
         let after = group.and(purge.cursor);
         let (time, id) = after.map(|after| (after.time, after.position.to_be_bytes())).unzip();
-        // Otherwise, the next step starts at the same records, so this one must read past those that are kept.
-        let is_continued = group.is_some() && purge.follows_cursors;
         let params = (
             group,
             age_in_millis(purge.older_than),
             purge.step.get(),
             time,
             id,
-            is_continued,
+            is_continued(purge),
         );
         query(connection, &self.purge_sql(purge).records, params, |row| {
             Ok((key_of(row)?, cursor_of(row)))
