@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::operators::Anchor;
 use inbox_core::{Checkpoint, Delivery, Error, ErrorKind, Fingerprint, Message};
 use tokio::sync::oneshot;
 
@@ -21,6 +22,10 @@ const LIVE: Duration = Duration::from_secs(3);
 /// After this many unfinished tries, a lost message may be what crashes the process.
 const TRUSTED_REREADS: u32 = 2;
 
+/// A checkpoint drops its oldest ranges if it has too many, so a gap adds none beyond this number.
+const ROOM_FOR_RANGES: usize = 50;
+
+const PURGED: &str = "records were deleted since, so messages without one may have been processed";
 const MOVED: &str = "the subscription was moved, or its log or filter has changed, so they may be left out on purpose; to \
                      process them, rewind it to this position";
 
@@ -31,6 +36,8 @@ pub(super) struct Findings {
     pub(super) reported: Vec<(u64, u64)>,
     /// Whether there were enough deliveries for the rest of this track's gap.
     pub(super) has_counted: bool,
+    /// Messages without a record below this position are part of an earlier report of this track.
+    pub(super) doubted_until: u64,
 }
 
 /// The result of [`Gap::check_next`].
@@ -78,16 +85,16 @@ impl Gap<'_, '_> {
         let anchor = last_anchor(&excerpt);
         let lost = self.without_records(excerpt.messages).await?;
         if let Some(first) = lost.first().map(|first| first.receipt) {
-            let obstacle = if next < reread_from {
-                Some(MOVED)
-            } else if !notes::records_are_whole(self.setup, self.table, self.checkpoint.complete_at).await? {
-                Some("records were deleted since, so messages without one may have been processed")
-            } else {
-                self.was_moved_after(first).await?.then_some(MOVED)
-            };
-            if let Some(reason) = obstacle {
+            if next >= reread_from
+                && !notes::records_are_whole(self.setup, self.table, self.checkpoint.complete_at).await?
+            {
+                self.leave_out(&lost, excerpt.end, anchor);
+                return Ok(Step::Moved);
+            }
+            // A move can pass the whole log, so the rest is not read.
+            if next < reread_from || self.was_moved_after(first).await? {
                 finish(self.checkpoint, first, anchor);
-                self.report(end - first, reason);
+                self.report(end - first, MOVED);
                 self.checkpoint.next = end;
                 return Ok(Step::Moved);
             }
@@ -97,6 +104,24 @@ impl Gap<'_, '_> {
         }
         finish(self.checkpoint, excerpt.end, anchor);
         Ok(Step::Moved)
+    }
+
+    /// Passes an excerpt in which the records of the `doubtful` messages may have been purged. It covers the others, because a
+    /// replay after their own purge would otherwise repeat them.
+    fn leave_out(&mut self, doubtful: &[Fetched<u64>], end: u64, anchor: Option<Anchor>) {
+        let first = doubtful[0].receipt;
+        finish(self.checkpoint, first, anchor);
+        if first >= self.findings.doubted_until {
+            self.report(self.end - first, PURGED);
+            self.findings.doubted_until = self.end;
+        }
+        let positions = doubtful.iter().map(|fetched| fetched.receipt);
+        for (position, next) in positions.clone().zip(positions.skip(1).chain([end])) {
+            if self.checkpoint.finished.iter().count() < ROOM_FOR_RANGES {
+                self.checkpoint.finished.add(position + 1..next);
+            }
+        }
+        self.checkpoint.next = end;
     }
 
     /// Returns whether the subscription has had too few deliveries for the messages from a position on. Then it was moved

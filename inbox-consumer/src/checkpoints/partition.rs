@@ -172,7 +172,8 @@ impl Partition {
         mut checkpoint: Checkpoint,
         found: Found,
     ) -> Result<Outcome, Failure> {
-        (self.track, self.passed, self.findings.has_counted) = (None, None, false);
+        (self.track, self.passed) = (None, None);
+        (self.findings.has_counted, self.findings.doubted_until) = (false, 0);
         self.unfinished.clear();
         let (mut track, change) = Track::begin(look, &mut checkpoint, found);
         track.advance(look, &mut checkpoint);

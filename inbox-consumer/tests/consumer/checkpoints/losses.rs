@@ -170,6 +170,30 @@ async fn gap_whose_records_somebody_else_has_deleted_is_reported_and_left() {
     }
 }
 
+/// The gap is longer than one excerpt, and its first 700 messages have neither an effect nor a record.
+#[tokio::test(start_paused = true)]
+async fn reported_gap_still_covers_its_messages_that_have_a_record() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.run().await;
+        let backup = world.database().backup();
+        world.bill(700).await;
+        world.database().restore(&backup);
+        sleep(2 * RETENTION).await;
+        world.purge_blindly().await;
+        // Like a consumer that has not noticed the restore yet.
+        world.checkpointing = Checkpointing::Off;
+        world.bill(20).await;
+        world.checkpointing = Checkpointing::On;
+        let test = async { assert_eq!(world.run().await.unchecked, 720) };
+        assert_eq!(events(Level::ERROR, "cannot read up to", test).await.len(), 1);
+
+        world.purge().await;
+        world.broker.lock().move_to(0);
+        assert_eq!((world.run().await.skipped, world.tally()), (20, [0, 720, 0]));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn second_copy_in_a_gap_does_not_run_after_the_first_record_is_deleted() {
     let mut world = World::new(Kind::Shared);
