@@ -70,7 +70,7 @@ async fn main() -> Result {
                     async || SqliteInbox::open(folder.path().join(unique_name())).await,
                     &arguments,
                 )
-                .await?
+                .await?;
             }
             Store::Postgres => {
                 let pool = sqlx::PgPool::connect(&postgres_url()).await?;
