@@ -11,5 +11,6 @@ mod program;
 brokers::tests!(
     kafka,
     on_kafka,
-    checkpoints::a_restore_loses_nothing_and_a_replay_repeats_nothing
+    checkpoints::a_restore_loses_nothing_and_a_replay_repeats_nothing,
+    checkpoints::a_restore_without_the_checkpoints_is_noticed_and_a_rewind_repairs_it
 );

@@ -1,9 +1,12 @@
 //! Reads and swaps checkpoints.
 
+use std::time::SystemTime;
+
 use futures_util::TryStreamExt;
 use futures_util::future::try_join;
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Result, Transactions, async_trait,
+    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Key, Result, Transactions,
+    async_trait,
 };
 use mongodb::bson::{Bson, DateTime, Document, bson, doc};
 use mongodb::options::ReadConcern;
@@ -11,6 +14,7 @@ use serde::Deserialize;
 
 use crate::MongoInbox;
 use crate::error::{During, Meaning, cause_of, convert};
+use crate::record;
 use crate::schema::by_id;
 use crate::server::Topology;
 use crate::setup::primary;
@@ -50,6 +54,14 @@ impl Checkpoints for MongoInbox {
             return self.commit(tx).await.map(|()| true);
         }
         self.rollback(tx).await.map(|()| false)
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        let mut filter = record::one(key);
+        filter.insert("at", DateTime::from_system_time(expected));
+        let change = doc! { "$set": { "at": DateTime::from_system_time(new) } };
+        let result = self.0.records.update_one(filter, change).await;
+        Ok((result.during("change the time of a record")?.matched_count == 1).then_some(new))
     }
 }
 

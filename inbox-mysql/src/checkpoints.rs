@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, ErrorKind, Result, Transactions, async_trait,
-    from_ticks,
+    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, ErrorKind, Key, Result, Transactions, async_trait,
+    from_ticks, to_ticks,
 };
 use sqlx::Row;
 use sqlx::mysql::MySqlRow;
@@ -38,6 +38,21 @@ impl Checkpoints for MySqlInbox {
                 self.rollback(tx).await?;
             }
             Ok(is_swapped)
+        })
+        .await
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        let [expected, new] = [expected, new].map(|time| to_ticks(time, MICROSECOND));
+        repeat_after_conflict(|| async {
+            let mut tx = self.begin().await?;
+            let replies = script::run(&mut tx.conn, self.sql.records.redate(key, expected, new).into()).await;
+            let replies = replies.map_err(error::of_statement)?;
+            self.commit(tx).await?;
+            match replies.rows.first().filter(|_| replies.changed[0] > 0) {
+                Some(row) => Ok(from_ticks(parse(row, 0)?, MICROSECOND)),
+                None => Ok(None),
+            }
         })
         .await
     }

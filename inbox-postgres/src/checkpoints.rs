@@ -1,10 +1,10 @@
 //! Keeps checkpoints in a table beside the records.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Result, Transactions,
-    async_trait,
+    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Key, Result, Transactions,
+    async_trait, from_ticks, to_ticks,
 };
 
 use crate::access::ROW_SECURITY_REMEDY;
@@ -95,6 +95,21 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
         }
         let setup = format!("{}; SET LOCAL synchronous_commit = local", self.shared.read_committed);
         Ok(!self.run_with(&setup, change).await?.is_empty())
+    }
+
+    /// Does not wait for the disk. The checkpoint that relies on the new time comes after it in the log.
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        const MICROSECOND: Duration = Duration::from_micros(1);
+        let change = self.query(&self.sql.checkpoints.redate);
+        let change = change.bind(key.group().as_str()).bind(key.id().as_uuid());
+        let change = change
+            .bind(to_ticks(expected, MICROSECOND))
+            .bind(to_ticks(new, MICROSECOND));
+        let setup = format!("{}; SET LOCAL synchronous_commit = off", self.shared.read_committed);
+        match self.run_with(&setup, change).await?.pop() {
+            Some(mut row) => Ok(from_ticks(row.take(0)?, MICROSECOND)),
+            None => Ok(None),
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::error::Error as StdError;
 use std::num::NonZeroUsize;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::try_join_all;
 use inbox_core::store::{UnfinishedEnqueues, change_one};
@@ -124,6 +124,10 @@ impl Checkpoints for Shards {
             }
         }
         Ok(is_swapped)
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        self.only()?.redate_record(key, expected, new).await
     }
 }
 

@@ -3,7 +3,9 @@
 //! The string `inbox:checkpoint:NAME:GROUP` contains a row, and the sorted set `inbox:checkpoints:GROUP` the names. Neither
 //! expires. One hash would need commands that the store does not use otherwise, and that a user may therefore lack.
 
-use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Health, Result, async_trait};
+use std::time::SystemTime;
+
+use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Health, Key, Result, async_trait};
 use redis::RedisError;
 
 use crate::store::RedisInbox;
@@ -25,6 +27,13 @@ impl Checkpoints for RedisInbox {
         let call = self.shared.script(&script::CHECKPOINTS, group);
         let call = call.arg(("swap", swap.name, swap.timeline, expected, new));
         self.shared.call(&call, "write a checkpoint").await
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        let call = self.shared.script(&script::CHECKPOINTS, key.group());
+        let call = call.arg(("redate", key.id().to_string(), record::at(expected), record::at(new)));
+        let is_changed: bool = self.shared.call(&call, "change the time of a record").await?;
+        Ok(is_changed.then_some(new))
     }
 }
 

@@ -1,9 +1,10 @@
 //! Keeps checkpoints in a table beside the records.
 
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, ErrorKind, Health, Result, async_trait, from_ticks,
+    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, ErrorKind, Health, Key, Result, async_trait,
+    from_ticks, to_ticks,
 };
 use rusqlite::Connection;
 
@@ -47,6 +48,16 @@ impl Checkpoints for SqliteInbox {
                 None => tx.prepare_cached(&sql.delete)?.execute((group, name))?,
             };
             Ok(true)
+        })
+        .await
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        let (key, [from, to]) = (key.clone(), [expected, new].map(|time| to_ticks(time, MILLISECOND)));
+        self.write("change the time of a record", move |table, tx| {
+            let mut redate = tx.prepare_cached(&table.sql.checkpoints.redate)?;
+            let changed = redate.execute((key.group().as_str(), *key.id().as_bytes(), from, to))?;
+            Ok((changed == 1).then_some(new))
         })
         .await
     }

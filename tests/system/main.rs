@@ -50,7 +50,8 @@ mod on_each_broker {
     crate::brokers::tests!(
         jetstream,
         on_jetstream,
-        checkpoints::a_restore_loses_nothing_and_a_replay_repeats_nothing
+        checkpoints::a_restore_loses_nothing_and_a_replay_repeats_nothing,
+        checkpoints::a_restore_without_the_checkpoints_is_noticed_and_a_rewind_repairs_it
     );
     crate::brokers::tests!(rabbitmq, on_rabbitmq);
 }

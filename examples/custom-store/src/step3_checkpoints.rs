@@ -3,10 +3,13 @@
 //!
 //! All rules are in the documentation of [`Checkpoints`]. The store only keeps texts, and does not interpret them.
 
-use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Result, async_trait};
+use std::time::SystemTime;
+
+use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Key, Result, async_trait, to_ticks};
 use redb::{ReadableTable, TableDefinition};
 
 use crate::RedbInbox;
+use crate::step1_required::{MICROSECOND, RECORDS, id_of};
 
 /// Texts by group and name. They are in the same database as the records, so that a backup has both from the same moment.
 pub(crate) const CHECKPOINTS: TableDefinition<(&str, &str), &str> = TableDefinition::new("inbox_checkpoints");
@@ -45,6 +48,20 @@ impl Checkpoints for RedbInbox {
                 None => table.remove(id)?,
             };
             Ok(true)
+        })
+        .await
+    }
+
+    // Consumers date one record before each checkpoint. So they notice if only the records are restored.
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        self.write(|tx| {
+            let (mut records, id) = (tx.open_table(RECORDS)?, id_of(key.group(), key.id()));
+            let current = records.get(id)?.map(|record| record.value().0);
+            if current != Some(to_ticks(expected, MICROSECOND)) {
+                return Ok(None);
+            }
+            records.insert(id, (to_ticks(new, MICROSECOND), None))?;
+            Ok(Some(new))
         })
         .await
     }

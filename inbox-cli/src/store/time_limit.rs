@@ -5,7 +5,7 @@
 
 use std::error::Error as StdError;
 use std::num::NonZeroUsize;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox::store::UnfinishedEnqueues;
 use inbox::{
@@ -112,6 +112,11 @@ impl<S: Store> Checkpoints for TimeLimited<S> {
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         self.change(self.inner_checkpoints()?.swap_checkpoint(group, swap))
+            .await
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        self.change(self.inner_checkpoints()?.redate_record(key, expected, new))
             .await
     }
 }

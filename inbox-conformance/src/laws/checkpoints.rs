@@ -1,9 +1,11 @@
 //! A row of checkpoints changes only if it is as expected, and nothing else deletes it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ErrorKind, Purge};
+use inbox_core::{
+    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ErrorKind, Key, MessageId, Processed, Purge, to_ticks,
+};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
@@ -20,6 +22,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     names_and_groups(cx, &one).await?;
     large_text(cx, &one.of_group("large")).await?;
     upkeep(cx, &one.of_group("upkeep")).await?;
+    redating(cx, &one.of_group("seal"), &other.of_group("seal")).await?;
     clock(cx, &one.of_group("clock")).await
 }
 
@@ -196,6 +199,44 @@ async fn upkeep(cx: &Context, consumer: &Consumer) -> Check {
     consumer.expect_rows("", &[(NAME, "{}")]).await
 }
 
+async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    cx.case(
+        "a record whose time is changed",
+        "the old time is not compared in the write, so a consumer can hide that the records were restored",
+    );
+    let (id, neighbour) = (cx.new_id(), one.of_group("seal2"));
+    one.process_all(&[id]).await?;
+    let first = other.time_of(id).await?;
+    let seconds = to_ticks(first, Duration::from_secs(1)).unsigned_abs();
+    let [second, third] = [2, 3].map(|later| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds + later));
+
+    cx.step("expected another time, another group, and another id");
+    let wrong = [
+        one.redate(id, second, third).await?,
+        neighbour.redate(id, first, second).await?,
+        one.redate(cx.new_id(), first, second).await?,
+    ];
+    expect(wrong == [None; 3], "None each time", format!("{wrong:?}"))?;
+
+    for (expected, new) in [(first, second), (second, third)] {
+        cx.step(format!("two consumers changed {expected:?} to {new:?} at once"));
+        let (a, b) = tokio::join!(one.redate(id, expected, new), other.redate(id, expected, new));
+        let winners: Vec<_> = a?.into_iter().chain(b?).collect();
+        expect(
+            winners == [new],
+            "one of them gets the new time",
+            format!("{winners:?}"),
+        )?;
+        let stored = other.time_of(id).await?;
+        expect(
+            stored == new,
+            format!("a duplicate from {new:?}"),
+            format!("{stored:?}"),
+        )?;
+    }
+    Ok(())
+}
+
 async fn clock(cx: &Context, consumer: &Consumer) -> Check {
     /// For stores that round times to seconds.
     const ROUNDING: Duration = Duration::from_secs(1);
@@ -229,6 +270,24 @@ impl Consumer {
     async fn try_swap(&self, swap: CheckpointSwap<'_>) -> Check<bool> {
         let table = self.checkpoints()?;
         self.cx.retry(|| table.swap_checkpoint(&self.group, swap)).await
+    }
+
+    async fn redate(&self, id: MessageId, expected: SystemTime, new: SystemTime) -> Check<Option<SystemTime>> {
+        let (table, key) = (self.checkpoints()?, Key::new(self.group.clone(), id));
+        self.cx.retry(|| table.redate_record(&key, expected, new)).await
+    }
+
+    /// Reads the time of a record as consumers do.
+    async fn time_of(&self, id: MessageId) -> Check<SystemTime> {
+        let look = || async {
+            let mut tx = self.store.begin().await?;
+            let claim = self.store.try_claim(&mut tx, &self.group, id.into()).await?;
+            self.store.rollback(tx).await.map(|()| claim)
+        };
+        match self.cx.retry(look).await? {
+            Claim::Duplicate(Processed { at: Some(at), .. }) => Ok(at),
+            claim => Err(Problem::new("a duplicate with its time", format!("{claim:?}"))),
+        }
     }
 
     /// Swaps a row in the current timeline, and checks the answer.

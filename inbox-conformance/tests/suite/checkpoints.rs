@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_conformance::async_trait;
-use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Result};
+use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Key, Result, Upkeep};
 
 use crate::store::{Mistake, Store};
 
@@ -48,5 +48,12 @@ impl Checkpoints for Store {
             }
             _ => self.memory.swap_checkpoint(group, swap).await,
         }
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        let key = Key::new(self.group(key.group())?, key.id());
+        let current = self.memory.find(&key).await?.and_then(|record| record.processed_at);
+        let compared = current.filter(|_| self.mistake == Mistake::RedateIgnoresTime);
+        self.memory.redate_record(&key, compared.unwrap_or(expected), new).await
     }
 }

@@ -69,6 +69,7 @@ pub(crate) enum Mistake {
     SwapIgnoresText,
     SwapIgnoresTimeline,
     SwapLooksFirst,
+    RedateIgnoresTime,
     ReadIgnoresPrefix,
     TextIsTruncated,
     PurgeDeletesCheckpoints,

@@ -2,6 +2,7 @@
 //!
 //! After a crash, all their messages have records. After a restore or a failover, some have none.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -23,7 +24,7 @@ const LIVE: Duration = Duration::from_secs(3);
 const TRUSTED_REREADS: u32 = 2;
 
 /// A checkpoint drops its oldest ranges if it has too many, so a gap adds none beyond this number.
-const ROOM_FOR_RANGES: usize = 50;
+const ROOM_FOR_RANGES: usize = 900;
 
 const PURGED: &str = "records were deleted since, so messages without one may have been processed";
 const MOVED: &str = "the subscription was moved, or its log or filter has changed, so they may be left out on purpose; to \
@@ -47,6 +48,14 @@ pub(super) enum Step {
     Moved,
     /// Nothing can be done before the next round.
     Later,
+}
+
+/// This shard's messages of an excerpt.
+struct Split {
+    /// Those without a record.
+    lost: Vec<Fetched<u64>>,
+    /// Whether there are others.
+    has_records: bool,
 }
 
 pub(super) struct Gap<'g, 't> {
@@ -83,38 +92,46 @@ impl Gap<'_, '_> {
             self.report(excerpt.deleted, "the broker has deleted them");
         }
         let anchor = last_anchor(&excerpt);
-        let lost = self.without_records(excerpt.messages).await?;
-        if let Some(first) = lost.first().map(|first| first.receipt) {
-            if next >= reread_from
-                && !notes::records_are_whole(self.setup, self.table, self.checkpoint.complete_at).await?
-            {
-                self.leave_out(&lost, excerpt.end, anchor);
+        let Split { lost, has_records } = self.split(excerpt.messages).await?;
+        let Some(first) = lost.first().map(|first| first.receipt) else {
+            finish(self.checkpoint, excerpt.end, anchor);
+            return Ok(Step::Moved);
+        };
+        if next >= reread_from {
+            if !notes::records_are_whole(self.setup, self.table, self.checkpoint.complete_at).await? {
+                self.doubt(first..end, PURGED, anchor);
+                self.leave_out(&lost, excerpt.end);
                 return Ok(Step::Moved);
             }
-            // A move can pass the whole log, so the rest is not read.
-            if next < reread_from || self.was_moved_after(first).await? {
-                finish(self.checkpoint, first, anchor);
-                self.report(end - first, MOVED);
-                self.checkpoint.next = end;
+            if !self.was_moved_after(first).await? {
+                if !self.process_again(lost).await? {
+                    return Ok(Step::Later);
+                }
+                finish(self.checkpoint, excerpt.end, anchor);
                 return Ok(Step::Moved);
             }
-            if !self.process_again(lost).await? {
-                return Ok(Step::Later);
-            }
+            self.checkpoint.reread_from = end;
         }
-        finish(self.checkpoint, excerpt.end, anchor);
+        self.doubt(first..end, MOVED, anchor);
+        self.leave_out(&lost, excerpt.end);
+        if !has_records {
+            self.checkpoint.next = self.end_of_move(excerpt.end..end).await?;
+        }
         Ok(Step::Moved)
     }
 
-    /// Passes an excerpt in which the records of the `doubtful` messages may have been purged. It covers the others, because a
-    /// replay after their own purge would otherwise repeat them.
-    fn leave_out(&mut self, doubtful: &[Fetched<u64>], end: u64, anchor: Option<Anchor>) {
-        let first = doubtful[0].receipt;
-        finish(self.checkpoint, first, anchor);
-        if first >= self.findings.doubted_until {
-            self.report(self.end - first, PURGED);
-            self.findings.doubted_until = self.end;
+    /// Finishes the positions before `doubtful`, and reports these unless an earlier report includes them.
+    fn doubt(&mut self, doubtful: Range<u64>, reason: &str, anchor: Option<Anchor>) {
+        finish(self.checkpoint, doubtful.start, anchor);
+        if doubtful.start >= self.findings.doubted_until {
+            self.report(doubtful.end - doubtful.start, reason);
+            self.findings.doubted_until = doubtful.end;
         }
+    }
+
+    /// Passes the rest of an excerpt without covering the `doubtful` messages. It covers the others, because a replay after
+    /// their purge would otherwise repeat them.
+    fn leave_out(&mut self, doubtful: &[Fetched<u64>], end: u64) {
         let positions = doubtful.iter().map(|fetched| fetched.receipt);
         for (position, next) in positions.clone().zip(positions.skip(1).chain([end])) {
             if self.checkpoint.finished.iter().count() < ROOM_FOR_RANGES {
@@ -122,6 +139,22 @@ impl Gap<'_, '_> {
             }
         }
         self.checkpoint.next = end;
+    }
+
+    /// Returns the position from which messages have records again, because a program without checkpoints has processed them.
+    /// A move can pass the whole log, so this searches by halves.
+    async fn end_of_move(&self, Range { mut start, mut end }: Range<u64>) -> Result<u64, Failure> {
+        while start < end {
+            let middle = start.midpoint(end);
+            let excerpt = self.log.read(&self.checkpoint.partition, middle..end).await?;
+            let Split { lost, has_records } = self.split(excerpt.messages).await?;
+            if has_records || lost.is_empty() {
+                end = middle;
+            } else {
+                start = excerpt.end;
+            }
+        }
+        Ok(start)
     }
 
     /// Returns whether the subscription has had too few deliveries for the messages from a position on. Then it was moved
@@ -149,7 +182,7 @@ impl Gap<'_, '_> {
         Ok(false)
     }
 
-    async fn without_records(&self, mut messages: Vec<Fetched<u64>>) -> Result<Vec<Fetched<u64>>, Failure> {
+    async fn split(&self, mut messages: Vec<Fetched<u64>>) -> Result<Split, Failure> {
         let is_known = |position| self.checkpoint.finished.around(position).is_some();
         messages.retain(|fetched| !is_known(fetched.receipt) && (self.setup.is_own)(&fetched.message));
         let delivery = |Fetched { message, .. }: &Fetched<u64>| {
@@ -164,11 +197,13 @@ impl Gap<'_, '_> {
             let forgotten = self.table.forgotten().await?;
             missing.retain(|delivery| !forgotten.contains(&delivery.id()));
         }
+        let has_records = deliveries.iter().any(|delivery| !missing.contains(delivery));
         let lost = messages
             .into_iter()
             .zip(deliveries)
             .filter(|(_, delivery)| missing.contains(delivery));
-        Ok(lost.map(|(fetched, _)| fetched).collect())
+        let lost = lost.map(|(fetched, _)| fetched).collect();
+        Ok(Split { lost, has_records })
     }
 
     /// Gives lost messages to the workers, and returns whether all were acknowledged.

@@ -16,24 +16,15 @@ use crate::scheduler::Load;
 /// The most messages in one fetch of a replay. Each fetch costs a look at the log and the database.
 const REPLAY_FETCH: usize = 2_000;
 
-/// How many of a partition's latest deliveries the keeper learns of in each round.
-const LATEST: usize = 16;
-
 /// What the gate and the keeper of a shard tell each other.
 #[derive(Default)]
 pub(super) struct Lanes {
     /// The checkpoints of the partitions whose other deliveries may pass.
     pub(super) open: HashMap<Arc<str>, Checkpoint>,
-    pub(super) passed: HashMap<Arc<str>, Passed>,
+    /// The highest delivery of each partition that has passed since the keeper last looked.
+    pub(super) passed: HashMap<Arc<str>, Anchor>,
     /// Whether everything passes, because there are no checkpoints.
     pub(super) is_off: bool,
-}
-
-/// The deliveries of a partition that have passed since the keeper last looked.
-#[derive(Default)]
-pub(super) struct Passed {
-    pub(super) highest: Option<Anchor>,
-    pub(super) latest: VecDeque<Anchor>,
 }
 
 impl Lanes {
@@ -47,12 +38,10 @@ impl Lanes {
 
     fn pass(&mut self, LogPosition { partition, position }: LogPosition, message: &Message) {
         let anchor = Anchor::new(position, message);
-        let passed = self.passed.entry(partition).or_default();
-        passed.highest = Anchor::highest(Some(anchor), passed.highest);
-        if passed.latest.len() == LATEST {
-            passed.latest.pop_front();
+        let highest = self.passed.entry(partition).or_insert(anchor);
+        if highest.position < position {
+            *highest = anchor;
         }
-        passed.latest.push_back(anchor);
     }
 }
 

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::gate::Lanes;
 use super::partition::{Outcome, Partition};
+use super::seal::Seal;
 use super::servers::{Failure, Reader, Records};
-use super::witness::{Occasion, Verdict, Witness};
 use super::{Answers, Checkpointing, News, Question, notes};
 use crate::broker::LogProgress;
 use crate::counts::LiveCounts;
@@ -71,7 +71,7 @@ pub(super) struct Keeper {
     /// The gate waits for the answers to these.
     questions: Vec<Question>,
     notes_due: Instant,
-    witness: Witness,
+    seal: Seal,
     has_worked: bool,
     /// Since the last round that worked.
     has_warned: bool,
@@ -117,7 +117,7 @@ impl Keeper {
             partitions: HashMap::new(),
             questions: Vec::new(),
             notes_due: Instant::now(),
-            witness: Witness::default(),
+            seal: Seal::default(),
             has_worked: false,
             has_warned: false,
             outage: None,
@@ -194,14 +194,7 @@ impl Keeper {
     async fn round(&mut self) -> Result<Next, Failure> {
         let setup = Arc::clone(&self.setup);
         if Instant::now() >= self.notes_due {
-            // First, because the notes forget the canaries that are older than a missing one.
-            self.check_witness().await?;
-            for _ in 0..NOTE_ATTEMPTS {
-                if notes::update(&setup, &mut setup.table().await?).await? {
-                    break;
-                }
-            }
-            self.notes_due = Instant::now() + notes::interval(setup.retention);
+            self.update_notes().await?;
         }
         self.has_worked = true;
         let Some(log) = &setup.log else {
@@ -209,7 +202,12 @@ impl Keeper {
         };
 
         // In this order. A commit that was acknowledged before the last look is in the database of the first, or lost.
-        let mut table = setup.table().await?;
+        let mut table = if self.questions.is_empty() {
+            setup.table().await?
+        } else {
+            self.seal.verified_table(&setup).await?
+        };
+        self.seal.expect_commits();
         for (name, passed) in mem::take(&mut setup.lanes.lock().passed) {
             self.partitions.entry(name).or_default().note_passed(passed);
         }
@@ -224,9 +222,8 @@ impl Keeper {
                 .filter(|question| question.position.partition == *name);
             let asked: Vec<u64> = asked.map(|question| question.position.position).collect();
             let partition = self.partitions.entry(Arc::clone(name)).or_default();
-            let outcome = partition.update(&setup, log, &mut table, progress, &asked).await;
-            self.witness.propose(partition.take_finished());
-            match outcome {
+            let outcome = partition.update(&setup, log, &mut table, &mut self.seal, progress, &asked);
+            match outcome.await {
                 Ok(outcome) => round.add(progress, outcome),
                 // A partition without a leader must not hold the others up.
                 Err(Failure::Log(error)) if asked.is_empty() => round.failure = Some(error),
@@ -235,15 +232,6 @@ impl Keeper {
         }
         self.note_contention(round.is_contended);
         if round.is_behind {
-            return Ok(Next::AtOnce);
-        }
-        let is_covered = |Question { position, .. }: &Question| {
-            let checkpoint = round.settled.get(&position.partition);
-            checkpoint.is_some_and(|checkpoint| checkpoint.covers(position.position))
-        };
-        let is_replay = self.questions.iter().any(is_covered);
-        let occasion = if is_replay { Occasion::Replay } else { Occasion::Round };
-        if self.witness.update(&setup, &mut table, occasion).await? == Verdict::Outdated && is_replay {
             return Ok(Next::AtOnce);
         }
         let answers = self.decide(&table, &round.settled).await?;
@@ -257,11 +245,19 @@ impl Keeper {
             .map_or(Ok(Next::AfterPause), |error| Err(Failure::Log(error)))
     }
 
-    async fn check_witness(&mut self) -> Result<(), Failure> {
-        if self.setup.log.is_some() {
-            let mut table = self.setup.table().await?;
-            self.witness.update(&self.setup, &mut table, Occasion::Check).await?;
+    async fn update_notes(&mut self) -> Result<(), Failure> {
+        let setup = &*self.setup;
+        for _ in 0..NOTE_ATTEMPTS {
+            if notes::update(setup, &mut setup.table().await?).await? {
+                break;
+            }
         }
+        if setup.log.is_some() {
+            // This keeps the seal of an idle group from being purged.
+            self.seal.expect_commits();
+            self.seal.after_commits(setup, &setup.table().await?).await?;
+        }
+        self.notes_due = Instant::now() + notes::interval(setup.retention);
         Ok(())
     }
 
@@ -403,7 +399,6 @@ impl Keeper {
             while self.round().await? == Next::AtOnce {
                 tokio::task::yield_now().await;
             }
-            self.check_witness().await?;
             Ok::<_, Failure>(notes::leave(&self.setup, &mut self.setup.table().await?).await?)
         };
         if let Err(failure) = closed.await {

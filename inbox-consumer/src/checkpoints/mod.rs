@@ -7,16 +7,17 @@
 //!
 //! One [`keeper`] per shard does that, in a task of its own. The [`gate`] holds a delivery back if a checkpoint may cover
 //! it, until the keeper has looked at the log and the database **after** that delivery. In doubt, nothing is skipped and
-//! nothing runs again, and a warning says so. A [`witness`] among the records shows that the checkpoints belong to them.
+//! nothing runs again, and a warning says so. A [`seal`] among the records shows that the checkpoints belong to them.
 
 mod gap;
 mod gate;
 mod keeper;
 mod notes;
 mod partition;
+mod retrace;
+mod seal;
 mod servers;
 mod track;
-mod witness;
 
 use std::sync::Arc;
 

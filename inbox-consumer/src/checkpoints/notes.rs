@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
-use inbox_core::uuid::Uuid;
 use inbox_core::{Delivery, MessageId, Result};
 
 use super::keeper::Setup;
@@ -17,18 +16,6 @@ const MOST_SOURCES: usize = 10;
 pub(super) fn interval(retention: Option<Duration>) -> Duration {
     let quarter = retention.map_or(Duration::MAX, |retention| retention / 4);
     quarter.clamp(Duration::from_secs(1), GroupNotes::INTERVAL)
-}
-
-/// Returns the id of the canary that is written again whenever it is gone. So it can be found in a backup of any age, whose
-/// other canaries these notes have forgotten. Its existence says nothing about purges.
-pub(super) fn fixed_id() -> MessageId {
-    let id = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a3);
-    MessageId::from_uuid(id).unwrap_or_else(|_| unreachable!("only zero is invalid"))
-}
-
-/// Leaves the [fixed](fixed_id) one out.
-pub(super) fn newest_canary(notes: &GroupNotes) -> Option<Canary> {
-    notes.canaries.last().copied().filter(|last| last.id() != fixed_id())
 }
 
 /// Returns `false` if another consumer was faster.
@@ -52,9 +39,6 @@ pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Re
             setup.store.record(canary.id()).await?;
             notes.canaries.push(canary);
         }
-        // It is listed so that statistics leave it out.
-        let at = setup.store.record(fixed_id()).await?.unwrap_or(now);
-        notes.canaries.insert(0, Canary::of(fixed_id(), at));
         remove_used_marks(setup, table).await?;
     }
     table.write_notes(&notes).await
@@ -92,9 +76,8 @@ async fn missing(setup: &Setup, ids: impl Iterator<Item = MessageId>) -> Result<
     setup.store.missing(&deliveries).await
 }
 
-/// Keeps only the canaries after the newest that was deleted, and not the [fixed](fixed_id) one.
+/// Keeps only the canaries after the newest that was deleted.
 async fn bury_canaries(setup: &Setup, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
-    notes.canaries.retain(|canary| canary.id() != fixed_id());
     let missing = missing(setup, notes.canaries.iter().map(Canary::id)).await?;
     let is_dead = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
     if let Some(last) = notes.canaries.iter().rposition(is_dead) {

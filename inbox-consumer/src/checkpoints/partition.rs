@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use inbox_core::Checkpoint;
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::Anchor;
-use inbox_core::{Checkpoint, MessageId};
 use tokio::time::Instant;
 
 use super::gap::{Findings, Gap, Step};
-use super::gate::Passed;
 use super::keeper::Setup;
+use super::retrace;
+use super::seal::Seal;
 use super::servers::{Failure, Reader};
 use super::track::{Change, Found, Look, Track};
 use crate::broker::LogProgress;
@@ -19,9 +20,6 @@ const HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// How often the log is identified without a reason.
 const IDENTIFICATION: Duration = Duration::from_secs(10 * 60);
-
-/// Bounds [`Partition::unfinished`] while the floor is stuck.
-const MOST_UNFINISHED: usize = 1_024;
 
 pub(super) enum Outcome {
     /// Deliveries may pass, unless this checkpoint covers them.
@@ -41,10 +39,6 @@ pub(super) struct Partition {
     passed_until: u64,
     /// The highest that has passed since the track began.
     passed: Option<Anchor>,
-    /// Some of those that have passed, until a stored checkpoint accounts for them.
-    unfinished: Vec<Anchor>,
-    /// Then they are candidates for the witness.
-    finished: Vec<Anchor>,
     findings: Findings,
     /// Whether this consumer has seen a checkpoint. If that disappears, somebody has reset it.
     has_had_checkpoint: bool,
@@ -52,27 +46,9 @@ pub(super) struct Partition {
 }
 
 impl Partition {
-    pub(super) fn note_passed(&mut self, Passed { highest, latest }: Passed) {
-        self.passed_until = self.passed_until.max(highest.map_or(0, |highest| highest.position + 1));
-        self.passed = Anchor::highest(self.passed, highest);
-        self.unfinished.extend(latest);
-        self.unfinished
-            .drain(..self.unfinished.len().saturating_sub(MOST_UNFINISHED));
-    }
-
-    /// Returns some of the messages that were finished since the last call.
-    pub(super) fn take_finished(&mut self) -> impl Iterator<Item = MessageId> {
-        self.finished.drain(..).map(|anchor| anchor.id())
-    }
-
-    fn note_written(&mut self, checkpoint: &Checkpoint) {
-        let is_finished = |anchor: &Anchor| anchor.position < checkpoint.next;
-        self.finished
-            .extend(self.unfinished.iter().copied().filter(is_finished));
-        self.unfinished.retain(|anchor| !is_finished(anchor));
-        // Another process may have had its message.
-        self.finished.extend(checkpoint.anchor.filter(is_finished));
-        self.findings.reported.clear();
+    pub(super) fn note_passed(&mut self, highest: Anchor) {
+        self.passed_until = self.passed_until.max(highest.position + 1);
+        self.passed = Anchor::highest(self.passed, Some(highest));
     }
 
     /// Notes that this consumer does not watch the database for a while.
@@ -86,6 +62,7 @@ impl Partition {
         setup: &Setup,
         log: &Reader,
         table: &mut CheckpointTable<'_>,
+        seal: &mut Seal,
         progress: &LogProgress,
         asked: &[u64],
     ) -> Result<Outcome, Failure> {
@@ -136,8 +113,14 @@ impl Partition {
                 end,
                 findings: &mut self.findings,
             };
+            seal.expect_commits();
             if gap.check_next().await? == Step::Later {
                 return Ok(Outcome::Settled(identified));
+            }
+        }
+        if let Some(retrace) = &mut track.retrace {
+            if retrace.is_over(setup, &look, &checkpoint).await? {
+                track.retrace = None;
             }
         }
         track.advance(&look, &mut checkpoint);
@@ -145,13 +128,16 @@ impl Partition {
             let excerpt = log.read(&progress.partition, tail).await?;
             track.anchor_at(&excerpt, &mut checkpoint);
         }
+        if checkpoint.finished != identified.finished {
+            checkpoint.sealed_at = Some(seal.after_commits(setup, table).await?);
+        }
         if stored.is_none_or(|stored| is_worth_writing(&stored, &checkpoint)) {
             checkpoint.written_at = look.now;
             if !table.write(&checkpoint).await? {
                 return Ok(Outcome::Contended(identified));
             }
             track.stored(&checkpoint);
-            self.note_written(&checkpoint);
+            self.findings.reported.clear();
         }
         Ok(if checkpoint.next < end {
             Outcome::Behind
@@ -173,15 +159,23 @@ impl Partition {
         found: Found,
     ) -> Result<Outcome, Failure> {
         (self.track, self.passed) = (None, None);
-        (self.findings.has_counted, self.findings.doubted_until) = (false, 0);
-        self.unfinished.clear();
+        if found == Found::Same {
+            retrace::report_if_unprotected(setup, table, look, &checkpoint).await?;
+        }
+        let uncovered = look.uncovered_replay(&checkpoint);
         let (mut track, change) = Track::begin(look, &mut checkpoint, found);
+        self.findings.has_counted = false;
+        // A known move has a warning of its own.
+        self.findings.doubted_until = match change {
+            Some(Change::MovedForward(_)) => checkpoint.reread_from,
+            _ => 0,
+        };
         track.advance(look, &mut checkpoint);
         if !table.write(&checkpoint).await? {
             return Ok(Outcome::Contended(Box::new(checkpoint)));
         }
         (self.track, self.has_had_checkpoint) = (Some(track), true);
-        if let Some(change) = change {
+        if let Some(change) = change.or(uncovered) {
             warn_of(change, setup, &checkpoint);
         }
         Ok(if checkpoint.next < look.progress.floor {
@@ -205,8 +199,8 @@ impl Partition {
             .max_by_key(|other| other.written_at)
             .filter(|_| !self.has_had_checkpoint)
         {
-            (first.finished, first.anchor, first.checked_anchor) =
-                (latest.finished, latest.anchor, latest.checked_anchor);
+            (first.finished, first.sealed_at) = (latest.finished, latest.sealed_at);
+            (first.anchor, first.checked_anchor) = (latest.anchor, latest.checked_anchor);
         }
         Ok(first)
     }
@@ -276,7 +270,13 @@ fn warn_of(change: Change, setup: &Setup, checkpoint: &Checkpoint) {
         Change::MovedForward(positions) => tracing::warn!(
             %group, partition, positions,
             "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint leaves \
-             these positions out"
+             out those of these positions that have no record"
+        ),
+        Change::UncoveredReplay(positions) => tracing::warn!(
+            %group, partition, positions,
+            "the subscription has gone back to positions that its checkpoint does not cover, so only records skip their \
+             messages. If the group has processed them and purged their records, their effects are repeated; unless \
+             you want that, stop the consumer, and move the subscription forward"
         ),
     }
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use inbox_core::for_consumers::{self, answer};
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, MessageId,
-    Result, Transactions,
+    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, Key,
+    MessageId, Result, Transactions,
 };
 use tokio::time::timeout;
 
@@ -52,14 +52,14 @@ pub(super) trait Records: Checkpoints {
     /// Returns the deliveries that have no committed record, an unfinished one, or one with another fingerprint.
     async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>>;
 
-    /// Returns those messages that are not new, each with the time of its record if that is finished and has one.
-    async fn records(&self, ids: &[MessageId]) -> Result<BTreeMap<MessageId, Option<SystemTime>>>;
+    /// Returns what a claim of a message would get.
+    async fn peek(&self, id: MessageId) -> Result<Claim>;
 
     /// Returns the age of the oldest record that a purge could delete, if the store tells that.
     async fn age_of_oldest(&self) -> Result<Option<Duration>>;
 
-    /// Commits a record without any effect. If it exists already, returns its time.
-    async fn record(&self, id: MessageId) -> Result<Option<SystemTime>>;
+    /// Commits a record without any effect, unless it exists.
+    async fn record(&self, id: MessageId) -> Result<()>;
 }
 
 pub(super) struct Store<S> {
@@ -104,6 +104,10 @@ impl<S: Transactions> Checkpoints for Store<S> {
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         answer(&self.inbox, self.rows()?.swap_checkpoint(group, swap)).await
     }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        answer(&self.inbox, self.rows()?.redate_record(key, expected, new)).await
+    }
 }
 
 #[async_trait]
@@ -130,10 +134,8 @@ impl<S: Transactions> Records for Store<S> {
         Ok(deliveries.iter().copied().filter(|one| !is_recorded(one)).collect())
     }
 
-    async fn records(&self, ids: &[MessageId]) -> Result<BTreeMap<MessageId, Option<SystemTime>>> {
-        let claims = self.look_up(ids.iter().copied().collect()).await?;
-        let known = claims.into_iter().filter(|(_, claim)| !matches!(claim, Claim::New));
-        Ok(known.map(|(id, claim)| (id, time_of(&claim))).collect())
+    async fn peek(&self, id: MessageId) -> Result<Claim> {
+        Ok(self.look_up([id].into()).await?.remove(&id).unwrap_or(Claim::New))
     }
 
     async fn age_of_oldest(&self) -> Result<Option<Duration>> {
@@ -144,17 +146,9 @@ impl<S: Transactions> Records for Store<S> {
         }
     }
 
-    async fn record(&self, id: MessageId) -> Result<Option<SystemTime>> {
-        let (tx, claims) = self.claim(&[id.into()]).await?;
-        answer(&self.inbox, self.inbox.store().commit(tx)).await?;
-        Ok(claims.first().and_then(time_of))
-    }
-}
-
-const fn time_of(claim: &Claim) -> Option<SystemTime> {
-    match claim {
-        Claim::Duplicate(record) if !record.is_unfinished => record.at,
-        _ => None,
+    async fn record(&self, id: MessageId) -> Result<()> {
+        let (tx, _) = self.claim(&[id.into()]).await?;
+        answer(&self.inbox, self.inbox.store().commit(tx)).await
     }
 }
 

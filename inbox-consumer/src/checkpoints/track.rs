@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, Ranges};
 
+use super::retrace::Retrace;
 use crate::broker::{Excerpt, LogProgress};
 
 /// One look at a partition: at the database first, then at this process's deliveries, and then at the broker.
@@ -31,10 +32,31 @@ impl Look<'_> {
             .max(self.passed_until.min(self.progress.delivered_until))
     }
 
+    /// Returns whether somebody has moved the subscription since the checkpoint was written.
+    pub(super) fn has_moved(&self, checkpoint: &Checkpoint) -> bool {
+        match self.progress.since {
+            Some(_) => checkpoint.since != self.progress.since,
+            None => checkpoint.since.is_some() || checkpoint.tenure != self.progress.tenure,
+        }
+    }
+
+    /// Counts the positions that the subscription has gone back over, and that the checkpoint says nothing about.
+    pub(super) fn uncovered_replay(&self, checkpoint: &Checkpoint) -> Option<Change> {
+        let moved_to = self.progress.since.filter(|since| checkpoint.since != Some(*since));
+        let start = moved_to.unwrap_or_else(|| self.reach());
+        let finished_until = checkpoint.finished.iter().next_back().map_or(0, |last| last.end);
+        let end = checkpoint.next.max(finished_until);
+        let overlap = |range: Range<u64>| range.end.min(end).saturating_sub(range.start.max(start));
+        let uncovered = end.saturating_sub(start) - checkpoint.finished.iter().map(overlap).sum::<u64>();
+        (uncovered > 0).then_some(Change::UncoveredReplay(uncovered))
+    }
+
     /// Creates a checkpoint that says nothing about earlier deliveries.
     pub(super) fn first_checkpoint(&self, subscription: &str) -> Checkpoint {
         let progress = self.progress;
         let mut checkpoint = Checkpoint::new(subscription, &*progress.partition, self.reach(), self.now);
+        // No consumer has left it open.
+        checkpoint.is_open = false;
         checkpoint.since = progress.since;
         checkpoint.tenure.clone_from(&progress.tenure);
         checkpoint.filter.clone_from(&progress.filter);
@@ -61,6 +83,8 @@ pub(super) enum Change {
     NoAnchor,
     /// The subscription has passed this many positions without a consumer that keeps checkpoints.
     MovedForward(u64),
+    /// It has gone back over this many positions that were never covered, or no longer are.
+    UncoveredReplay(u64),
 }
 
 /// An unbroken series of looks: at the same subscription, the same log, and a database that has lost nothing.
@@ -77,12 +101,15 @@ pub(super) struct Track {
     mark: (u64, SystemTime),
     /// The log has no better anchor below this position.
     searched_until: u64,
+    /// While this lasts, the mark may be wrong.
+    pub(super) retrace: Option<Retrace>,
 }
 
 impl Track {
     /// Begins a series, and brings the checkpoint into line with what has happened to the log and the subscription.
     pub(super) fn begin(look: &Look<'_>, checkpoint: &mut Checkpoint, found: Found) -> (Self, Option<Change>) {
         let (progress, frontier) = (look.progress, look.frontier());
+        let retrace = Retrace::suspect(look, checkpoint);
         let anchor_was_reached = checkpoint.anchor.is_none_or(|anchor| anchor.position < frontier);
         let mut change = match found {
             _ if checkpoint.filter != progress.filter => Some(Change::OtherFilter),
@@ -104,10 +131,7 @@ impl Track {
         checkpoint.finished.truncate(recognized.max(progress.floor));
 
         let stopped_at = checkpoint.next.min(frontier);
-        let has_moved = match progress.since {
-            Some(_) => checkpoint.since != progress.since,
-            None => checkpoint.since.is_some() || checkpoint.tenure != progress.tenure,
-        };
+        let has_moved = look.has_moved(checkpoint);
         checkpoint.reread_from = match progress.since {
             _ if is_other => frontier,
             Some(since) if has_moved => since.max(stopped_at).max(checkpoint.reread_from.min(frontier)),
@@ -121,7 +145,11 @@ impl Track {
         {
             change = change.or(Some(Change::MovedForward(passed)));
         }
-        checkpoint.next = start.unwrap_or(stopped_at);
+        // What a move has passed is a gap too, because some of its messages may have records.
+        checkpoint.next = match start {
+            Some(start) if is_other => start,
+            start => start.map_or(stopped_at, |start| start.min(stopped_at)),
+        };
         checkpoint.since = progress.since;
         checkpoint.tenure.clone_from(&progress.tenure);
         checkpoint.filter.clone_from(&progress.filter);
@@ -135,6 +163,7 @@ impl Track {
             trusted_from: look.reach(),
             mark: (look.reach(), look.now),
             searched_until: 0,
+            retrace,
         };
         (track, change)
     }
@@ -169,7 +198,7 @@ impl Track {
             .is_some_and(|last| checkpoint.next < last.end);
         for mark in [self.mark, (look.reach(), look.now)] {
             self.mark = mark;
-            if is_replay || checkpoint.next < mark.0 {
+            if is_replay || self.retrace.is_some() || checkpoint.next < mark.0 {
                 break;
             }
             checkpoint.complete_at = checkpoint.complete_at.max(mark.1);

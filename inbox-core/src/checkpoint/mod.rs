@@ -35,6 +35,10 @@ pub struct Checkpoint {
     pub reread_from: u64,
     /// The positions whose messages have a record in this database, or had one.
     pub finished: Ranges,
+    /// The time that the group's *seal* was given before `finished` last grew. The seal is a record without a message. If it
+    /// has an earlier time, the records were restored without this checkpoint.
+    #[serde(default)]
+    pub sealed_at: Option<SystemTime>,
     /// Recognizes the log. Positions after it are not [covered](Self::covers).
     pub anchor: Option<Anchor>,
     /// The anchor when a consumer last looked it up. A log can be replaced without a sign, and the anchor would follow.
@@ -67,6 +71,7 @@ impl Checkpoint {
             reread_from: next,
             since: None,
             finished: Ranges::default(),
+            sealed_at: None,
             anchor: None,
             checked_anchor: None,
             filter: String::new(),

@@ -16,10 +16,6 @@ pub struct GroupNotes {
     pub canaries: Vec<Canary>,
     /// When a consumer last found that a canary was deleted.
     pub canary_died_at: Option<SystemTime>,
-    /// A recent record of a message that a checkpoint covers. If it is gone while an older canary lives, the records were
-    /// restored without the checkpoints.
-    #[serde(default)]
-    pub witness: Option<Canary>,
     /// What the consumers read, and when one of them last said so.
     pub sources: BTreeMap<String, SystemTime>,
 }
@@ -56,11 +52,6 @@ pub struct Canary {
 }
 
 impl Canary {
-    /// Describes a record that exists.
-    pub const fn of(id: MessageId, at: SystemTime) -> Self {
-        Self { at, id: *id.as_bytes() }
-    }
-
     /// Returns the id of the record.
     pub fn id(&self) -> MessageId {
         MessageId::from_uuid(Uuid::from_bytes(self.id)).unwrap_or(MessageId::MAX)

@@ -4,15 +4,15 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-/// More ranges than this are not kept, so that a row stays small.
-const MOST: usize = 100;
+/// More ranges than this are not kept, so that a row has less than 64 KiB.
+const MOST: usize = 1_000;
 
 /// A set of positions in a log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Ranges(Vec<(u64, u64)>);
 
 impl Ranges {
-    /// Adds positions. Beyond 100 separate ranges, it drops the lowest.
+    /// Adds positions. Beyond 1,000 separate ranges, it drops the lowest.
     pub fn add(&mut self, Range { mut start, mut end }: Range<u64>) {
         if start >= end {
             return;
@@ -39,7 +39,8 @@ impl Ranges {
 
     /// Returns the range that contains a position.
     pub fn around(&self, position: u64) -> Option<Range<u64>> {
-        self.iter().find(|range| range.contains(&position))
+        let &(start, end) = self.0.get(self.0.partition_point(|&(_, end)| end <= position))?;
+        (start <= position).then_some(start..end)
     }
 
     /// Returns the ranges in ascending order. None of them is empty, and no two touch.
@@ -61,7 +62,7 @@ mod tests {
         assert_eq!(ranges.iter().collect::<Vec<_>>(), [0..5, 10..40]);
         assert_eq!([4, 5, 39].map(|at| ranges.around(at)), [Some(0..5), None, Some(10..40)]);
 
-        for start in (100..298).step_by(2) {
+        for start in (100..2_098).step_by(2) {
             ranges.add(start..start + 1);
         }
         assert_eq!((ranges.iter().count(), ranges.iter().next()), (MOST, Some(10..40)));

@@ -17,6 +17,8 @@ const CHECKPOINT: &str = "state/log/";
 const NOTES: &str = "state/notes";
 const FORGOTTEN: &str = "forgotten/";
 
+const SEAL: Uuid = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a4);
+
 /// The rows of a group as they were read, with the changes that were made through this value.
 ///
 /// Each change returns `false` if somebody else has changed its row, or if the database has another timeline. All methods
@@ -37,6 +39,11 @@ impl<'s> CheckpointTable<'s> {
     pub async fn read(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
         let read = store.read_checkpoints(group, STATE).await?;
         Ok(Self { store, group, read })
+    }
+
+    /// Returns the id of each group's [seal](Checkpoint::sealed_at).
+    pub fn seal_id() -> MessageId {
+        MessageId::from_uuid(SEAL).unwrap_or_else(|_| unreachable!("only zero is invalid"))
     }
 
     /// Returns the store's time at the read.

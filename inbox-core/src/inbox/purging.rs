@@ -146,7 +146,7 @@ impl<S: Upkeep> Purging<S> {
             }
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));
-                if oldest <= Some(self.purge.older_than.saturating_add(self.interval)) {
+                if oldest.is_some_and(|age| age <= self.purge.older_than.saturating_add(self.interval)) {
                     // Lanes are wasteful, and records get this old between two purges anyway.
                     lanes.truncate(1);
                 } else if before.is_some() && oldest > before && lanes.len() < MOST_LANES {

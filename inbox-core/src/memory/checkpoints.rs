@@ -1,9 +1,11 @@
 //! The implementation of [`Checkpoints`] for [`MemoryInbox`].
 
+use std::time::SystemTime;
+
 use async_trait::async_trait;
 
 use super::MemoryInbox;
-use crate::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Result};
+use crate::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Key, Result};
 
 /// This store never loses a commit while it exists.
 const TIMELINE: &str = "memory";
@@ -28,5 +30,12 @@ impl<W: Send + 'static> Checkpoints for MemoryInbox<W> {
             None => rows.remove(swap.name),
         };
         Ok(true)
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        match self.shared.lock().records.get_mut(key) {
+            Some(record) if record.at == Some(expected) => Ok(Some(*record.at.insert(new))),
+            _ => Ok(None),
+        }
     }
 }

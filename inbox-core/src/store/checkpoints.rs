@@ -7,12 +7,12 @@ use async_trait::async_trait;
 
 #[cfg(doc)]
 use crate::{Checkpoint, ErrorKind, InboxStore, Upkeep};
-use crate::{ConsumerGroup, Result};
+use crate::{ConsumerGroup, Key, Result};
 
 /// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
 ///
 /// It is a table of texts by group and name, which the store does not interpret. A name has at most 64 characters of
-/// `a-z`, `0-9`, `-` and `/`. A text is JSON in ASCII, of less than 64 KiB.
+/// `a-z`, `0-9`, `-` and `/`. A text is JSON in ASCII, of less than 64 KiB. One more method changes the time of a record.
 ///
 /// # Rules
 ///
@@ -40,6 +40,18 @@ pub trait Checkpoints: Send + Sync {
     ///
     /// Implementations return the same errors as [`read_checkpoints`](Self::read_checkpoints).
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool>;
+
+    /// Gives a record the time `new`, and commits. Returns the time that it has then. Returns `None`, and changes nothing,
+    /// unless the record exists, and has exactly the time `expected`, as a [duplicate](crate::Processed::at) reports it.
+    ///
+    /// Consumers do this to the group's [seal](Checkpoint::sealed_at), which has no fingerprint, answer or pending message.
+    /// `new` is later than `expected`, and a whole millisecond. The record's age then counts from it. The rules 1 and 2 also
+    /// hold for this change. If the future is dropped, the time is either changed or not.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return [`ErrorKind::Denied`] if the user may not change records.
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>>;
 }
 
 /// The result of [`Checkpoints::read_checkpoints`].

@@ -75,6 +75,7 @@ impl Database {
             .canaries;
         let mut ids: Vec<_> = store.state(|all| all.iter().map(|n| MessageId::new(n.to_string()).unwrap()).collect());
         ids.extend(canaries.iter().map(inbox_core::for_consumers::Canary::id));
+        ids.push(CheckpointTable::seal_id());
         for id in ids {
             let recorded = copy.0.process(id, async |_| Ok::<_, Error>(())).await;
             recorded.map(drop).unwrap();

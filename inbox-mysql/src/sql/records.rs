@@ -1,7 +1,7 @@
 //! Statements for records.
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Delivery};
+use inbox_core::{ConsumerGroup, Delivery, Key};
 use sqlx::{MySql, QueryBuilder, SqlStr};
 
 use super::fragments::{
@@ -167,6 +167,18 @@ impl Records {
             time(micros),
             self.its_row
         )
+    }
+
+    /// Changes the time of a record if it is as expected, and selects it. All are in microseconds since 1970.
+    pub(crate) fn redate(&self, key: &Key, expected: i64, new: i64) -> [String; 2] {
+        let (table, is_key) = (&self.table, is_message(key.group(), key.id().as_uuid()));
+        let [expected, new] = [expected, new].map(time);
+        [
+            format!(
+                "UPDATE {table} FORCE INDEX (PRIMARY) SET processed_at = {new} WHERE {is_key} AND processed_at = {expected}"
+            ),
+            format!("SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at) FROM {table} WHERE {is_key}"),
+        ]
     }
 
     /// Sets the time of a record to the current time.

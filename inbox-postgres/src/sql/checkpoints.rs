@@ -16,13 +16,15 @@ pub(crate) struct CheckpointsSql {
     pub(crate) insert: String,
     pub(crate) update: String,
     pub(crate) delete: String,
+    /// Takes the id of a record, and its expected and its new time in microseconds. Returns the stored time.
+    pub(crate) redate: String,
 }
 
 impl CheckpointsSql {
     pub(super) fn new(names: &Names) -> Self {
         let table = &names.checkpoints;
         let id = regclass(table);
-        let timeline = timeline(&id);
+        let timeline = timeline(&id, &regclass(&names.table));
         let may = |privilege| format!("has_table_privilege({id}::oid, '{privilege}') IS TRUE");
         let is_expected = format!("consumer_group = $1 AND name = $2 AND {timeline} = $3 AND value = $4");
         Self {
@@ -45,6 +47,12 @@ impl CheckpointsSql {
             ),
             update: format!("UPDATE {table} SET value = $5 WHERE {is_expected} RETURNING name"),
             delete: format!("DELETE FROM {table} WHERE {is_expected} RETURNING name"),
+            redate: format!(
+                "UPDATE {records} SET processed_at = processed_at + ($4::bigint - $3::bigint) * interval '1 microsecond'
+                 WHERE consumer_group = $1 AND event_id = $2 AND {time} = $3::bigint RETURNING {time}",
+                records = names.table,
+                time = "(extract(epoch FROM processed_at) * 1000000)::bigint",
+            ),
         }
     }
 }
@@ -56,12 +64,13 @@ impl CheckpointsSql {
 /// | the server's start | a restart, a failover, a restore of the files |
 /// | the end of the last recovery | the crash of one server process, after which the start stays the same |
 /// | the id of the database | a copy of the database that gets its name |
-/// | the file of the table | a restore from a dump, which drops or truncates the table |
+/// | the files of both tables | a restore from a dump, which drops or truncates them |
 ///
 /// Amazon Aurora rejects questions about the log.
-fn timeline(table_id: &str) -> String {
+fn timeline(checkpoints_id: &str, records_id: &str) -> String {
     format!(
         "concat_ws(' ', {SERVER}, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
-             (SELECT oid FROM pg_database WHERE datname = current_database()), pg_relation_filenode({table_id}))"
+             (SELECT oid FROM pg_database WHERE datname = current_database()),
+             pg_relation_filenode({checkpoints_id}), pg_relation_filenode({records_id}))"
     )
 }

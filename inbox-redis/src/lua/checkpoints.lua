@@ -1,4 +1,5 @@
--- Arguments: `read` and the beginning of the names; or `swap`, the name, the timeline, and the expected and the new text.
+-- Arguments: `read` and the beginning of the names; or `swap`, the name, the timeline, and the expected and the new text;
+-- or `redate`, the id of a record, and its expected and its new value.
 -- An empty text means no row. It needs only its own permissions, and asks for them before it writes.
 local names = key('checkpoints')
 local function row(name) return key('checkpoint:' .. name) end
@@ -40,5 +41,14 @@ local function swap(name, expected_timeline, expected, new)
   return 1
 end
 
+local function redate(record_id, expected, new)
+  local record = key(record_id)
+  need('GET', record) need('SET', record, 0)
+  if redis.call('GET', record) ~= expected then return 0 end
+  redis.call('SET', record, new, 'PX', retention)
+  return 1
+end
+
+if ARGV[4] == 'redate' then return redate(unpack(ARGV, 5, 7)) end
 if ARGV[4] == 'read' then return read(ARGV[5]) end
 return swap(unpack(ARGV, 5, 8))

@@ -9,10 +9,12 @@ pub(crate) struct Checkpoints {
     pub(crate) find: String,
     pub(crate) write: String,
     pub(crate) delete: String,
+    /// Takes the id of a record instead of a name, and its expected and its new time.
+    pub(crate) redate: String,
 }
 
 impl Checkpoints {
-    pub(super) fn new(Names { checkpoints, .. }: &Names) -> Self {
+    pub(super) fn new(Names { checkpoints, table, .. }: &Names) -> Self {
         Self {
             create: format!(
                 "CREATE TABLE IF NOT EXISTS {checkpoints} ( -- how far each group has got in the broker's log
@@ -34,6 +36,9 @@ impl Checkpoints {
                  ON CONFLICT (consumer_group, name) DO UPDATE SET value = ?3"
             ),
             delete: format!("DELETE FROM {checkpoints} WHERE consumer_group = ?1 AND name = ?2"),
+            redate: format!(
+                "UPDATE {table} SET processed_at = ?4 WHERE consumer_group = ?1 AND event_id = ?2 AND processed_at = ?3"
+            ),
         }
     }
 }

@@ -53,6 +53,29 @@ pub(crate) async fn a_restore_loses_nothing_and_a_replay_repeats_nothing(new: fn
     .await;
 }
 
+/// A backup of Redis always has its checkpoints.
+pub(crate) async fn a_restore_without_the_checkpoints_is_noticed_and_a_rewind_repairs_it(new: fn() -> Orders) {
+    on_each_store(|database, runtime| {
+        if database.kind() == "redis" {
+            return;
+        }
+        let (orders, sample) = (new(), fs::read_to_string(capture()).unwrap());
+        let lines: Vec<&str> = sample.lines().collect();
+        let (first_half, second_half) = lines.split_at(lines.len() / 2);
+        publish(&orders, first_half);
+        assert!(orders.bill_into(&database.url, &[]).status.success());
+        runtime.block_on(database.back_up());
+        publish(&orders, second_half);
+        assert_right(&orders.bill_into(&database.url, &[]));
+
+        runtime.block_on(database.restore_without_checkpoints(&"billing".try_into().unwrap()));
+        runtime.block_on(orders.lose_offsets());
+        let replayed = assert_right(&orders.bill_into(&database.url, &[]));
+        assert_eq!(count(&replayed, " skipped in a replay"), 0, "{replayed}");
+    })
+    .await;
+}
+
 fn publish(orders: &Orders, lines: &[&str]) {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, lines.join("\n")).unwrap();

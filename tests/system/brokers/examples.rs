@@ -58,17 +58,19 @@ fn bill_and_emit(orders: &Orders, database: &Database, runtime: &Handle) {
     let store = Store::sqlite();
     let received = orders.emitted(&subject).bill(&store, &[]);
     assert_prints(&received, "296 processed, ");
-    let records = 296 + runtime.block_on(count_canaries(&store));
+    let records = 296 + runtime.block_on(count_records_without_message(&store));
     assert_prints(&received, &format!(", {records} records"));
 }
 
-async fn count_canaries(sqlite: &Store) -> usize {
+async fn count_records_without_message(sqlite: &Store) -> usize {
     let store = SqliteInbox::open(sqlite.url().trim_start_matches("sqlite:"))
         .await
         .unwrap();
     let group = ConsumerGroup::new("billing").unwrap();
     let table = CheckpointTable::read(store.checkpoints().unwrap(), &group).await;
-    table.unwrap().notes().unwrap().canaries.len()
+    let table = table.unwrap();
+    let has_seal = !table.checkpoints().unwrap().is_empty();
+    table.notes().unwrap().canaries.len() + usize::from(has_seal)
 }
 
 #[allow(clippy::unused_async, reason = "all tests are called in the same way")]

@@ -4,7 +4,10 @@
 use std::path::PathBuf;
 use std::thread;
 
-use inbox::postgres::sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
+use inbox::postgres::PostgresInbox;
+use inbox::postgres::sqlx::{AssertSqlSafe, Connection, Executor, PgConnection, PgPool};
+use inbox::sqlite::SqliteInbox;
+use inbox::{Checkpoints, ConsumerGroup};
 use inbox_test_servers::{Backup, Redis, postgres_url, unique_name};
 use tokio::runtime::Handle;
 
@@ -83,12 +86,47 @@ impl Database {
         }
     }
 
+    /// Like [`restore`](Self::restore), but keeps the newer checkpoints of a group. Only for SQL stores.
+    pub(super) async fn restore_without_checkpoints(&mut self, group: &ConsumerGroup) {
+        let newer = checkpoints_at(&self.url)
+            .await
+            .read_checkpoints(group, "")
+            .await
+            .unwrap();
+        self.restore();
+        let restored = checkpoints_at(&self.url).await;
+        let older = restored.read_checkpoints(group, "").await.unwrap();
+        for (name, text) in newer
+            .rows
+            .iter()
+            .filter(|(name, text)| older.rows.get(*name) != Some(text))
+        {
+            assert!(
+                restored
+                    .swap_checkpoint(group, older.swap(name, Some(text)))
+                    .await
+                    .unwrap()
+            );
+        }
+    }
+
     /// Does nothing on the stores whose records are purged instead.
     pub(super) fn let_records_expire(&self) {
         if let Some(Store::Redis(server)) = &self.private {
             let records = server.run("KEYS *:inbox:????????-????-????-????-????????????:*");
             server.run(&format!("DEL {}", records.replace('\n', " ")));
         }
+    }
+}
+
+async fn checkpoints_at(url: &str) -> Box<dyn Checkpoints> {
+    match url.split_once(':').unwrap() {
+        ("sqlite", path) => Box::new(SqliteInbox::open(path).await.unwrap()),
+        #[cfg(feature = "mysql")]
+        ("mysql", _) => Box::new(inbox::mysql::MySqlInbox::new(
+            inbox::mysql::sqlx::MySqlPool::connect(url).await.unwrap(),
+        )),
+        _ => Box::new(PostgresInbox::new(PgPool::connect(url).await.unwrap())),
     }
 }
 

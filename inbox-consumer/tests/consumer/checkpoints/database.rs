@@ -188,6 +188,15 @@ impl Checkpoints for Database {
         };
         Ok(true)
     }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        self.checkpoints_allowed().await?;
+        let [expected, at] =
+            [expected, new].map(|time| self.created + time.duration_since(SystemTime::UNIX_EPOCH).unwrap());
+        let records = &mut self.server.lock().data.records;
+        let record = records.get_mut(&key.id()).filter(|time| **time == expected);
+        Ok(record.map(|time| *time = at).map(|()| new))
+    }
 }
 
 #[async_trait]

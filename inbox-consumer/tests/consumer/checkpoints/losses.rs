@@ -2,11 +2,13 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::Level;
 
 use super::{KINDS, Kind, RETENTION, SECOND, World};
 use crate::logs::{events, warnings};
+
+pub(super) const HIDDEN_GAP: &str = "rewound after a crash or a restore";
 
 #[tokio::test(start_paused = true)]
 async fn restore_loses_nothing_even_if_the_backup_is_older_than_the_retention() {
@@ -45,7 +47,7 @@ async fn failover_is_noticed_although_nothing_fails_and_the_checkpoint_is_the_sa
     for (kind, consumers) in [(Kind::Owned, 1), (Kind::Shared, 2)] {
         let mut world = World::new(kind);
         let processes: Vec<_> = (0..consumers).map(|_| world.start()).collect();
-        sleep(2 * SECOND + SECOND / 5).await;
+        sleep(2 * SECOND + SECOND / 2).await;
         let replica = world.database().backup();
         world.publish(20);
         world.drained().await;
@@ -314,4 +316,95 @@ async fn move_that_redeliveries_hide_is_named_as_a_possibility() {
     let test = async { assert_eq!(world.run().await.reread, 40) };
     let warnings = warnings("moved it past them on purpose, run `inbox checkpoints reset`", test).await;
     assert_eq!(warnings.len(), 1);
+}
+
+/// The move passes many excerpts. Before it, a consumer has crashed; after it, one without checkpoints has run.
+#[tokio::test(start_paused = true)]
+async fn messages_with_a_record_on_both_sides_of_a_move_are_covered() {
+    for is_known in [true, false] {
+        let mut world = World::new(Kind::Shared);
+        world.bill_and_crash(10).await;
+        world.publish(5_000);
+        world.broker.lock().move_to(5_010);
+        world.checkpointing = Checkpointing::Off;
+        world.bill(700).await;
+        world.checkpointing = Checkpointing::On;
+        if !is_known {
+            world.broker.lock().since = None;
+        }
+        let counts = world.run().await;
+        assert_eq!((counts.reread, counts.unchecked > 0), (0, !is_known));
+        let finished = world.inbox().checkpoints().await.unwrap().remove(0).finished;
+        assert_eq!(finished.iter().collect::<Vec<_>>(), [0..10, 5_010..5_710]);
+
+        world.purge().await;
+        world.broker.lock().move_to(0);
+        assert_eq!((world.run().await.skipped, world.tally()), (710, [0, 5_710, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reported_gap_in_which_every_other_message_has_a_record_repeats_none_of_these() {
+    let mut world = World::new(Kind::Owned);
+    world.run().await;
+    let mut backup = world.database().backup();
+    world.bill(600).await;
+    sleep(2 * RETENTION).await;
+    backup.records.clear();
+    for id in (0..600).step_by(2).map(|number| format!("m{number}")) {
+        backup.records.insert(MessageId::new(&id).unwrap(), Instant::now());
+        backup.effects.push(id);
+    }
+    world.database().restore(&backup);
+    assert_eq!(world.run().await.unchecked, 599);
+
+    world.purge().await;
+    world.broker.lock().move_to(0);
+    assert_eq!((world.run().await.skipped, world.tally()), (300, [0, 600, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn purge_spares_a_gap_that_a_rewind_has_hidden_until_new_messages_come() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill_and_crash(20).await;
+        sleep(2 * RETENTION).await;
+        world.broker.lock().move_to(0);
+        // The replay begins only after the consumer has looked at the subscription a few times.
+        world.inbox().pause().await.unwrap();
+        let process = world.start();
+        sleep(5 * SECOND).await;
+        world.inbox().purge(RETENTION).await.unwrap();
+        world.inbox().resume().await.unwrap();
+        world.settled().await;
+        assert_eq!(world.tally(), [0, 20, 0]);
+
+        world.publish(1);
+        world.settled().await;
+        assert!(world.inbox().purge_delay().await.unwrap() < RETENTION);
+        process.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rewind_over_a_gap_is_reported_if_somebody_else_has_deleted_its_records() {
+    for is_deleted in [false, true] {
+        let mut world = World::new(Kind::Owned);
+        world.bill(10).await;
+        world.bill_and_crash(5).await;
+        sleep(2 * RETENTION).await;
+        if is_deleted {
+            world.purge_blindly().await;
+        }
+        world.broker.lock().move_to(0);
+        let reports = events(Level::ERROR, HIDDEN_GAP, async {
+            assert_eq!(world.run().await.skipped, 10);
+        })
+        .await;
+        let positions: Vec<_> = reports.iter().map(|report| report["position"].as_str()).collect();
+        assert_eq!(
+            (positions, world.tally()[2]),
+            if is_deleted { (vec!["10"], 5) } else { (vec![], 0) }
+        );
+    }
 }

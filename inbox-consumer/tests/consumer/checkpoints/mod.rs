@@ -5,7 +5,7 @@ mod log;
 mod losses;
 mod model;
 mod replays;
-mod witness;
+mod seal;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,9 +3,10 @@
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId, Purge};
 use tokio::time::sleep;
+use tracing::Level;
 
 use super::{KINDS, Kind, SECOND, World};
-use crate::logs::warnings;
+use crate::logs::{events, warnings};
 
 #[tokio::test(start_paused = true)]
 async fn replay_after_a_purge_is_skipped_in_each_shard() {
@@ -124,6 +125,22 @@ async fn positions_that_the_group_has_never_read_are_processed_after_a_rewind() 
         world.purge().await;
         world.broker.lock().move_to(0);
         assert_eq!((world.run().await.skipped, world.tally()), (20, [0, 40, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rewind_to_before_the_first_checkpoint_warns_that_only_records_skip_these_messages() {
+    for (kind, (position, expected)) in KINDS.into_iter().flat_map(|kind| [(kind, (4, 1)), (kind, (10, 0))]) {
+        let mut world = World::new(kind);
+        world.checkpointing = Checkpointing::Off;
+        world.bill(10).await;
+        world.checkpointing = Checkpointing::On;
+        world.bill(10).await;
+        world.broker.lock().move_to(position);
+        let test = async { assert_eq!(world.run().await.skipped, 10) };
+        let warnings = events(Level::WARN, "its checkpoint does not cover", test).await;
+        assert_eq!(warnings.len(), expected);
+        assert!(warnings.iter().all(|warning| warning["positions"] == "6"));
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use crate::checkpoint::{Canary, CheckpointTable};
 use crate::{
     ConsumerGroup, Inbox, Message, MessageId, Pending, PendingCounts, PendingFilter, PendingMessage, PendingState,
     RecordCounts, Result, Upkeep,
@@ -16,7 +17,7 @@ const PAGE: u32 = 1_000;
 pub struct GroupStats {
     /// The consumer group.
     pub group: ConsumerGroup,
-    /// The records of messages, without the canaries of checkpoints.
+    /// The records of messages, without those that checkpoints add.
     pub records: RecordCounts,
     /// The pending messages.
     pub pending: PendingCounts,
@@ -70,7 +71,7 @@ impl<S: Upkeep + Pending> Inbox<S> {
             done_per_minute: Vec::new(),
             failed_per_minute: Vec::new(),
         };
-        for age in self.canary_ages().await? {
+        for age in self.ages_without_message().await? {
             let records = &mut stats.records;
             records.total = records.total.saturating_sub(1);
             let minute = usize::try_from(age.as_secs() / 60).unwrap_or(usize::MAX);
@@ -104,14 +105,15 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(stats)
     }
 
-    /// Returns the ages of the canaries that exist. Statistics also work where checkpoints cannot be read.
-    async fn canary_ages(&self) -> Result<Vec<Duration>> {
+    /// Returns the ages of the records that checkpoints have added: the canaries and the seal. Statistics also work where
+    /// checkpoints cannot be read.
+    async fn ages_without_message(&self) -> Result<Vec<Duration>> {
         let mut ages = Vec::new();
         if let Ok(Some(table)) = self.checkpoint_table(self.group()).await {
-            for canary in table.notes().unwrap_or_default().canaries {
-                if self.find(canary.id()).await?.is_some() {
-                    ages.push(table.now().duration_since(canary.at).unwrap_or_default());
-                }
+            let canaries = table.notes().unwrap_or_default().canaries;
+            for id in canaries.iter().map(Canary::id).chain([CheckpointTable::seal_id()]) {
+                let at = self.find(id).await?.and_then(|record| record.processed_at);
+                ages.extend(at.map(|at| table.now().duration_since(at).unwrap_or_default()));
             }
         }
         Ok(ages)

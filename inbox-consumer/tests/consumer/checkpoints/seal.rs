@@ -1,7 +1,10 @@
 //! Records that are restored without their checkpoints, and records that are only deleted.
 
+use std::time::Duration;
+
 use inbox_consumer::Checkpointing;
 use inbox_core::MessageId;
+use inbox_core::for_consumers::CheckpointTable;
 use tokio::time::sleep;
 use tracing::Level;
 
@@ -57,8 +60,49 @@ async fn restore_is_noticed_after_a_crash_and_although_the_last_messages_were_se
     }
 }
 
+/// The consumer crashes after each of its steps in turn. The last messages are second copies, whose records are old.
 #[tokio::test(start_paused = true)]
-async fn running_consumer_notices_a_restore_before_it_skips_or_takes_a_new_witness() {
+async fn restore_that_loses_only_the_last_commits_before_a_crash_skips_nothing() {
+    for (kind, millis) in KINDS
+        .into_iter()
+        .flat_map(|kind| (0..40).map(move |step| (kind, 2 * step)))
+    {
+        let mut world = World::new(kind);
+        let process = world.start();
+        world.publish(10);
+        world.settled().await;
+        let backup = world.database().backup();
+        world.publish(1);
+        world.broker.lock().log.extend((0..20).map(|_| "m0".to_owned()));
+        while !world.inbox().checkpoints().await.unwrap()[0].covers(10) {}
+        sleep(Duration::from_millis(millis)).await;
+        process.crash().await;
+        assert_repaired(&world, &backup, 10).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_that_loses_no_commit_keeps_the_checkpoints() {
+    let mut world = World::new(Kind::Shared);
+    let processes = [world.start(), world.start()];
+    world.publish(20);
+    world.settled().await;
+    let backup = world.database().backup();
+    sleep(10 * RETENTION).await;
+    world.database().restore_records(&backup);
+    world.broker.lock().move_to(0);
+    world.settled().await;
+    let mut skipped = 0;
+    for process in processes {
+        let counts = process.stop().await;
+        assert_eq!(counts.unchecked, 0);
+        skipped += counts.skipped;
+    }
+    assert_eq!(skipped, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_consumer_notices_a_restore_before_it_skips_or_changes_the_seal() {
     for (kind, meanwhile) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 5)]) {
         let mut world = World::new(kind);
         let process = world.start();
@@ -96,7 +140,7 @@ async fn restore_stays_noticed_if_the_backup_is_purged_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn witness_that_was_purged_is_replaced_at_once() {
+async fn seal_that_was_purged_does_not_hide_a_later_restore() {
     let mut world = World::new(Kind::Owned);
     world.bill(10).await;
     let backup = world.database().backup();
@@ -104,7 +148,6 @@ async fn witness_that_was_purged_is_replaced_at_once() {
     let process = world.start();
     world.settled().await;
     world.database().server.lock().data.records.clear();
-    // Long enough to notice that, but not for the next regular canary.
     sleep(20 * SECOND).await;
     process.crash().await;
     assert_repaired(&world, &backup, 10).await;
@@ -168,7 +211,7 @@ async fn purges_under_an_idle_consumer_raise_no_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forgotten_witness_is_no_sign_of_a_restore() {
+async fn forgotten_newest_record_is_no_sign_of_a_restore() {
     let mut world = World::new(Kind::Shared);
     world.bill(10).await;
     world.bill(1).await;
@@ -190,6 +233,13 @@ async fn canary_that_has_outlived_expired_records_is_no_sign_of_a_restore() {
     world.database().server.lock().expiry = Some(RETENTION);
     sleep(RETENTION).await;
     world.database().delete_records(20);
+    world
+        .database()
+        .server
+        .lock()
+        .data
+        .records
+        .remove(&CheckpointTable::seal_id());
     world.broker.lock().move_to(0);
     let test = async { assert_eq!(world.run().await.skipped, 20) };
     assert_eq!(warnings(IN_DOUBT, test).await.len(), 1);
