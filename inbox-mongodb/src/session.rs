@@ -11,7 +11,7 @@ use mongodb::bson::doc;
 use mongodb::error::ErrorKind as Cause;
 
 use crate::MongoInbox;
-use crate::error::During;
+use crate::error::{During, is_from_the_driver};
 use crate::server::require_majority;
 use crate::work::{Owner, Work, only};
 
@@ -59,7 +59,8 @@ impl ClaimIn<ClientSession> for MongoInbox {
     }
 }
 
-/// A call that is cancelled aborts the transaction. The session then refuses all writes and commits, so start a new one.
+/// A call that is cancelled aborts the transaction, and so does an error of the driver. Except after a
+/// [conflict](ErrorKind::Conflict), the session then refuses all writes and commits, so start a new one.
 #[async_trait]
 impl EnqueueIn<ClientSession> for MongoInbox {
     async fn enqueue_in(
@@ -76,23 +77,32 @@ impl EnqueueIn<ClientSession> for MongoInbox {
         session: &mut ClientSession,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let mut guard = CancelGuard::new(session).await?;
+        let mut guard = CommitGuard::new(session).await?;
         let answers = async { self.work_in(guard.session).await?.enqueue(messages).await }.await;
-        guard.stand_in = None;
-        answers
+        match answers {
+            // The server aborts a transaction at a conflict, but knows nothing of a command that has not reached it.
+            Err(error) if is_from_the_driver(&error) && error.kind() != ErrorKind::Conflict => {
+                let message = format!("{error}; the transaction is aborted, so run it again in a new session");
+                Err(Error::new(error.kind(), message).with_source(error))
+            }
+            answers => {
+                guard.stand_in = None;
+                answers
+            }
+        }
     }
 }
 
-/// Keeps the caller from committing after a cancelled enqueue, which may have written a record but not its message.
+/// Keeps the caller from committing after an unfinished enqueue, which may have written a record but not its message.
 ///
 /// Aborting would not do, because the driver then sends further writes outside any transaction. So the session is dropped,
 /// which aborts it, and a snapshot session takes its place, which can neither write nor commit.
-struct CancelGuard<'s> {
+struct CommitGuard<'s> {
     session: &'s mut ClientSession,
     stand_in: Option<ClientSession>,
 }
 
-impl<'s> CancelGuard<'s> {
+impl<'s> CommitGuard<'s> {
     /// Sends nothing to the server.
     async fn new(session: &'s mut ClientSession) -> Result<Self> {
         let client = session.client();
@@ -108,7 +118,7 @@ impl<'s> CancelGuard<'s> {
     }
 }
 
-impl Drop for CancelGuard<'_> {
+impl Drop for CommitGuard<'_> {
     fn drop(&mut self) {
         if let Some(stand_in) = self.stand_in.take() {
             *self.session = stand_in;

@@ -168,6 +168,24 @@ async fn callers_session_can_neither_write_nor_commit_after_a_cancelled_enqueue(
 }
 
 #[tokio::test]
+async fn callers_session_cannot_commit_after_the_network_has_failed_between_record_and_message() {
+    let server = MongoDb::start();
+    let place = Place::at(server.url("shop")).await;
+    let inbox = place.inbox().await;
+    let mut session = place.database.client().start_session().await.unwrap();
+    session.start_transaction().await.unwrap();
+
+    let cut = doc! { "failCommands": ["insert"], "closeConnection": true };
+    let cut = doc! { "configureFailPoint": "failCommand", "mode": { "times": 1 }, "data": cut };
+    place.admin(cut).await.unwrap();
+    let enqueued = inbox.enqueue(&mut session, NewMessage::new("a", "").unwrap()).await;
+    session.commit_transaction().await.unwrap_err();
+    assert_says(enqueued.unwrap_err(), &["new session"]);
+    eventually("the abort", async || open_transactions(&place).await == 0).await;
+    assert_eq!(place.counts().await, (0, 0));
+}
+
+#[tokio::test]
 #[ignore = "waits until the server aborts a transaction, which takes up to 90 seconds"]
 async fn transaction_that_outlasts_its_lifetime_is_not_retried() {
     let server = MongoDb::start();
