@@ -327,11 +327,14 @@ pub(crate) fn is_lock_timeout<C: Connection>(error: &Error) -> bool {
 
 /// Explains the error of an enqueue whose message somebody has leased after the statement had looked at it.
 pub(crate) fn of_enqueue<C: Connection>(error: Error) -> Error {
-    if error.source().and_then(code_of::<C>).as_deref() != Some(crate::sql::REFUSAL_CODE) {
+    const UNIQUE_VIOLATION: &str = "23505";
+    let code = error.source().and_then(code_of::<C>);
+    if !matches!(code.as_deref(), Some(crate::sql::REFUSAL_CODE | UNIQUE_VIOLATION)) {
         return error;
     }
     let message = "could not enqueue a message, because someone else is working on one with its id and may still fail; \
-                   roll back, and run the transaction again";
+                   roll back, and run the transaction again; if this repeats, drop unique indexes that you have added to the \
+                   inbox's tables";
     Error::new(ErrorKind::InFlight, message).with_source(error)
 }
 

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use super::fragments::IN_GROUP;
 use super::names::{Names, regclass};
-use super::pending::{PARKED_TEXTS, REPLACE_UNLESS_LEASED, parked};
+use super::pending::{PARKED_TEXTS, REPLACE_UNLESS_LEASED, insert_messages};
 use crate::identity::IDENTITY;
 use crate::wakeup::HOLD_LOCK;
 
@@ -68,10 +68,13 @@ impl Enqueues {
             let row =
                 |fact: &str| format!("(SELECT {fact} FROM {pending} p WHERE p.event_id = new.event_id AND {IN_GROUP})");
             format!(
-                "WITH claimed AS (
+                "WITH looked AS (
+                     -- NULL if the id has no pending message.
+                     SELECT *, CASE WHEN {looks} THEN {is_free} ELSE true END AS is_free
+                     FROM ({claims}) AS new (event_id, fingerprint)
+                 ), claimed AS (
                      INSERT INTO {table} (consumer_group, event_id{column})
-                     SELECT $1, event_id{value} FROM ({claims}) AS new (event_id, fingerprint)
-                     WHERE NOT {looks} OR {is_free} IS NOT FALSE
+                     SELECT $1, event_id{value} FROM looked WHERE is_free IS NOT FALSE
                      ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id
                  ), {parked}
                  SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''),
@@ -104,7 +107,15 @@ impl Enqueues {
         let are_all_new = "(SELECT count(*) = cardinality($2::uuid[]) FROM claimed)";
         // `IS TRUE` prevents a join, which could change the order.
         let is_new = format!("({are_all_new} OR event_id IN (SELECT event_id FROM claimed)) IS TRUE");
-        let batch = parked(pending, &is_new, are_all_new);
+        let insert_if = |condition| insert_messages(pending, &format!("{condition} AND {is_new}"), are_all_new);
+        // `ON CONFLICT` would look for each id again, and write twice to the log. A lease that has begun since the look
+        // makes the plain statement fail.
+        let batch = format!(
+            "inserted AS ({} RETURNING p.event_id), replaced AS ({} {REPLACE_UNLESS_LEASED} RETURNING p.event_id),
+             parked AS (SELECT event_id FROM inserted UNION ALL SELECT event_id FROM replaced)",
+            insert_if("NOT EXISTS (SELECT FROM looked WHERE is_free)"),
+            insert_if("EXISTS (SELECT FROM looked WHERE is_free)"),
+        );
         Self {
             one: statement("SELECT $10::uuid, $11::uuid", "1", "$12", &one),
             batch: statement(&claims, "cardinality($2::uuid[])", &skips_pending, &batch),

@@ -84,8 +84,9 @@ impl PendingSql {
         };
         Self {
             park: format!(
-                "WITH {} SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), pg_relation_size({}) FROM parked",
-                parked(pending, "true", "true"),
+                "WITH parked AS ({} {REPLACE_UNLESS_LEASED} RETURNING p.event_id)
+                 SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), pg_relation_size({}) FROM parked",
+                insert_messages(pending, "true", "true"),
                 regclass(pending),
             ),
             clear_hints: clear_hints(pending, "SELECT unnest($2::uuid[])"),
@@ -160,30 +161,25 @@ pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
     ("published_at", ""),
 ];
 
-/// Returns a query `parked`, which stores the messages that meet a `condition`, with their hints if `has_hints` holds. It
-/// returns their ids, except for those that are leased to someone else.
+/// Returns a statement that stores the messages that meet a `condition` as rows `p`, with their hints if `has_hints` holds.
 ///
 /// `$3` contains all payloads, and the [`PARKED_TEXTS`] follow.
-pub(super) fn parked(pending: &str, condition: &str, has_hints: &str) -> String {
+pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -> String {
     let (mut arrays, mut texts) = (String::new(), String::new());
     for ((name, usual), number) in PARKED_TEXTS.iter().zip(4..) {
         let _ = write!(arrays, ", unnest((SELECT ${number}::text[])) AS {name}");
         let _ = write!(texts, ", coalesce({name}, '{usual}') AS {name}");
     }
     format!(
-        "parked AS (
-             INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, error, subject,
-                                         origin, ordering_key, is_behind, headers, payload, available_at, published_at)
-             SELECT $1, event_id, state, attempts::bigint, token::bigint, message_id, error, subject, origin,
-                 CASE WHEN role <> '' THEN ordering_key END, role = 'behind' AND {has_hints}, headers,
-                 substr($3, payload_start::int + 1, payload_length::int),
-                 clock_timestamp() + nullif(delay, '')::bigint * interval '1 microsecond',
-                 timestamptz 'epoch' + nullif(published_at, '')::bigint * interval '1 microsecond'
-             FROM (SELECT event_id{texts} FROM (SELECT unnest((SELECT $2::uuid[])) AS event_id{arrays}) AS given) AS m
-             WHERE {condition}
-             {REPLACE_UNLESS_LEASED}
-             RETURNING p.event_id
-         )"
+        "INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, error, subject,
+                                     origin, ordering_key, is_behind, headers, payload, available_at, published_at)
+         SELECT $1, event_id, state, attempts::bigint, token::bigint, message_id, error, subject, origin,
+             CASE WHEN role <> '' THEN ordering_key END, role = 'behind' AND {has_hints}, headers,
+             substr($3, payload_start::int + 1, payload_length::int),
+             clock_timestamp() + nullif(delay, '')::bigint * interval '1 microsecond',
+             timestamptz 'epoch' + nullif(published_at, '')::bigint * interval '1 microsecond'
+         FROM (SELECT event_id{texts} FROM (SELECT unnest((SELECT $2::uuid[])) AS event_id{arrays}) AS given) AS m
+         WHERE {condition}"
     )
 }
 
