@@ -150,10 +150,11 @@ async fn standby_takes_over_from_a_cancelled_consumer_that_fetches_no_more() {
         orders.send_numbers(0..1).await;
         let held = fetch(&cancelled, 1).await.remove(0);
         orders.delete().await;
+        // If the queue were back first, the server would move the subscription to it instead of cancelling it.
+        eventually(async || (!cancelled.is_current(&held.receipt)).then_some(())).await;
         orders.queue.declare(&orders.endpoint).await.unwrap();
         orders.send_numbers(1..2).await;
         assert_eq!(numbers(&fetch(&standby, 1).await), [1]);
-        assert!(!cancelled.is_current(&held.receipt));
     }
 }
 

@@ -103,6 +103,8 @@ async fn queue_that_returns_with_other_arguments_stops_the_consumer() {
     orders.send_numbers(0..1).await;
     fetch(&broker, 1).await;
     orders.delete().await;
+    // Otherwise, the server might move the subscription to the new queue.
+    assert_says(&eventually(async || broker.fetch(1).await.err()).await, "deleted");
     Queue::quorum(&orders.name).declare(&orders.endpoint).await.unwrap();
     let error = eventually(async || broker.fetch(1).await.err().filter(|error| !error.is_retryable())).await;
     assert_eq!(error.kind(), ErrorKind::Broker);
