@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::operators::Anchor;
 use inbox_core::{Checkpoint, Delivery, Error, ErrorKind, Fingerprint, Message};
 use tokio::sync::oneshot;
 
@@ -48,6 +47,19 @@ pub(super) enum Step {
     Moved,
     /// Nothing can be done before the next round.
     Later,
+}
+
+/// What has happened to the messages of an excerpt that have no record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    /// There are none.
+    Finished,
+    /// The database has lost their commits.
+    Lost,
+    /// Their records may have been deleted.
+    Purged,
+    /// They may have been left out on purpose.
+    Moved,
 }
 
 /// This shard's messages of an excerpt.
@@ -93,52 +105,69 @@ impl Gap<'_, '_> {
         }
         let anchor = last_anchor(&excerpt);
         let Split { lost, has_records } = self.split(excerpt.messages).await?;
-        let Some(first) = lost.first().map(|first| first.receipt) else {
-            finish(self.checkpoint, excerpt.end, anchor);
-            return Ok(Step::Moved);
-        };
-        if next >= reread_from {
-            if !notes::records_are_whole(self.setup, self.table, self.checkpoint.complete_at).await? {
-                self.doubt(first..end, PURGED, anchor);
-                self.leave_out(&lost, excerpt.end);
+        let first = lost.first().map(|first| first.receipt);
+        let verdict = self.judge(first).await?;
+        let reason = match verdict {
+            Verdict::Finished => {
+                finish(self.checkpoint, excerpt.end, anchor);
                 return Ok(Step::Moved);
             }
-            if !self.was_moved_after(first).await? {
+            Verdict::Lost => {
                 if !self.process_again(lost).await? {
                     return Ok(Step::Later);
                 }
                 finish(self.checkpoint, excerpt.end, anchor);
                 return Ok(Step::Moved);
             }
-            self.checkpoint.reread_from = end;
+            Verdict::Purged => PURGED,
+            Verdict::Moved => {
+                self.checkpoint.reread_from = reread_from.max(end);
+                MOVED
+            }
+        };
+        // A move can pass the end of the log, so only a message shows that the positions before it will get none.
+        let Some(after_last) = anchor.map(|last| last.position + 1) else {
+            self.checkpoint.next = excerpt.end;
+            return Ok(Step::Moved);
+        };
+        finish(self.checkpoint, first.unwrap_or(after_last), anchor);
+        if let Some(first) = first.filter(|first| *first >= self.findings.doubted_until) {
+            self.report(end - first, reason);
+            self.findings.doubted_until = end;
         }
-        self.doubt(first..end, MOVED, anchor);
-        self.leave_out(&lost, excerpt.end);
-        if !has_records {
-            self.checkpoint.next = self.end_of_move(excerpt.end..end).await?;
+        self.cover_between(&lost, after_last);
+        self.checkpoint.next = after_last;
+        if verdict == Verdict::Moved && first.is_some() && !has_records {
+            self.checkpoint.next = self.end_of_move(after_last..end).await?;
         }
         Ok(Step::Moved)
     }
 
-    /// Finishes the positions before `doubtful`, and reports these unless an earlier report includes them.
-    fn doubt(&mut self, doubtful: Range<u64>, reason: &str, anchor: Option<Anchor>) {
-        finish(self.checkpoint, doubtful.start, anchor);
-        if doubtful.start >= self.findings.doubted_until {
-            self.report(doubtful.end - doubtful.start, reason);
-            self.findings.doubted_until = doubtful.end;
-        }
+    /// Explains the next excerpt, given the position of its first message without a record.
+    async fn judge(&mut self, first: Option<u64>) -> Result<Verdict, Failure> {
+        let Checkpoint {
+            next,
+            reread_from,
+            complete_at,
+            ..
+        } = *self.checkpoint;
+        Ok(match first {
+            _ if next < reread_from => Verdict::Moved,
+            None => Verdict::Finished,
+            Some(_) if !notes::records_are_whole(self.setup, self.table, complete_at).await? => Verdict::Purged,
+            Some(first) if self.was_moved_after(first).await? => Verdict::Moved,
+            Some(_) => Verdict::Lost,
+        })
     }
 
-    /// Passes the rest of an excerpt without covering the `doubtful` messages. It covers the others, because a replay after
-    /// their purge would otherwise repeat them.
-    fn leave_out(&mut self, doubtful: &[Fetched<u64>], end: u64) {
+    /// Covers the messages between the `doubtful` ones, because a replay after their purge would otherwise repeat them.
+    fn cover_between(&mut self, doubtful: &[Fetched<u64>], end: u64) {
         let positions = doubtful.iter().map(|fetched| fetched.receipt);
         for (position, next) in positions.clone().zip(positions.skip(1).chain([end])) {
             if self.checkpoint.finished.iter().count() < ROOM_FOR_RANGES {
                 self.checkpoint.finished.add(position + 1..next);
             }
         }
-        self.checkpoint.next = end;
     }
 
     /// Returns the position from which messages have records again, because a program without checkpoints has processed them.

@@ -129,6 +129,21 @@ async fn positions_that_the_group_has_never_read_are_processed_after_a_rewind() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn messages_that_arrive_behind_a_move_past_the_end_are_processed_after_a_rewind() {
+    let mut world = World::new(Kind::Shared);
+    world.bill(10).await;
+    world.broker.lock().move_to(20);
+    let process = world.start();
+    sleep(5 * SECOND).await;
+    world.publish(20);
+    world.settled().await;
+    assert_eq!(world.tally(), [10, 20, 0]);
+    world.broker.lock().move_to(0);
+    world.settled().await;
+    assert_eq!((process.stop().await.skipped, world.tally()), (20, [0, 30, 0]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn rewind_to_before_the_first_checkpoint_warns_that_only_records_skip_these_messages() {
     for (kind, (position, expected)) in KINDS.into_iter().flat_map(|kind| [(kind, (4, 1)), (kind, (10, 0))]) {
         let mut world = World::new(kind);
