@@ -72,6 +72,8 @@ pub(super) struct Keeper {
     questions: Vec<Question>,
     notes_due: Instant,
     seal: Seal,
+    /// A replay has many rounds per second. A restore in between is found later, because the seal keeps its old time.
+    verification_due: Instant,
     has_worked: bool,
     /// Since the last round that worked.
     has_warned: bool,
@@ -118,6 +120,7 @@ impl Keeper {
             questions: Vec::new(),
             notes_due: Instant::now(),
             seal: Seal::default(),
+            verification_due: Instant::now(),
             has_worked: false,
             has_warned: false,
             outage: None,
@@ -202,10 +205,12 @@ impl Keeper {
         };
 
         // In this order. A commit that was acknowledged before the last look is in the database of the first, or lost.
-        let mut table = if self.questions.is_empty() {
+        let mut table = if self.questions.is_empty() || Instant::now() < self.verification_due {
             setup.table().await?
         } else {
-            self.seal.verified_table(&setup).await?
+            let table = self.seal.verified_table(&setup).await?;
+            self.verification_due = Instant::now() + INTERVAL;
+            table
         };
         self.seal.expect_commits();
         for (name, passed) in mem::take(&mut setup.lanes.lock().passed) {
