@@ -10,6 +10,7 @@ pub(crate) use inbox_test_servers::MySql as Server;
 use inbox_test_servers::{mysql_url, unique_name};
 use sqlx::mysql::MySqlSslMode;
 use sqlx::{AssertSqlSafe, Row, raw_sql};
+use tokio::sync::{Mutex, MutexGuard};
 
 pub(crate) use crate::sql::{id, ids, pool, process, proxy};
 
@@ -40,6 +41,15 @@ impl Database {
     /// cannot end their transaction.
     pub(crate) async fn without_binary_log(connections: u32) -> Self {
         Self::on(&WITHOUT_BINARY_LOG.url(), connections).await
+    }
+
+    /// Creates a database with one connection, for a test that [counts rows](Self::rows_read). No other test uses its server
+    /// while the guard lives, because any older transaction there keeps deleted index entries readable.
+    pub(crate) async fn alone() -> (Self, MutexGuard<'static, ()>) {
+        static SERVER: LazyLock<Server> = LazyLock::new(Server::start);
+        static TURN: Mutex<()> = Mutex::const_new(());
+        let turn = TURN.lock().await;
+        (Self::on(&SERVER.url(), 1).await, turn)
     }
 
     /// Creates a database on each kind of server.
@@ -80,7 +90,7 @@ impl Database {
         self.number("SELECT VERSION() LIKE '%MariaDB%'").await == 1
     }
 
-    /// Returns how many rows the pool's only connection has read.
+    /// Returns how many rows the pool's only connection has read. Use it [alone](Self::alone).
     pub(crate) async fn rows_read(&self) -> u64 {
         let show = "SHOW SESSION STATUS WHERE variable_name LIKE 'Handler_read%' OR variable_name LIKE '%icp_att%'";
         let counters = raw_sql(show).fetch_all(&self.pool).await.unwrap();

@@ -34,7 +34,7 @@ async fn assert_is_cheap(database: &Database, inbox: &Inbox<MySqlInbox>) {
 #[tokio::test]
 async fn backlog_is_not_read() {
     for keys in [1, 5_000] {
-        let database = Database::new(1).await;
+        let (database, _turn) = Database::alone().await;
         let inbox = database.inbox().await;
         park(&inbox, &messages("due", 5_000, keys), Duration::ZERO).await;
         assert_is_cheap(&database, &inbox).await;
@@ -43,7 +43,7 @@ async fn backlog_is_not_read() {
 
 #[tokio::test]
 async fn blocked_messages_are_not_read() {
-    let database = Database::new(1).await;
+    let (database, _turn) = Database::alone().await;
     let inbox = database.inbox().await;
     park(&inbox, &messages("first", 2_500, 2_500), HOUR).await;
     park(&inbox, &messages("blocked", 2_500, 2_500), Duration::ZERO).await;
@@ -58,7 +58,7 @@ async fn blocked_messages_are_not_read() {
 async fn long_queue_is_marked_once_and_then_costs_as_much_as_a_short_one() {
     let mut costs = Vec::new();
     for length in [1_000, 10_000] {
-        let database = Database::new(1).await;
+        let (database, _turn) = Database::alone().await;
         let inbox = database.inbox().await;
         park(&inbox, &messages("m", length, 1), Duration::ZERO).await;
         database.run("UPDATE inbox_pending SET is_behind = FALSE").await;
@@ -87,7 +87,7 @@ async fn long_queue_is_marked_once_and_then_costs_as_much_as_a_short_one() {
 
 #[tokio::test]
 async fn empty_take_does_not_read_delayed_messages() {
-    let database = Database::new(1).await;
+    let (database, _turn) = Database::alone().await;
     let inbox = database.inbox().await;
     park(&inbox, &messages("later", 3_000, 1_500), HOUR).await;
     let mut counters = vec![database.rows_read().await, database.rows_read().await];

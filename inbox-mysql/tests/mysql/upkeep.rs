@@ -160,7 +160,7 @@ async fn purges_do_not_wait_for_consumers() {
 /// All records have the same time, as those of a batch do. The first 2,000 have dead letters, and 250 were discarded.
 #[tokio::test]
 async fn steps_of_a_purge_read_neither_kept_nor_deleted_records_again() {
-    let database = Database::new(1).await;
+    let (database, _turn) = Database::alone().await;
     let inbox = database.inbox().await;
     let rows = "INSERT INTO inbox_events (event_id, consumer_group, processed_at) \
                 WITH RECURSIVE numbers AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM numbers WHERE n < 60) \
