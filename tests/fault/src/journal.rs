@@ -14,7 +14,7 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
 
 /// Appends this process's logs, including those of the library.
 pub(crate) fn attach(path: &Path) -> io::Result<()> {
-    let targets = Targets::new().with_targets([("fault_test", Level::INFO), ("inbox", Level::INFO)]);
+    let targets = Targets::new().with_targets(["fault_test", "inbox", "librdkafka"].map(|name| (name, Level::INFO)));
     let lines = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         .with_writer(open(path)?);
