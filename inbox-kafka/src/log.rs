@@ -9,7 +9,7 @@ use inbox_consumer::{FetchLimit, IdSource};
 use inbox_core::{Error, ErrorKind, Result};
 
 use crate::assignment::PartitionName;
-use crate::reader::{Query, Reader};
+use crate::reader::{Found, Query, Reader};
 use crate::shared::Shared;
 
 /// Positions are offsets. It also works after its broker is closed.
@@ -18,6 +18,21 @@ pub(crate) struct KafkaLog {
     pub(crate) shared: Arc<Shared>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) ids: IdSource,
+}
+
+impl KafkaLog {
+    async fn ask(&self, partition: &str, offsets: Range<u64>, limit: FetchLimit) -> Result<Found> {
+        let Some(partition) = PartitionName::parse(partition) else {
+            let text = format!("{partition:?} is not the name of a Kafka partition; use one such as `orders/3`");
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        };
+        let query = Query {
+            partition,
+            offsets,
+            limit,
+        };
+        self.reader.read(query).await
+    }
 }
 
 #[async_trait]
@@ -31,19 +46,14 @@ impl Log for KafkaLog {
     }
 
     async fn read(&self, partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt> {
-        let Some(partition) = PartitionName::parse(partition) else {
-            let text = format!("{partition:?} is not the name of a Kafka partition; use one such as `orders/3`");
-            return Err(Error::new(ErrorKind::InvalidInput, text));
-        };
-        let query = Query {
-            partition,
-            offsets: positions,
-            limit,
-        };
-        let found = self.reader.read(query).await?;
+        let found = self.ask(partition, positions, limit).await?;
         let messages = (found.messages.iter()).map(|(offset, received)| received.identify(&self.ids, *offset));
         let mut excerpt = Excerpt::new(messages.collect(), found.end);
         excerpt.deleted = found.deleted;
         Ok(excerpt)
+    }
+
+    async fn end(&self, partition: &str) -> Result<u64> {
+        Ok(self.ask(partition, 0..0, FetchLimit::new(1, 1)).await?.log_end)
     }
 }

@@ -44,6 +44,7 @@ pub(crate) struct Found {
     pub(crate) messages: Vec<(u64, Received)>,
     pub(crate) end: u64,
     pub(crate) deleted: u64,
+    pub(crate) log_end: u64,
 }
 
 type Request = (Query, oneshot::Sender<Result<Found>>);
@@ -172,6 +173,7 @@ impl Client {
             messages: Vec::new(),
             end,
             deleted: log_start.min(end).saturating_sub(start),
+            log_end,
         };
         let readable = start.max(log_start)..end.min(log_end);
         if !readable.is_empty() {

@@ -4,12 +4,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::{
     CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Key, Result, Transactions,
-    async_trait, from_ticks, to_ticks,
+    async_trait,
 };
 
 use crate::access::ROW_SECURITY_REMEDY;
 use crate::connection::one;
 use crate::driver::Pool;
+use crate::pending::row::{ticks, time};
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -99,15 +100,12 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
 
     /// Does not wait for the disk. The checkpoint that relies on the new time comes after it in the log.
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
-        const MICROSECOND: Duration = Duration::from_micros(1);
         let change = self.query(&self.sql.checkpoints.redate);
         let change = change.bind(key.group().as_str()).bind(key.id().as_uuid());
-        let change = change
-            .bind(to_ticks(expected, MICROSECOND))
-            .bind(to_ticks(new, MICROSECOND));
+        let change = change.bind(ticks(expected)).bind(ticks(new));
         let setup = format!("{}; SET LOCAL synchronous_commit = off", self.shared.read_committed);
         match self.run_with(&setup, change).await?.pop() {
-            Some(mut row) => Ok(from_ticks(row.take(0)?, MICROSECOND)),
+            Some(mut row) => time(&mut row, 0),
             None => Ok(None),
         }
     }

@@ -255,10 +255,10 @@ and notice if the database has lost commits. A group without records is found on
 NEXT      The first position that the checkpoint does not account for
 AGE       How long ago it last accounted for all that was delivered; normally some seconds
 STATE     open: a consumer runs, or has crashed. closed: it has finished its work and stopped
-FINISHED  The positions that a replay skips
+FINISHED  The positions that a replay skips, and the unsurveyed ones, for which purges wait
 
-JSON: group, subscription, partition, next, finished (a list of first and last), complete_at,
-age_seconds, state";
+JSON: group, subscription, partition, next, finished (a list of first and last), unsurveyed,
+complete_at, age_seconds, state";
 
 const RESET: &str = "\
 After a reset, a replay repeats the effects of all messages whose records are purged, and commits

@@ -65,6 +65,7 @@ fn json(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Value 
         "partition": checkpoint.partition,
         "next": checkpoint.next,
         "finished": finished.collect::<Value>(),
+        "unsurveyed": unsurveyed(checkpoint).map(|(first, last)| json!({"first": first, "last": last})),
         "complete_at": time(checkpoint.complete_at),
         "age_seconds": age.as_secs(),
         "state": state(checkpoint),
@@ -74,7 +75,13 @@ fn json(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Value 
 fn row(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Vec<String> {
     let finished = checkpoint.finished.iter();
     let finished = finished.map(|range| format!("{}-{}", range.start, range.end.saturating_sub(1)));
-    let finished = finished.collect::<Vec<_>>().join(", ");
+    let mut finished = finished.collect::<Vec<_>>().join(", ");
+    if finished.is_empty() {
+        finished = "none".into();
+    }
+    if let Some((first, last)) = unsurveyed(checkpoint) {
+        finished = format!("{finished} (unsurveyed: {first}-{last})");
+    }
     vec![
         clean(group.as_str()),
         clean(&checkpoint.subscription),
@@ -82,8 +89,14 @@ fn row(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Vec<Str
         checkpoint.next.to_string(),
         duration(age),
         state(checkpoint).into(),
-        if finished.is_empty() { "none".into() } else { finished },
+        finished,
     ]
+}
+
+/// Returns the first and the last position.
+fn unsurveyed(checkpoint: &Checkpoint) -> Option<(u64, u64)> {
+    let positions = &checkpoint.unsurveyed.as_ref()?.positions;
+    Some((positions.start, positions.end.saturating_sub(1)))
 }
 
 const fn state(checkpoint: &Checkpoint) -> &'static str {

@@ -161,7 +161,7 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
         )];
         if delay >= USUAL_DELAY.min(options.older_than) {
             lines.push(format!(
-                "  An open checkpoint keeps the records for {} longer: see `{}`",
+                "  A checkpoint keeps the records for {} longer: see `{}`",
                 duration(delay),
                 session.suggest.in_group(group, "checkpoints")
             ));

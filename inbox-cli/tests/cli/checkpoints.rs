@@ -61,6 +61,7 @@ fn checkpoints_are_listed_overridden_and_reset(store: &Store) {
     let expected = json!({
         "group": "billing", "subscription": "reader", "partition": "orders/0", "next": 296, "state": "open",
         "finished": [{"first": 0, "last": 9}, {"first": 100, "last": 295}], "age_seconds": age, "complete_at": complete_at,
+        "unsurveyed": null,
     });
     assert_eq!(listed, [expected]);
 
@@ -97,6 +98,28 @@ fn checkpoints_are_listed_overridden_and_reset(store: &Store) {
 }
 
 #[test]
+fn unsurveyed_positions_are_listed_and_delay_a_purge() {
+    let store = Store::sqlite();
+    store.process("billing", &["a"]);
+    let group = ConsumerGroup::new("billing").unwrap();
+    store.with_checkpoints(async |store| {
+        let mut table = CheckpointTable::read(store, &group).await.unwrap();
+        let mut checkpoint = Checkpoint::new("reader", "orders/0", 296, table.now());
+        checkpoint.is_open = false;
+        checkpoint.add_unsurveyed(10..296, table.now() - Duration::from_hours(3));
+        assert!(table.write(&checkpoint).await.unwrap());
+    });
+    let text = store.shell("checkpoints").success();
+    assert!(text.ends_with("closed  none (unsurveyed: 10-295)\n"), "{text}");
+    assert_eq!(
+        store.shell("checkpoints --json").json()[0]["unsurveyed"],
+        json!({"first": 10, "last": 295})
+    );
+    let purged = store.shell("purge --older-than 1h --json").json();
+    assert!(purged[0]["delay_seconds"].as_u64() >= Some(3 * 3_600), "{purged:?}");
+}
+
+#[test]
 fn purge_counts_back_from_the_open_checkpoints_of_each_group() {
     let store = Store::sqlite();
     for (group, is_open) in [("billing", false), ("mail", true)] {
@@ -113,7 +136,7 @@ fn purge_counts_back_from_the_open_checkpoints_of_each_group() {
             text.split_once('\n').unwrap().1,
             format!(
                 "billing: 1 record {what}\nmail: 1 record {what}\n  \
-                 An open checkpoint keeps the records for 3h longer: see `inbox checkpoints --group mail`\n"
+                 A checkpoint keeps the records for 3h longer: see `inbox checkpoints --group mail`\n"
             )
         );
     }

@@ -28,7 +28,7 @@ macro_rules! __each_broker_law {
             LogPositions log_positions "Deliveries have ascending positions, in a partition whose progress is reported.";
             LogRead log_read "The log has the same messages as the deliveries. Reading it does not change the subscription.";
             LogRanges log_ranges "A read stays within its positions and its limit, and also returns beyond the end of the log.";
-            LogFloor log_floor "The floor passes only acknowledged messages, and reaches `delivered_until` when all are.";
+            LogFloor log_floor "The floor passes only acknowledged messages, and reaches `delivered_until` and `end` when all are.";
             LogClose log_close "After `close`, the progress is over, and its floor has passed the last acks.";
         }
     };

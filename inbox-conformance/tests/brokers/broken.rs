@@ -51,6 +51,7 @@ pub(crate) enum Flaw {
     ReadWaits,
     FloorAfterHighestAck,
     FloorAtLastAck,
+    EndAtLastMessage,
     NeverOver,
 }
 

@@ -68,4 +68,9 @@ impl Log for BrokenLog {
         }
         Ok(Excerpt::new(messages, end))
     }
+
+    async fn end(&self, _: &str) -> Result<u64> {
+        let count = self.messages.lock().unwrap().len() as u64;
+        Ok(count - u64::from(self.flaw == Flaw::EndAtLastMessage))
+    }
 }

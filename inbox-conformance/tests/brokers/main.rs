@@ -47,6 +47,7 @@ const FLAWS: &[(Flaw, Law, &str)] = &[
     (Flaw::ReadWaits, Law::LogRanges, "did not finish"),
     (Flaw::FloorAfterHighestAck, Law::LogFloor, "has passed b"),
     (Flaw::FloorAtLastAck, Law::LogFloor, "stays behind"),
+    (Flaw::EndAtLastMessage, Law::LogFloor, "but the end is"),
     (Flaw::NeverOver, Law::LogClose, "not over"),
 ];
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 #[cfg(doc)]
 use inbox_core::ErrorKind;
-use inbox_core::Result;
+use inbox_core::{Message, Result};
 
 use super::{FetchLimit, Fetched};
 
@@ -16,7 +16,7 @@ use super::{FetchLimit, Fetched};
 /// A log has partitions, in which messages have ascending positions. Not every position has a message. The consumer calls
 /// these methods beside fetches, from one task per shard, and may drop their futures.
 ///
-/// Both methods return [`ErrorKind::Denied`] if the user lacks a permission that consuming does not need, with its name.
+/// The async methods return [`ErrorKind::Denied`] if the user lacks a permission that consuming does not need, with its name.
 /// If they have never worked, the consumer then works without checkpoints. Other failures are [`ErrorKind::Unavailable`].
 #[async_trait]
 pub trait Log: Send + Sync + 'static {
@@ -39,13 +39,38 @@ pub trait Log: Send + Sync + 'static {
     /// Reads messages that the subscription's filter selects, in order, without any effect on the subscription. They have the
     /// same ids, times and contents as their deliveries.
     ///
-    /// It reads the log **as it is now**, because the consumer asks for single messages to find out whether the log is still
-    /// the same. It does not wait for new messages.
+    /// It reads the log **as it is now**, and does not wait for new messages.
     ///
     /// # Errors
     ///
     /// See [`Log`].
     async fn read(&self, partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt>;
+
+    /// Returns a position above all messages that the subscription can get now. Its floor must reach that position once they
+    /// are acknowledged, because purges wait for that after a rewind.
+    ///
+    /// # Errors
+    ///
+    /// See [`Log`].
+    async fn end(&self, partition: &str) -> Result<u64>;
+
+    /// Reads the message at a position as it is now, **whatever the filter**. The consumer recognizes the log by it. The
+    /// default calls [`read`](Self::read), which is enough for a broker without filters.
+    ///
+    /// # Errors
+    ///
+    /// See [`Log`].
+    async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>> {
+        let one = FetchLimit::new(1, usize::MAX);
+        let mut excerpt = self.read(partition, position..position + 1, one).await?;
+        Ok(excerpt.messages.pop().map(|fetched| fetched.message))
+    }
+
+    /// Returns whether an earlier [filter](LogProgress::filter) selects the messages with a subject. With `None`, the
+    /// default, a checkpoint no longer skips what was finished before a change of the filter.
+    fn selects(&self, _filter: &str, _subject: &str) -> Option<bool> {
+        None
+    }
 }
 
 /// Where a delivery is in a [`Log`].

@@ -2,17 +2,17 @@
 //!
 //! After a crash, all their messages have records. After a restore or a failover, some have none.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::{Checkpoint, Delivery, Error, ErrorKind, Fingerprint, Message};
+use inbox_core::{Checkpoint, Error, ErrorKind, Message};
 use tokio::sync::oneshot;
 
 use super::keeper::Setup;
+use super::replay::Past;
 use super::servers::{Failure, Reader};
-use super::track::{Look, finish, last_anchor};
+use super::track::{Look, finish, last_anchor, records_needed_since};
 use super::{Checkpointing, News, notes};
 use crate::broker::Fetched;
 
@@ -21,9 +21,6 @@ const LIVE: Duration = Duration::from_secs(3);
 
 /// After this many unfinished tries, a lost message may be what crashes the process.
 const TRUSTED_REREADS: u32 = 2;
-
-/// A checkpoint drops its oldest ranges if it has too many, so a gap adds none beyond this number.
-const ROOM_FOR_RANGES: usize = 900;
 
 const PURGED: &str = "records were deleted since, so messages without one may have been processed";
 const MOVED: &str = "the subscription was moved, or its log or filter has changed, so they may be left out on purpose; to \
@@ -36,8 +33,8 @@ pub(super) struct Findings {
     pub(super) reported: Vec<(u64, u64)>,
     /// Whether there were enough deliveries for the rest of this track's gap.
     pub(super) has_counted: bool,
-    /// Messages without a record below this position are part of an earlier report of this track.
-    pub(super) doubted_until: u64,
+    /// Messages without a record below this position are part of a move that has a warning of its own.
+    pub(super) moved_until: u64,
 }
 
 /// The result of [`Gap::check_next`].
@@ -60,14 +57,6 @@ enum Verdict {
     Purged,
     /// They may have been left out on purpose.
     Moved,
-}
-
-/// This shard's messages of an excerpt.
-struct Split {
-    /// Those without a record.
-    lost: Vec<Fetched<u64>>,
-    /// Whether there are others.
-    has_records: bool,
 }
 
 pub(super) struct Gap<'g, 't> {
@@ -104,7 +93,7 @@ impl Gap<'_, '_> {
             self.report(excerpt.deleted, "the broker has deleted them");
         }
         let anchor = last_anchor(&excerpt);
-        let Split { lost, has_records } = self.split(excerpt.messages).await?;
+        let lost = self.without_record(excerpt.messages).await?;
         let first = lost.first().map(|first| first.receipt);
         let verdict = self.judge(first).await?;
         let reason = match verdict {
@@ -131,59 +120,27 @@ impl Gap<'_, '_> {
             return Ok(Step::Moved);
         };
         finish(self.checkpoint, first.unwrap_or(after_last), anchor);
-        if let Some(first) = first.filter(|first| *first >= self.findings.doubted_until) {
-            self.report(end - first, reason);
-            self.findings.doubted_until = end;
-        }
-        self.cover_between(&lost, after_last);
-        self.checkpoint.next = after_last;
-        if verdict == Verdict::Moved && first.is_some() && !has_records {
-            self.checkpoint.next = self.end_of_move(after_last..end).await?;
+        if let Some(first) = first {
+            if first >= self.findings.moved_until {
+                self.report(end - first, reason);
+            }
+            self.checkpoint.add_unsurveyed(first..end, self.checkpoint.complete_at);
+            self.checkpoint.next = end;
         }
         Ok(Step::Moved)
     }
 
     /// Explains the next excerpt, given the position of its first message without a record.
     async fn judge(&mut self, first: Option<u64>) -> Result<Verdict, Failure> {
-        let Checkpoint {
-            next,
-            reread_from,
-            complete_at,
-            ..
-        } = *self.checkpoint;
+        let Checkpoint { next, reread_from, .. } = *self.checkpoint;
+        let since = records_needed_since(self.checkpoint);
         Ok(match first {
             _ if next < reread_from => Verdict::Moved,
             None => Verdict::Finished,
-            Some(_) if !notes::records_are_whole(self.setup, self.table, complete_at).await? => Verdict::Purged,
+            Some(_) if !notes::records_are_whole(self.setup, self.table, since).await? => Verdict::Purged,
             Some(first) if self.was_moved_after(first).await? => Verdict::Moved,
             Some(_) => Verdict::Lost,
         })
-    }
-
-    /// Covers the messages between the `doubtful` ones, because a replay after their purge would otherwise repeat them.
-    fn cover_between(&mut self, doubtful: &[Fetched<u64>], end: u64) {
-        let positions = doubtful.iter().map(|fetched| fetched.receipt);
-        for (position, next) in positions.clone().zip(positions.skip(1).chain([end])) {
-            if self.checkpoint.finished.iter().count() < ROOM_FOR_RANGES {
-                self.checkpoint.finished.add(position + 1..next);
-            }
-        }
-    }
-
-    /// Returns the position from which messages have records again, because a program without checkpoints has processed them.
-    /// A move can pass the whole log, so this searches by halves.
-    async fn end_of_move(&self, Range { mut start, mut end }: Range<u64>) -> Result<u64, Failure> {
-        while start < end {
-            let middle = start.midpoint(end);
-            let excerpt = self.log.read(&self.checkpoint.partition, middle..end).await?;
-            let Split { lost, has_records } = self.split(excerpt.messages).await?;
-            if has_records || lost.is_empty() {
-                end = middle;
-            } else {
-                start = excerpt.end;
-            }
-        }
-        Ok(start)
     }
 
     /// Returns whether the subscription has had too few deliveries for the messages from a position on. Then it was moved
@@ -211,28 +168,19 @@ impl Gap<'_, '_> {
         Ok(false)
     }
 
-    async fn split(&self, mut messages: Vec<Fetched<u64>>) -> Result<Split, Failure> {
-        let is_known = |position| self.checkpoint.finished.around(position).is_some();
-        messages.retain(|fetched| !is_known(fetched.receipt) && (self.setup.is_own)(&fetched.message));
-        let delivery = |Fetched { message, .. }: &Fetched<u64>| {
-            let delivery = Delivery::new(message.id);
-            let fingerprint = self.setup.compares_payloads.then(|| Fingerprint::of(&message.payload));
-            fingerprint.map_or(delivery, |fingerprint| delivery.with_fingerprint(fingerprint))
-        };
-        let deliveries: Vec<Delivery> = messages.iter().map(delivery).collect();
-        let mut missing = self.setup.store.missing(&deliveries).await?;
+    async fn without_record(&self, mut messages: Vec<Fetched<u64>>) -> Result<Vec<Fetched<u64>>, Failure> {
+        let checkpoint = &*self.checkpoint;
+        messages.retain(|Fetched { message, receipt, .. }| {
+            checkpoint.finished.around(*receipt).is_none()
+                && Past::of(checkpoint, &*self.log.log, *receipt, &message.subject) != Past::Finished
+        });
+        let mut missing = self.setup.sort_by_records(messages).await?.missing;
         if !missing.is_empty() {
             // A forgotten message waits for its next delivery.
             let forgotten = self.table.forgotten().await?;
-            missing.retain(|delivery| !forgotten.contains(&delivery.id()));
+            missing.retain(|fetched| !forgotten.contains(&fetched.message.id));
         }
-        let has_records = deliveries.iter().any(|delivery| !missing.contains(delivery));
-        let lost = messages
-            .into_iter()
-            .zip(deliveries)
-            .filter(|(_, delivery)| missing.contains(delivery));
-        let lost = lost.map(|(fetched, _)| fetched).collect();
-        Ok(Split { lost, has_records })
+        Ok(missing)
     }
 
     /// Gives lost messages to the workers, and returns whether all were acknowledged.

@@ -1,4 +1,4 @@
-//! [`Gate`]: holds a delivery back if a checkpoint may cover it, or if lost messages have to come first.
+//! [`Gate`]: holds a delivery back if it may be a replay, or if lost messages have to come first.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -8,8 +8,9 @@ use inbox_core::{Checkpoint, Message};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use super::replay::Past;
 use super::{Answers, News, Question};
-use crate::broker::LogPosition;
+use crate::broker::{Log, LogPosition};
 use crate::job::Job;
 use crate::scheduler::Load;
 
@@ -19,6 +20,7 @@ const REPLAY_FETCH: usize = 2_000;
 /// What the gate and the keeper of a shard tell each other.
 #[derive(Default)]
 pub(super) struct Lanes {
+    log: Option<Arc<dyn Log>>,
     /// The checkpoints of the partitions whose other deliveries may pass.
     pub(super) open: HashMap<Arc<str>, Checkpoint>,
     /// The highest delivery of each partition that has passed since the keeper last looked.
@@ -28,12 +30,9 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    fn allows(&self, LogPosition { partition, position }: &LogPosition) -> bool {
-        self.is_off
-            || self
-                .open
-                .get(partition)
-                .is_some_and(|checkpoint| !checkpoint.covers(*position))
+    fn allows(&self, LogPosition { partition, position }: &LogPosition, message: &Message) -> bool {
+        let is_new = |(checkpoint, log)| Past::of(checkpoint, log, *position, &message.subject) == Past::New;
+        self.is_off || self.open.get(partition).zip(self.log.as_deref()).is_some_and(is_new)
     }
 
     fn pass(&mut self, LogPosition { partition, position }: LogPosition, message: &Message) {
@@ -76,8 +75,15 @@ impl<T> Gate<T> {
     }
 
     /// Returns the keeper's ends of the new shard.
-    pub(super) fn add_shard(&mut self) -> (Arc<Mutex<Lanes>>, mpsc::UnboundedReceiver<Vec<Question>>) {
-        let (lanes, (questions, received)) = (Arc::default(), mpsc::unbounded_channel());
+    pub(super) fn add_shard(
+        &mut self,
+        log: Option<Arc<dyn Log>>,
+    ) -> (Arc<Mutex<Lanes>>, mpsc::UnboundedReceiver<Vec<Question>>) {
+        let lanes = Arc::new(Mutex::new(Lanes {
+            log,
+            ..Lanes::default()
+        }));
+        let (questions, received) = mpsc::unbounded_channel();
         self.shards.push(Some(Queue {
             lanes: Arc::clone(&lanes),
             questions,
@@ -171,7 +177,7 @@ impl<T> Queue<T> {
         }
         let mut lanes = self.lanes.lock();
         while let Some((position, job)) = self.waiting.pop_front() {
-            if self.asked.is_empty() && lanes.allows(&position) {
+            if self.asked.is_empty() && lanes.allows(&position, job.message()) {
                 lanes.pass(position, job.message());
                 pass(job);
             } else {
@@ -182,6 +188,7 @@ impl<T> Queue<T> {
             let question = |(position, job): &(LogPosition, Job<T>)| Question {
                 position: position.clone(),
                 id: job.message().id,
+                subject: job.message().subject.clone(),
             };
             // The keeper answers until the consumer has ended.
             let _ = self.questions.send(self.asked.iter().map(question).collect());

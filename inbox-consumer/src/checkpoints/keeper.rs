@@ -1,23 +1,24 @@
 //! [`Keeper`]: the task that keeps the checkpoints of one shard, and answers its gate.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{CheckpointTable, meter};
-use inbox_core::{Checkpoint, Error, Message, Result};
+use inbox_core::{Checkpoint, Delivery, Error, Fingerprint, Message, Result};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::gate::Lanes;
 use super::partition::{Outcome, Partition};
+use super::replay::{Past, Replays};
 use super::seal::Seal;
-use super::servers::{Failure, Reader, Records};
+use super::servers::{Failure, Reader, Records, Sorted};
 use super::{Answers, Checkpointing, News, Question, notes};
-use crate::broker::LogProgress;
+use crate::broker::{Fetched, LogProgress};
 use crate::counts::LiveCounts;
 use crate::outage::{StoreHealth, ends_run};
 use crate::standby::Role;
@@ -27,6 +28,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The same if rounds are slow, for example with hundreds of partitions.
 const LONGEST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long surveys may run between two rounds.
+const SURVEY_TIME: Duration = Duration::from_millis(500);
+
+/// The pause after a survey has failed, because a failure can take long.
+const SURVEY_BACKOFF: Duration = Duration::from_secs(30);
 
 /// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
 const NOTE_ATTEMPTS: usize = 5;
@@ -63,6 +70,26 @@ impl Setup {
     pub(super) async fn table(&self) -> Result<CheckpointTable<'_>> {
         CheckpointTable::read(self.store.as_checkpoints(), self.store.group()).await
     }
+
+    /// Looks up the records of those messages that belong to this shard.
+    pub(super) async fn sort_by_records(&self, mut messages: Vec<Fetched<u64>>) -> Result<Sorted> {
+        messages.retain(|fetched| (self.is_own)(&fetched.message));
+        let delivery = |Fetched { message, .. }: &Fetched<u64>| {
+            let delivery = Delivery::new(message.id);
+            let fingerprint = self.compares_payloads.then(|| Fingerprint::of(&message.payload));
+            fingerprint.map_or(delivery, |fingerprint| delivery.with_fingerprint(fingerprint))
+        };
+        let deliveries: Vec<Delivery> = messages.iter().map(delivery).collect();
+        let (missing, mut sorted) = (self.store.missing(&deliveries).await?, Sorted::default());
+        for (fetched, delivery) in messages.into_iter().zip(deliveries) {
+            if missing.contains(&delivery) {
+                sorted.missing.push(fetched);
+            } else {
+                sorted.recorded.push(fetched.receipt);
+            }
+        }
+        Ok(sorted)
+    }
 }
 
 pub(super) struct Keeper {
@@ -79,7 +106,8 @@ pub(super) struct Keeper {
     has_warned: bool,
     /// Set while deliveries wait for a server.
     outage: Option<meter::Outage>,
-    has_warned_of_replay: bool,
+    replays: Replays,
+    survey_due: Instant,
     /// The number of rounds in a row in which a write has failed its comparison.
     contention: u32,
 }
@@ -124,7 +152,8 @@ impl Keeper {
             has_worked: false,
             has_warned: false,
             outage: None,
-            has_warned_of_replay: false,
+            replays: Replays::default(),
+            survey_due: Instant::now(),
             contention: 0,
         }
     }
@@ -185,10 +214,16 @@ impl Keeper {
                 Next::AfterPause if self.setup.log.is_none() => notes::interval(None),
                 Next::AfterPause => (10 * began.elapsed()).clamp(INTERVAL, LONGEST_INTERVAL),
             };
+            let due = Instant::now() + pause;
+            if let Err(failure) = self.survey(|| !questions.is_empty()).await
+                && self.fail(failure).await == Next::Never
+            {
+                return;
+            }
             tokio::select! {
                 Some(asked) = questions.recv() => self.questions = asked,
                 Ok(()) = role.changed(), if !is_active => {}
-                () = sleep(pause) => {}
+                () = sleep_until(due) => {}
             }
         }
     }
@@ -225,11 +260,16 @@ impl Keeper {
                 .questions
                 .iter()
                 .filter(|question| question.position.partition == *name);
-            let asked: Vec<u64> = asked.map(|question| question.position.position).collect();
+            let asked: Vec<&Question> = asked.collect();
             let partition = self.partitions.entry(Arc::clone(name)).or_default();
             let outcome = partition.update(&setup, log, &mut table, &mut self.seal, progress, &asked);
             match outcome.await {
-                Ok(outcome) => round.add(progress, outcome),
+                Ok(outcome) => {
+                    if let Outcome::Settled(checkpoint) = &outcome {
+                        partition.plan_survey(checkpoint, progress.floor);
+                    }
+                    round.add(progress, outcome);
+                }
                 // A partition without a leader must not hold the others up.
                 Err(Failure::Log(error)) if asked.is_empty() => round.failure = Some(error),
                 Err(failure) => return Err(failure),
@@ -239,7 +279,8 @@ impl Keeper {
         if round.is_behind {
             return Ok(Next::AtOnce);
         }
-        let answers = self.decide(&table, &round.settled).await?;
+        let answers = (self.replays).decide(&setup, &*log.log, &table, &mut round.settled, &self.questions);
+        let answers = answers.await?;
         setup.lanes.lock().open = round.settled;
         if !self.questions.is_empty() {
             self.answer(answers);
@@ -280,42 +321,38 @@ impl Keeper {
         }
     }
 
-    /// Decides which deliveries are skipped.
-    async fn decide(
-        &mut self,
-        table: &CheckpointTable<'_>,
-        settled: &HashMap<Arc<str>, Checkpoint>,
-    ) -> Result<Answers> {
-        let mut answers = Answers::default();
-        let mut forgotten: Option<HashSet<_>> = None;
-        for (place, Question { position, id }) in self.questions.iter().enumerate() {
-            let (partition, position) = (&position.partition, position.position);
-            // Otherwise, the partition has moved to another consumer, and the workers drop the delivery.
-            let Some(checkpoint) = settled.get(partition) else {
-                continue;
-            };
-            answers.following = 0;
-            let Some(range) = checkpoint.covered_around(position) else {
-                continue;
-            };
-            answers.following = range.end - position - 1;
-            if forgotten.is_none() {
-                forgotten = Some(table.forgotten().await?);
-            }
-            if forgotten.as_ref().is_some_and(|forgotten| forgotten.contains(id)) {
+    /// Lets the surveys of all partitions take turns for a while, unless deliveries wait.
+    async fn survey(&mut self, is_asked: impl Fn() -> bool) -> Result<(), Failure> {
+        let (setup, began) = (&*self.setup, Instant::now());
+        let Some(log) = setup
+            .log
+            .as_ref()
+            .filter(|_| began >= self.survey_due && self.questions.is_empty())
+        else {
+            return Ok(());
+        };
+        let surveys = self.partitions.iter_mut();
+        let mut turns: VecDeque<_> = surveys
+            .filter_map(|(name, one)| Some((name, one.survey.as_mut()?)))
+            .collect();
+        while let Some((partition, survey)) = turns
+            .pop_front()
+            .filter(|_| began.elapsed() < SURVEY_TIME && !is_asked())
+        {
+            if !survey.has_work() {
                 continue;
             }
-            answers.skipped.push(place);
-            if !mem::replace(&mut self.has_warned_of_replay, true) {
-                tracing::warn!(
-                    group = %self.setup.store.group(), %partition, position,
-                    "the broker replays finished messages; skipping them. To process them again, on purpose or because \
-                     their effects were restored without the checkpoints, run `inbox checkpoints reset` for this group; \
-                     those that have a record are still duplicates"
-                );
+            match survey.step(setup, log, partition).await {
+                Ok(()) => turns.push_back((partition, survey)),
+                Err(Failure::Store(error) | Failure::Log(error)) => {
+                    let (group, error) = (setup.store.group(), format!("{error:#}"));
+                    tracing::warn!(%group, %partition, error, "cannot survey older messages, so purges wait; trying again");
+                    self.survey_due = Instant::now() + SURVEY_BACKOFF;
+                }
+                Err(failure) => return Err(failure),
             }
         }
-        Ok(answers)
+        Ok(())
     }
 
     fn answer(&mut self, answers: Answers) {
@@ -341,7 +378,7 @@ impl Keeper {
             }
             Failure::Log(error) if self.questions.is_empty() => error,
             Failure::Log(error) => {
-                if self.may_be_covered().await {
+                if self.may_be_replay().await {
                     self.outage = Some(meter::broker_outage(self.setup.store.group()));
                 } else {
                     self.answer(Answers::default());
@@ -369,16 +406,16 @@ impl Keeper {
         Next::Never
     }
 
-    /// Returns `false` if no checkpoint has the position of any question, whichever log it is from.
-    async fn may_be_covered(&self) -> bool {
-        let Ok(checkpoints) = self.setup.table().await.and_then(|table| table.checkpoints()) else {
+    /// Returns `false` if no checkpoint has passed the position of any question, whichever log it is from.
+    async fn may_be_replay(&self) -> bool {
+        let checkpoints = self.setup.table().await.and_then(|table| table.checkpoints());
+        let (Ok(checkpoints), Some(log)) = (checkpoints, &self.setup.log) else {
             return true;
         };
-        let covers = |checkpoint: &Checkpoint, Question { position, .. }: &Question| {
-            *checkpoint.partition == *position.partition && checkpoint.covers(position.position)
-        };
-        let is_covered = |question| checkpoints.iter().any(|checkpoint| covers(checkpoint, question));
-        self.questions.iter().any(is_covered)
+        self.questions.iter().any(|question| {
+            let mut same = (checkpoints.iter()).filter(|one| *one.partition == *question.position.partition);
+            same.any(|checkpoint| question.past(checkpoint, &*log.log) != Past::New)
+        })
     }
 
     /// Keeps purges from waiting for checkpoints that this consumer cannot continue.
@@ -388,7 +425,7 @@ impl Keeper {
         };
         for mut checkpoint in table.checkpoints().unwrap_or_default() {
             if checkpoint.subscription == log.subscription && self.partitions.contains_key(&*checkpoint.partition) {
-                checkpoint.is_open = false;
+                (checkpoint.is_open, checkpoint.unsurveyed) = (false, None);
                 let _ = table.write(&checkpoint).await;
             }
         }
@@ -400,6 +437,8 @@ impl Keeper {
         }
         self.questions.clear();
         self.notes_due = Instant::now() + notes::interval(None);
+        // Otherwise, a short job would never get on with it.
+        let _ = timeout(SURVEY_TIME, self.survey(|| false)).await;
         let closed = async {
             while self.round().await? == Next::AtOnce {
                 tokio::task::yield_now().await;

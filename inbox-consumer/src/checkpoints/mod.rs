@@ -5,18 +5,21 @@
 //! - It was delivered while this process watched the database, and saw no sign of lost commits ([`track`]).
 //! - Its message was read again, and has a record. If it has none, it is processed again first ([`gap`]).
 //!
-//! One [`keeper`] per shard does that, in a task of its own. The [`gate`] holds a delivery back if a checkpoint may cover
-//! it, until the keeper has looked at the log and the database **after** that delivery. In doubt, nothing is skipped and
-//! nothing runs again, and a warning says so. A [`seal`] among the records shows that the checkpoints belong to them.
+//! A [`survey`] adds other positions whose messages have a record, such as those from before the first checkpoint.
+//!
+//! One [`keeper`] per shard does that, in a task of its own. The [`gate`] holds a delivery back if it may be a [`replay`],
+//! until the keeper has looked at the log and the database **after** that delivery. In doubt, nothing is skipped and
+//! nothing is read again, and a warning says so. A [`seal`] among the records shows that the checkpoints belong to them.
 
 mod gap;
 mod gate;
 mod keeper;
 mod notes;
 mod partition;
-mod retrace;
+mod replay;
 mod seal;
 mod servers;
+mod survey;
 mod track;
 
 use std::sync::Arc;
@@ -42,17 +45,19 @@ pub enum Checkpointing {
     /// It skips replays, and processes the messages again whose commits the database has lost.
     #[default]
     On,
-    /// It skips replays, but ends with an error if the database has lost commits. For handlers whose effects outside the
-    /// database must not be repeated without a person's decision.
+    /// It skips replays, but ends with an error before it runs a handler that may have run before: if the database has lost
+    /// commits, or if a replay has a message that neither a checkpoint nor a record accounts for. For effects that must not
+    /// be repeated without a person's decision.
     StopAtLoss,
     /// It neither reads nor writes checkpoints.
     Off,
 }
 
-/// A delivery that a checkpoint may cover.
+/// A delivery that may be a replay.
 struct Question {
     position: LogPosition,
     id: MessageId,
+    subject: String,
 }
 
 /// What a keeper tells the consumer's loop, beside the position of its shard.
@@ -99,7 +104,7 @@ impl Keepers {
                 gate.add_open_shard();
                 continue;
             }
-            let (lanes, questions) = gate.add_shard();
+            let (lanes, questions) = gate.add_shard(log.clone());
             let select = options.shard.clone();
             let shards = parts.shards.len();
             let keeper = Keeper::new(keeper::Setup {

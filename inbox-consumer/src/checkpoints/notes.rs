@@ -92,20 +92,26 @@ async fn bury_canaries(setup: &Setup, notes: &mut GroupNotes, now: SystemTime) -
 /// It may have been the second copy of an earlier message. So if records were deleted since then, the oldest that remain
 /// must reach back further: by half of the retention, or by as long as has passed since.
 pub(super) async fn records_are_whole(setup: &Setup, table: &CheckpointTable<'_>, since: SystemTime) -> Result<bool> {
-    let (now, mut notes) = (table.now(), table.notes()?);
-    bury_canaries(setup, &mut notes, now).await?;
-    let Some(margin) = notes
-        .canaries
-        .first()
-        .and_then(|oldest| since.duration_since(oldest.at).ok())
-    else {
+    let (now, notes) = (table.now(), current(setup, table).await?);
+    let Some(margin) = kept_since(setup, &notes, now).and_then(|kept| since.duration_since(kept).ok()) else {
         return Ok(false);
     };
     let passed = now.duration_since(since).unwrap_or_default();
-    // A canary from a time with a longer expiry outlives younger records.
-    if setup.expiry.is_some_and(|expiry| passed >= expiry) {
-        return Ok(false);
-    }
     let needed = setup.retention.map_or(passed, |retention| passed.min(retention / 2));
     Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
+}
+
+/// Returns the notes without the canaries that were deleted since they were written.
+pub(super) async fn current(setup: &Setup, table: &CheckpointTable<'_>) -> Result<GroupNotes> {
+    let mut notes = table.notes()?;
+    bury_canaries(setup, &mut notes, table.now()).await?;
+    Ok(notes)
+}
+
+/// Returns a time since which no record was deleted for its age.
+pub(super) fn kept_since(setup: &Setup, notes: &GroupNotes, now: SystemTime) -> Option<SystemTime> {
+    let oldest = notes.canaries.first()?.at;
+    // A canary from a time with a longer expiry outlives younger records.
+    let expired_until = setup.expiry.and_then(|expiry| now.checked_sub(expiry));
+    Some(expired_until.map_or(oldest, |expired| oldest.max(expired)))
 }

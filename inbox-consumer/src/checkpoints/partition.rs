@@ -9,10 +9,12 @@ use tokio::time::Instant;
 
 use super::gap::{Findings, Gap, Step};
 use super::keeper::Setup;
-use super::retrace;
+use super::replay::Past;
 use super::seal::Seal;
 use super::servers::{Failure, Reader};
-use super::track::{Change, Found, Look, Track};
+use super::survey::Survey;
+use super::track::{Change, Found, Look, Start, Track, doubt_unless_kept};
+use super::{Question, notes};
 use crate::broker::LogProgress;
 
 /// How often the checkpoint of an idle partition is written, so that purges do not wait for it.
@@ -40,6 +42,7 @@ pub(super) struct Partition {
     /// The highest that has passed since the track began.
     passed: Option<Anchor>,
     findings: Findings,
+    pub(super) survey: Option<Survey>,
     /// Whether this consumer has seen a checkpoint. If that disappears, somebody has reset it.
     has_had_checkpoint: bool,
     identified_at: Option<Instant>,
@@ -53,10 +56,15 @@ impl Partition {
 
     /// Notes that this consumer does not watch the database for a while.
     pub(super) fn look_away(&mut self) {
-        self.track = None;
+        (self.track, self.survey) = (None, None);
     }
 
-    /// Moves the checkpoint on. `asked` are the positions of the deliveries that wait at the gate.
+    /// Tells the survey what is left to do after a round.
+    pub(super) fn plan_survey(&mut self, checkpoint: &Checkpoint, floor: u64) {
+        self.survey = Survey::plan(self.survey.take(), checkpoint, floor);
+    }
+
+    /// Moves the checkpoint on. `asked` are the deliveries that wait at the gate.
     pub(super) async fn update(
         &mut self,
         setup: &Setup,
@@ -64,7 +72,7 @@ impl Partition {
         table: &mut CheckpointTable<'_>,
         seal: &mut Seal,
         progress: &LogProgress,
-        asked: &[u64],
+        asked: &[&Question],
     ) -> Result<Outcome, Failure> {
         let timeline = table.timeline().to_owned();
         let look = Look {
@@ -79,7 +87,13 @@ impl Partition {
             Some(stored) => stored.clone(),
             None => self.first_checkpoint(log, table, &look)?,
         };
-        self.track.take_if(|track| !track.continues(&look, &checkpoint));
+        if self
+            .track
+            .as_ref()
+            .is_some_and(|track| !track.continues(&look, &checkpoint))
+        {
+            self.look_away();
+        }
         if progress.is_over && self.track.is_none() {
             return Ok(Outcome::Over);
         }
@@ -87,7 +101,8 @@ impl Partition {
 
         let mut found = Found::Same;
         let is_recent = self.identified_at.is_some_and(|time| time.elapsed() < IDENTIFICATION);
-        let needs_anchor = self.track.is_none() || asked.iter().any(|position| checkpoint.covers(*position));
+        let needs_anchor =
+            self.track.is_none() || asked.iter().any(|one| one.past(&checkpoint, &*log.log) != Past::New);
         if needs_anchor || !is_recent {
             found = identify(log, &mut checkpoint).await?;
             self.identified_at = Some(Instant::now());
@@ -97,7 +112,7 @@ impl Partition {
             found = Found::Same;
         }
         let Some(track) = self.track.as_mut().filter(|_| found == Found::Same) else {
-            return self.begin(setup, table, &look, checkpoint, found).await;
+            return self.begin(setup, log, table, &look, checkpoint, found).await;
         };
 
         let identified = Box::new(checkpoint.clone());
@@ -118,10 +133,9 @@ impl Partition {
                 return Ok(Outcome::Settled(identified));
             }
         }
-        if let Some(retrace) = &mut track.retrace {
-            if retrace.is_over(setup, &look, &checkpoint).await? {
-                track.retrace = None;
-            }
+        self.survey.iter().for_each(|survey| survey.report_to(&mut checkpoint));
+        if checkpoint.unsurveyed.is_some() {
+            doubt_unless_kept(&mut checkpoint, notes::kept_since(setup, &table.notes()?, look.now));
         }
         track.advance(&look, &mut checkpoint);
         while let Some(tail) = track.tail_without_anchor(&look, &checkpoint) {
@@ -139,6 +153,7 @@ impl Partition {
             track.stored(&checkpoint);
             self.findings.reported.clear();
         }
+        self.survey.iter_mut().for_each(Survey::note_written);
         Ok(if checkpoint.next < end {
             Outcome::Behind
         } else if progress.is_over {
@@ -153,20 +168,26 @@ impl Partition {
     async fn begin(
         &mut self,
         setup: &Setup,
+        log: &Reader,
         table: &mut CheckpointTable<'_>,
         look: &Look<'_>,
         mut checkpoint: Checkpoint,
         found: Found,
     ) -> Result<Outcome, Failure> {
-        (self.track, self.passed) = (None, None);
-        if found == Found::Same {
-            retrace::report_if_unprotected(setup, table, look, &checkpoint).await?;
+        self.look_away();
+        self.passed = None;
+        let mut start = Start {
+            found,
+            log_end: None,
+            kept_since: None,
+        };
+        if found != Found::Same || look.may_hide_gap(&checkpoint) {
+            start.log_end = Some(log.end(&checkpoint.partition).await?);
+            start.kept_since = notes::kept_since(setup, &notes::current(setup, table).await?, look.now);
         }
-        let uncovered = look.uncovered_replay(&checkpoint);
-        let (mut track, change) = Track::begin(look, &mut checkpoint, found);
+        let (mut track, change) = Track::begin(look, &mut checkpoint, &start);
         self.findings.has_counted = false;
-        // A known move has a warning of its own.
-        self.findings.doubted_until = match change {
+        self.findings.moved_until = match change {
             Some(Change::MovedForward(_)) => checkpoint.reread_from,
             _ => 0,
         };
@@ -175,7 +196,7 @@ impl Partition {
             return Ok(Outcome::Contended(Box::new(checkpoint)));
         }
         (self.track, self.has_had_checkpoint) = (Some(track), true);
-        if let Some(change) = change.or(uncovered) {
+        if let Some(change) = change {
             warn_of(change, setup, &checkpoint);
         }
         Ok(if checkpoint.next < look.progress.floor {
@@ -185,7 +206,8 @@ impl Partition {
         })
     }
 
-    /// A subscription with a new name gets what others have finished in its partition.
+    /// Creates a checkpoint that knows what it can of earlier messages, unless an operator has reset that knowledge. A
+    /// subscription with a new name gets what others have finished in its partition.
     fn first_checkpoint(
         &self,
         log: &Reader,
@@ -193,14 +215,20 @@ impl Partition {
         look: &Look<'_>,
     ) -> Result<Checkpoint, Failure> {
         let mut first = look.first_checkpoint(&log.subscription);
+        if !table.was_reset() {
+            first.passed = 0..look.progress.floor;
+            first.add_unsurveyed(first.passed.clone(), look.now);
+        }
         let others = table.checkpoints()?.into_iter();
-        let alike = others.filter(|other| other.partition == first.partition && other.filter == first.filter);
-        if let Some(latest) = alike
-            .max_by_key(|other| other.written_at)
-            .filter(|_| !self.has_had_checkpoint)
-        {
-            (first.finished, first.sealed_at) = (latest.finished, latest.sealed_at);
+        let alike = others.filter(|other| other.partition == first.partition && !self.has_had_checkpoint);
+        if let Some(latest) = alike.max_by_key(|other| (other.filter == first.filter, other.written_at)) {
+            if latest.filter == first.filter {
+                first.passed = first.passed.start.min(latest.passed.start)..first.passed.end.max(latest.passed.end);
+            }
+            (first.filter, first.finished, first.former) = (latest.filter, latest.finished, latest.former);
             (first.anchor, first.checked_anchor) = (latest.anchor, latest.checked_anchor);
+            first.sealed_at = latest.sealed_at;
+            first.change_filter(&look.progress.filter);
         }
         Ok(first)
     }
@@ -236,9 +264,8 @@ async fn identify(log: &Reader, checkpoint: &mut Checkpoint) -> Result<Found, Fa
 }
 
 async fn find(log: &Reader, partition: &str, anchor: Anchor) -> Result<Found, Failure> {
-    let excerpt = log.read(partition, anchor.position..anchor.position + 1).await?;
-    Ok(match excerpt.messages.first() {
-        Some(found) if Anchor::new(found.receipt, &found.message) == anchor => Found::Same,
+    Ok(match log.message_at(partition, anchor.position).await? {
+        Some(found) if Anchor::new(anchor.position, &found) == anchor => Found::Same,
         Some(_) => Found::Another,
         None => Found::Nothing,
     })
@@ -261,22 +288,17 @@ fn warn_of(change: Change, setup: &Setup, checkpoint: &Checkpoint) {
         Change::NoAnchor => tracing::warn!(
             %group, partition,
             "the broker has deleted the message by which the checkpoint recognizes the log, as in a compaction; the \
-             checkpoint begins again, and only records skip older messages"
+             checkpoint begins again, and covers only the older messages that still have a record"
         ),
         Change::OtherFilter => tracing::warn!(
             %group, partition,
-            "the subscription's filter has changed; its checkpoint begins again, and only records skip older messages"
+            "the subscription's filter has changed; messages that the earlier filter has left out are processed only after \
+             a rewind"
         ),
         Change::MovedForward(positions) => tracing::warn!(
             %group, partition, positions,
             "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint leaves \
              out those of these positions that have no record"
-        ),
-        Change::UncoveredReplay(positions) => tracing::warn!(
-            %group, partition, positions,
-            "the subscription has gone back to positions that its checkpoint does not cover, so only records skip their \
-             messages. If the group has processed them and purged their records, their effects are repeated; unless \
-             you want that, stop the consumer, and move the subscription forward"
         ),
     }
 }

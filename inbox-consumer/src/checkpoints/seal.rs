@@ -7,7 +7,6 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::operators::Ranges;
 use inbox_core::{Checkpoint, Claim, Error, ErrorKind, Key, Processed, Result, from_ticks, to_ticks};
 use tokio::time::sleep;
 
@@ -55,7 +54,10 @@ impl Seal {
         setup: &Setup,
         table: &CheckpointTable<'_>,
     ) -> Result<SystemTime, Failure> {
-        let key = Key::new(setup.store.group().clone(), CheckpointTable::seal_id());
+        if let Self::Fresh(time) = *self {
+            return Ok(time);
+        }
+        let key = key(setup);
         let mut named = newest_time(&table.checkpoints()?);
         for _ in 0..ATTEMPTS {
             if let Self::Seen(seen) = *self {
@@ -102,7 +104,7 @@ impl Seal {
                 report_restore(setup, newest)?;
             }
             for mut checkpoint in newer {
-                (checkpoint.finished, checkpoint.anchor, checkpoint.checked_anchor) = (Ranges::default(), None, None);
+                checkpoint.cover_nothing(table.now());
                 checkpoint.renew_generation();
                 table.write(&checkpoint).await?;
             }
@@ -111,9 +113,14 @@ impl Seal {
     }
 }
 
+fn key(setup: &Setup) -> Key {
+    Key::new(setup.store.group().clone(), CheckpointTable::seal_id())
+}
+
 /// Returns the time that a checkpoint needs the seal to have at least.
 fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
-    checkpoint.finished.iter().next().and(checkpoint.sealed_at)
+    let covers_nothing = checkpoint.finished.is_empty() && checkpoint.former.is_empty();
+    checkpoint.sealed_at.filter(|_| !covers_nothing)
 }
 
 fn newest_time(checkpoints: &[Checkpoint]) -> Option<SystemTime> {
@@ -162,7 +169,7 @@ async fn has_older_record(setup: &Setup, sealed_at: SystemTime) -> Result<bool> 
 
 /// Writes the seal again after it has disappeared with all older records.
 async fn replace(setup: &Setup, newest: SystemTime) -> Result<()> {
-    let key = Key::new(setup.store.group().clone(), CheckpointTable::seal_id());
+    let key = key(setup);
     tracing::warn!(
         group = %key.group(), newest = %humantime::format_rfc3339_seconds(newest),
         "the group's records are gone, up to its newest. After a purge or an expiry, all is well. If they were restored \

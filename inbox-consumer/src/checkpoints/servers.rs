@@ -10,19 +10,19 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use inbox_core::for_consumers::{self, answer};
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, Key,
+    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, Key, Message,
     MessageId, Result, Transactions,
 };
 use tokio::time::timeout;
 
-use crate::broker::{Excerpt, FetchLimit, Log, LogProgress};
+use crate::broker::{Excerpt, FetchLimit, Fetched, Log, LogProgress};
 use crate::outage::ends_run;
 use crate::retention::Ages;
 
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How much of a log is read at a time.
-const CHUNK: FetchLimit = FetchLimit::new(500, 8 << 20);
+pub(super) const CHUNK: FetchLimit = FetchLimit::new(500, 8 << 20);
 
 /// Why a round has ended early.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(super) enum Failure {
     Log(Error),
     /// The broker does not let this consumer use its log.
     NoLog(Error),
-    /// Commits are lost, and the consumer was told to stop then.
+    /// A handler may have run before, and the consumer was told to stop then.
     Loss(Error),
 }
 
@@ -40,6 +40,15 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         Self::Store(error)
     }
+}
+
+/// One shard's messages of an excerpt.
+#[derive(Default)]
+pub(super) struct Sorted {
+    /// Those without a record.
+    pub(super) missing: Vec<Fetched<u64>>,
+    /// The positions of the others.
+    pub(super) recorded: Vec<u64>,
 }
 
 /// The records and checkpoints of one group in one shard.
@@ -153,7 +162,7 @@ impl<S: Transactions> Records for Store<S> {
 }
 
 pub(super) struct Reader {
-    log: Arc<dyn Log>,
+    pub(super) log: Arc<dyn Log>,
     pub(super) subscription: String,
     has_reported: AtomicBool,
     has_read: AtomicBool,
@@ -175,9 +184,27 @@ impl Reader {
         Ok(progress)
     }
 
+    pub(super) async fn end(&self, partition: &str) -> Result<u64, Failure> {
+        self.ask_of_messages(self.log.end(partition)).await
+    }
+
+    pub(super) async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>, Failure> {
+        self.ask_of_messages(self.log.message_at(partition, position)).await
+    }
+
     pub(super) async fn read(&self, partition: &str, positions: Range<u64>) -> Result<Excerpt, Failure> {
-        let excerpt = ask(self.log.read(partition, positions.clone(), CHUNK), &self.has_read).await?;
-        self.has_read.store(true, Ordering::Relaxed);
+        self.read_up_to(partition, positions, CHUNK).await
+    }
+
+    pub(super) async fn read_up_to(
+        &self,
+        partition: &str,
+        positions: Range<u64>,
+        limit: FetchLimit,
+    ) -> Result<Excerpt, Failure> {
+        let excerpt = self
+            .ask_of_messages(self.log.read(partition, positions.clone(), limit))
+            .await?;
         if excerpt.end <= positions.start || excerpt.end > positions.end {
             let text = format!(
                 "the broker ended its excerpt of {positions:?} at {}; it has a bug",
@@ -186,6 +213,12 @@ impl Reader {
             return Err(Failure::NoLog(Error::new(ErrorKind::Unsupported, text)));
         }
         Ok(excerpt)
+    }
+
+    async fn ask_of_messages<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T, Failure> {
+        let answer = ask(request, &self.has_read).await?;
+        self.has_read.store(true, Ordering::Relaxed);
+        Ok(answer)
     }
 }
 

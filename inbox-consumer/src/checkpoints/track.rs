@@ -4,9 +4,8 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use inbox_core::Checkpoint;
-use inbox_core::operators::{Anchor, Ranges};
+use inbox_core::operators::Anchor;
 
-use super::retrace::Retrace;
 use crate::broker::{Excerpt, LogProgress};
 
 /// One look at a partition: at the database first, then at this process's deliveries, and then at the broker.
@@ -40,15 +39,10 @@ impl Look<'_> {
         }
     }
 
-    /// Counts the positions that the subscription has gone back over, and that the checkpoint says nothing about.
-    pub(super) fn uncovered_replay(&self, checkpoint: &Checkpoint) -> Option<Change> {
-        let moved_to = self.progress.since.filter(|since| checkpoint.since != Some(*since));
-        let start = moved_to.unwrap_or_else(|| self.reach());
-        let finished_until = checkpoint.finished.iter().next_back().map_or(0, |last| last.end);
-        let end = checkpoint.next.max(finished_until);
-        let overlap = |range: Range<u64>| range.end.min(end).saturating_sub(range.start.max(start));
-        let uncovered = end.saturating_sub(start) - checkpoint.finished.iter().map(overlap).sum::<u64>();
-        (uncovered > 0).then_some(Change::UncoveredReplay(uncovered))
+    /// Returns whether the group may have processed messages beyond the checkpoint that no gap will show. A rewind hides how far
+    /// the acks had got, and one to the checkpoint's own position can look like a crash.
+    pub(super) fn may_hide_gap(&self, checkpoint: &Checkpoint) -> bool {
+        (checkpoint.is_open && self.progress.floor <= checkpoint.next) || self.has_moved(checkpoint)
     }
 
     /// Creates a checkpoint that says nothing about earlier deliveries.
@@ -83,8 +77,15 @@ pub(super) enum Change {
     NoAnchor,
     /// The subscription has passed this many positions without a consumer that keeps checkpoints.
     MovedForward(u64),
-    /// It has gone back over this many positions that were never covered, or no longer are.
-    UncoveredReplay(u64),
+}
+
+/// What a new series finds in the log and among the records.
+pub(super) struct Start {
+    pub(super) found: Found,
+    /// The end of the log, if the anchor is not the same or a gap [may be hidden](Look::may_hide_gap).
+    pub(super) log_end: Option<u64>,
+    /// No record was deleted since this time.
+    pub(super) kept_since: Option<SystemTime>,
 }
 
 /// An unbroken series of looks: at the same subscription, the same log, and a database that has lost nothing.
@@ -101,34 +102,28 @@ pub(super) struct Track {
     mark: (u64, SystemTime),
     /// The log has no better anchor below this position.
     searched_until: u64,
-    /// While this lasts, the mark may be wrong.
-    pub(super) retrace: Option<Retrace>,
 }
 
 impl Track {
     /// Begins a series, and brings the checkpoint into line with what has happened to the log and the subscription.
-    pub(super) fn begin(look: &Look<'_>, checkpoint: &mut Checkpoint, found: Found) -> (Self, Option<Change>) {
+    pub(super) fn begin(look: &Look<'_>, checkpoint: &mut Checkpoint, start: &Start) -> (Self, Option<Change>) {
         let (progress, frontier) = (look.progress, look.frontier());
-        let retrace = Retrace::suspect(look, checkpoint);
-        let anchor_was_reached = checkpoint.anchor.is_none_or(|anchor| anchor.position < frontier);
-        let mut change = match found {
-            _ if checkpoint.filter != progress.filter => Some(Change::OtherFilter),
-            Found::Another => Some(Change::OtherLog),
-            Found::Hole | Found::Nothing if !anchor_was_reached => Some(Change::OtherLog),
-            Found::Hole => Some(Change::NoAnchor),
-            // With nothing, the broker's retention has deleted the message.
-            Found::Nothing | Found::Same => None,
-        };
-        if change.is_some() || found != Found::Same {
-            (checkpoint.finished, checkpoint.anchor, checkpoint.checked_anchor) = (Ranges::default(), None, None);
+        let mut change = follow_log(look, checkpoint, start);
+        let has_other_filter = checkpoint.filter != progress.filter;
+        if has_other_filter {
+            checkpoint.change_filter(&progress.filter);
+            change = change.or(Some(Change::OtherFilter));
         }
-        let is_other = matches!(change, Some(Change::OtherLog | Change::OtherFilter));
+        let is_other = has_other_filter || change == Some(Change::OtherLog);
         if is_other {
             checkpoint.renew_generation();
         }
         // A truncation just after the anchor would go unnoticed.
-        let recognized = checkpoint.anchor.map_or(0, |anchor| anchor.position + 1);
-        checkpoint.finished.truncate(recognized.max(progress.floor));
+        let cut = checkpoint.recognized_until().max(progress.floor);
+        checkpoint.finished.truncate(cut);
+        if let Some(end) = start.log_end {
+            spare_hidden_gap(look, checkpoint, cut..end, start.kept_since);
+        }
 
         let stopped_at = checkpoint.next.min(frontier);
         let has_moved = look.has_moved(checkpoint);
@@ -138,21 +133,21 @@ impl Track {
             None if has_moved => frontier,
             _ => checkpoint.reread_from.min(frontier),
         };
-        let start = progress.since.filter(|_| has_moved || change == Some(Change::OtherLog));
-        if let Some(passed) = start
+        let moved_to = progress.since.filter(|_| has_moved || change == Some(Change::OtherLog));
+        if let Some(passed) = moved_to
             .and_then(|start| start.checked_sub(checkpoint.next))
             .filter(|passed| *passed > 0)
         {
             change = change.or(Some(Change::MovedForward(passed)));
         }
         // What a move has passed is a gap too, because some of its messages may have records.
-        checkpoint.next = match start {
-            Some(start) if is_other => start,
-            start => start.map_or(stopped_at, |start| start.min(stopped_at)),
+        checkpoint.next = match moved_to {
+            Some(position) if is_other => position,
+            Some(position) => position.min(stopped_at),
+            None => stopped_at,
         };
         checkpoint.since = progress.since;
         checkpoint.tenure.clone_from(&progress.tenure);
-        checkpoint.filter.clone_from(&progress.filter);
 
         let track = Self {
             tenure: progress.tenure.clone(),
@@ -163,7 +158,6 @@ impl Track {
             trusted_from: look.reach(),
             mark: (look.reach(), look.now),
             searched_until: 0,
-            retrace,
         };
         (track, change)
     }
@@ -184,6 +178,7 @@ impl Track {
         if (self.trusted_from..floor).contains(&checkpoint.next) {
             finish(checkpoint, floor, None);
         }
+        checkpoint.passed.end = checkpoint.passed.end.max(floor);
         // Other deliveries may be from the log before this one.
         let recent = self.trusted_from..look.progress.delivered_until;
         raise_anchor(
@@ -198,11 +193,12 @@ impl Track {
             .is_some_and(|last| checkpoint.next < last.end);
         for mark in [self.mark, (look.reach(), look.now)] {
             self.mark = mark;
-            if is_replay || self.retrace.is_some() || checkpoint.next < mark.0 {
+            if is_replay || checkpoint.next < mark.0 {
                 break;
             }
             checkpoint.complete_at = checkpoint.complete_at.max(mark.1);
         }
+        trim_unsurveyed(checkpoint);
         checkpoint.is_open = !look.progress.is_over || checkpoint.next < look.reach();
         self.frontier = look.frontier();
     }
@@ -210,7 +206,7 @@ impl Track {
     /// Returns the last finished positions if only another process has seen their messages, and no more are coming.
     pub(super) fn tail_without_anchor(&self, look: &Look<'_>, checkpoint: &Checkpoint) -> Option<Range<u64>> {
         let last = checkpoint.finished.iter().next_back()?;
-        let recognized = checkpoint.anchor.map_or(0, |anchor| anchor.position + 1);
+        let recognized = checkpoint.recognized_until();
         let tail = last.start.max(recognized).max(self.searched_until)..last.end.min(look.progress.shared_until);
         (!tail.is_empty() && (look.progress.is_over || checkpoint.next >= look.reach())).then_some(tail)
     }
@@ -228,6 +224,67 @@ impl Track {
     }
 }
 
+/// Lets the checkpoint begin again unless the log has its anchor.
+fn follow_log(look: &Look<'_>, checkpoint: &mut Checkpoint, start: &Start) -> Option<Change> {
+    let anchor = checkpoint.anchor.filter(|_| start.found != Found::Same)?.position;
+    let change = match start.found {
+        Found::Hole if anchor < look.frontier() => Some(Change::NoAnchor),
+        // The broker's retention has deleted the message.
+        Found::Nothing if anchor < look.frontier() => None,
+        _ => Some(Change::OtherLog),
+    };
+    // Otherwise, this may be the same log without its anchor, and a replay is in doubt.
+    if start.found == Found::Another || (change.is_some() && start.log_end.is_some_and(|end| end <= anchor)) {
+        (checkpoint.passed, checkpoint.unsurveyed) = (0..look.progress.floor, None);
+    }
+    checkpoint.cover_nothing(look.now);
+    change
+}
+
+/// Keeps the records of all messages up to the end of the log, until the subscription has passed them again.
+fn spare_hidden_gap(look: &Look<'_>, checkpoint: &mut Checkpoint, rest: Range<u64>, kept_since: Option<SystemTime>) {
+    if look.may_hide_gap(checkpoint) {
+        // Purges have not waited for a closed checkpoint, which needed none of the records that they have deleted.
+        let deleted_until = kept_since.unwrap_or(look.now);
+        let since = match checkpoint.complete_at {
+            complete_at if checkpoint.is_open => complete_at,
+            complete_at => complete_at.max(deleted_until),
+        };
+        checkpoint.add_unsurveyed(checkpoint.next.min(rest.start)..rest.end, since);
+    }
+    if let Some(unsurveyed) = &mut checkpoint.unsurveyed {
+        unsurveyed.positions.end = unsurveyed.positions.end.min(rest.end);
+    }
+    doubt_unless_kept(checkpoint, kept_since);
+}
+
+/// Counts a hidden gap as passed if some of its records may have been deleted nevertheless.
+pub(super) fn doubt_unless_kept(checkpoint: &mut Checkpoint, kept_since: Option<SystemTime>) {
+    if let Some(unsurveyed) = &checkpoint.unsurveyed
+        && kept_since.is_none_or(|kept| unsurveyed.since < kept)
+    {
+        checkpoint.passed.end = checkpoint.passed.end.max(unsurveyed.positions.end);
+    }
+}
+
+/// Takes the finished positions off the start of the unsurveyed ones.
+fn trim_unsurveyed(checkpoint: &mut Checkpoint) {
+    if let Some(unsurveyed) = &mut checkpoint.unsurveyed
+        && let Some(finished) = checkpoint.finished.around(unsurveyed.positions.start)
+    {
+        unsurveyed.positions.start = finished.end;
+    }
+    checkpoint
+        .unsurveyed
+        .take_if(|unsurveyed| unsurveyed.positions.is_empty());
+}
+
+/// Returns the time after which the messages from the checkpoint's next position on were first delivered.
+pub(super) fn records_needed_since(checkpoint: &Checkpoint) -> SystemTime {
+    let ahead = (checkpoint.unsurveyed.iter()).filter(|unsurveyed| checkpoint.next < unsurveyed.positions.end);
+    ahead.fold(checkpoint.complete_at, |time, unsurveyed| time.min(unsurveyed.since))
+}
+
 /// Adds the positions up to `end` to a checkpoint. `seen` is a message among them.
 pub(super) fn finish(checkpoint: &mut Checkpoint, end: u64, seen: Option<Anchor>) {
     checkpoint.finished.add(checkpoint.next..end);
@@ -242,7 +299,7 @@ pub(super) fn last_anchor(excerpt: &Excerpt) -> Option<Anchor> {
         .map(|last| Anchor::new(last.receipt, &last.message))
 }
 
-fn raise_anchor(checkpoint: &mut Checkpoint, seen: Option<Anchor>) {
+pub(super) fn raise_anchor(checkpoint: &mut Checkpoint, seen: Option<Anchor>) {
     checkpoint.anchor = Anchor::highest(seen, checkpoint.anchor);
     checkpoint.checked_anchor = checkpoint.checked_anchor.or(checkpoint.anchor);
 }

@@ -30,14 +30,17 @@ pub(crate) async fn warnings(words: &str, test: impl Future<Output = ()>) -> Vec
 
 /// Runs a test, and returns the fields of its events of one level that contain `words`.
 pub(crate) async fn events(level: Level, words: &str, test: impl Future<Output = ()>) -> Vec<Fields> {
+    let all = all_events(test).await.into_iter();
+    let found = all.filter(|(own, fields)| *own == level && fields["message"].contains(words));
+    found.map(|(_, fields)| fields).collect()
+}
+
+/// Runs a test, and returns its events.
+pub(crate) async fn all_events(test: impl Future<Output = ()>) -> Vec<(Level, Fields)> {
     let log = Log::default();
     let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
     test.await;
-    let log = log.0.lock().unwrap();
-    let found = log
-        .iter()
-        .filter(|(own, fields)| *own == level && fields["message"].contains(words));
-    found.map(|(_, fields)| fields.clone()).collect()
+    log.0.lock().unwrap().clone()
 }
 
 struct Collect<'f>(&'f mut Fields);

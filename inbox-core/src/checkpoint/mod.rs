@@ -6,6 +6,7 @@ mod notes;
 mod ranges;
 mod table;
 
+use std::mem;
 use std::ops::Range;
 use std::time::SystemTime;
 
@@ -16,6 +17,9 @@ pub use self::notes::{Canary, GroupNotes};
 pub use self::ranges::Ranges;
 pub use self::table::CheckpointTable;
 use crate::{Message, MessageId};
+
+/// The most bytes for a checkpoint's former filters, so that its row has less than 64 KiB.
+const ROOM_FOR_FILTERS: usize = 16 << 10;
 
 /// How far a consumer group has got in one partition of a broker's log, as its database knows it.
 ///
@@ -35,6 +39,15 @@ pub struct Checkpoint {
     pub reread_from: u64,
     /// The positions whose messages have a record in this database, or had one.
     pub finished: Ranges,
+    /// The same under the subscription's earlier filters, oldest first.
+    #[serde(default)]
+    pub former: Vec<FormerFilter>,
+    /// The group may have processed the messages at these positions, also those that are not `finished`.
+    #[serde(default)]
+    pub passed: Range<u64>,
+    /// Where messages may have a record that is not in `finished` yet. Purges wait for that.
+    #[serde(default)]
+    pub unsurveyed: Option<Unsurveyed>,
     /// The time that the group's *seal* was given before `finished` last grew. The seal is a record without a message. If it
     /// has an earlier time, the records were restored without this checkpoint.
     #[serde(default)]
@@ -71,6 +84,9 @@ impl Checkpoint {
             reread_from: next,
             since: None,
             finished: Ranges::default(),
+            former: Vec::new(),
+            passed: next..next,
+            unsurveyed: None,
             sealed_at: None,
             anchor: None,
             checked_anchor: None,
@@ -97,10 +113,82 @@ impl Checkpoint {
         (position <= anchor.position).then(|| finished.start..finished.end.min(anchor.position + 1))
     }
 
+    /// Returns the position after the [anchor](Self::anchor), or zero. From there on, the log may have other messages by now.
+    pub fn recognized_until(&self) -> u64 {
+        self.anchor.map_or(0, |anchor| anchor.position + 1)
+    }
+
+    /// Moves what is finished to the [former](Self::former) filters, unless the filter is the same. The oldest are dropped if
+    /// the row would become too large.
+    pub fn change_filter(&mut self, new: &str) {
+        if self.filter == new {
+            return;
+        }
+        let former = FormerFilter {
+            filter: mem::replace(&mut self.filter, new.into()),
+            finished: mem::take(&mut self.finished),
+            recognized_until: self.recognized_until(),
+        };
+        if !former.finished.is_empty() {
+            self.former.push(former);
+        }
+        while table::to_json(&self.former).is_ok_and(|json| json.len() > ROOM_FOR_FILTERS) {
+            self.former.remove(0);
+        }
+    }
+
+    /// Forgets what is finished, so that only a survey of the records can cover the [passed](Self::passed) positions again.
+    pub fn cover_nothing(&mut self, now: SystemTime) {
+        (self.finished, self.former) = Default::default();
+        (self.anchor, self.checked_anchor) = (None, None);
+        self.add_unsurveyed(self.passed.clone(), now);
+    }
+
+    /// Extends the [unsurveyed](Self::unsurveyed) positions, and makes purges count back from `since` at the latest.
+    pub fn add_unsurveyed(&mut self, mut positions: Range<u64>, mut since: SystemTime) {
+        if positions.is_empty() {
+            return;
+        }
+        if let Some(earlier) = &self.unsurveyed {
+            positions = positions.start.min(earlier.positions.start)..positions.end.max(earlier.positions.end);
+            since = since.min(earlier.since);
+        }
+        self.unsurveyed = Some(Unsurveyed { positions, since });
+    }
+
+    /// Returns the times from which purges count back because of this checkpoint.
+    pub(crate) fn purge_limits(&self) -> impl Iterator<Item = SystemTime> {
+        let unsurveyed = self.unsurveyed.as_ref().map(|unsurveyed| unsurveyed.since);
+        self.is_open.then_some(self.complete_at).into_iter().chain(unsurveyed)
+    }
+
     /// Makes all consumers check again what they have concluded from this checkpoint.
     pub fn renew_generation(&mut self) {
         self.generation = Uuid::new_v4().simple().to_string();
     }
+}
+
+/// What a subscription has finished with another filter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FormerFilter {
+    /// The filter, in the broker's words.
+    pub filter: String,
+    /// The messages at these positions are finished if the filter selects them. The others were left out.
+    pub finished: Ranges,
+    /// [`Checkpoint::recognized_until`] when the filter changed.
+    pub recognized_until: u64,
+}
+
+/// Positions whose records must stay until a consumer has seen their messages: for example, those from before the first
+/// checkpoint, or those that a crashed consumer may have processed before a rewind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Unsurveyed {
+    /// Not empty. Some of them may be finished.
+    pub positions: Range<u64>,
+    /// Purges count back from this time, by the store's clock.
+    pub since: SystemTime,
 }
 
 /// A message that was seen at a position. Logs are created again or truncated, and then reuse their positions.

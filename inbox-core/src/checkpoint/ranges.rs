@@ -37,6 +37,11 @@ impl Ranges {
         });
     }
 
+    /// Returns whether there are no positions.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the range that contains a position.
     pub fn around(&self, position: u64) -> Option<Range<u64>> {
         let &(start, end) = self.0.get(self.0.partition_point(|&(_, end)| end <= position))?;

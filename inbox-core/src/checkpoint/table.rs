@@ -15,6 +15,7 @@ use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, Messag
 const STATE: &str = "state/";
 const CHECKPOINT: &str = "state/log/";
 const NOTES: &str = "state/notes";
+const RESET: &str = "state/reset";
 const FORGOTTEN: &str = "forgotten/";
 
 const SEAL: Uuid = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a4);
@@ -104,6 +105,16 @@ impl<'s> CheckpointTable<'s> {
         self.store.swap_checkpoint(self.group, swap).await
     }
 
+    /// Returns whether somebody has ever [reset](crate::Inbox::reset_checkpoints) the checkpoints. New ones then say nothing
+    /// about earlier messages.
+    pub fn was_reset(&self) -> bool {
+        self.read.rows.contains_key(RESET)
+    }
+
+    pub(crate) async fn mark_reset(&mut self) -> Result<bool> {
+        self.swap(RESET.into(), Some("{}".into())).await
+    }
+
     pub(crate) fn checkpoint_names(&self) -> Vec<String> {
         let names = self.read.rows.keys().filter(|name| name.starts_with(CHECKPOINT));
         names.cloned().collect()
@@ -146,7 +157,7 @@ fn name_of(subscription: &str, partition: &str) -> String {
 }
 
 /// Escapes what is not ASCII, so that the text is the same in every encoding of a database.
-fn to_json(value: &impl Serialize) -> Result<String> {
+pub(super) fn to_json(value: &impl Serialize) -> Result<String> {
     let failure = |error| Error::new(ErrorKind::Store, "the store's clock is before 1970").with_source(error);
     let json = serde_json::to_string(value).map_err(failure)?;
     let mut ascii = String::with_capacity(json.len());

@@ -38,9 +38,9 @@ impl<S: InboxStore> Inbox<S> {
 
     /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
     ///
-    /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records. So purges count back
-    /// from the oldest such checkpoint, for up to seven days. This is a few seconds while consumers run, and zero after they
-    /// have stopped cleanly.
+    /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records, and also the
+    /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, for up to seven days.
+    /// This is normally a few seconds while consumers run, and zero after they have stopped cleanly.
     ///
     /// # Errors
     ///
@@ -57,12 +57,9 @@ impl<S: InboxStore> Inbox<S> {
         };
         let Some(table) = table else { return Ok(Duration::ZERO) };
         // Consumers cannot use rows that cannot be parsed.
-        let open = table
-            .checkpoints()
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|checkpoint| checkpoint.is_open);
-        let ages = open.filter_map(|checkpoint| table.now().duration_since(checkpoint.complete_at).ok());
+        let checkpoints = table.checkpoints().unwrap_or_default();
+        let limits = checkpoints.iter().flat_map(Checkpoint::purge_limits);
+        let ages = limits.filter_map(|limit| table.now().duration_since(limit).ok());
         Ok(ages.filter(|age| *age < PATIENCE).max().unwrap_or_default())
     }
 
@@ -73,6 +70,10 @@ impl<S: InboxStore> Inbox<S> {
             let Some(mut table) = self.checkpoint_table(group).await? else {
                 return Ok(0);
             };
+            // First, because running consumers begin new checkpoints at once.
+            if !table.checkpoint_names().is_empty() && !table.mark_reset().await? {
+                continue;
+            }
             let mut changed = Vec::new();
             for name in left.unwrap_or_else(|| table.checkpoint_names()) {
                 if table.swap(name.clone(), None).await? {

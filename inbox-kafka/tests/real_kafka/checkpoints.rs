@@ -45,7 +45,7 @@ impl Database {
             committed == end
                 && checkpoints
                     .iter()
-                    .any(|one| one.is_open && one.next == end.unsigned_abs())
+                    .any(|one| one.is_open && one.next == end.unsigned_abs() && one.unsurveyed.is_none())
         })
         .await;
         drop(stop);
@@ -168,6 +168,27 @@ fn group_that_has_lost_its_offsets_skips_what_was_purged() {
         topic.fill(10..12, 1).await;
         assert_eq!(database.consume(&topic).await, (10, 0));
         database.assert_effects(0..12);
+    });
+}
+
+#[test]
+fn messages_from_before_the_first_checkpoint_are_skipped_after_their_purge() {
+    with_both_protocols(async |protocol| {
+        let (topic, database) = (protocol.topic(1, &[]), Database::new((4..10).collect()));
+        topic.fill(0..10, 1).await;
+        topic.move_to(10, "").await;
+        for number in 4..10 {
+            let recorded = database.0.process(
+                MessageId::new(number.to_string()).unwrap(),
+                async |_| Ok::<_, Error>(()),
+            );
+            recorded.await.map(drop).unwrap();
+        }
+        assert_eq!(database.consume(&topic).await, (0, 0));
+        database.purge().await;
+        topic.move_to(0, "").await;
+        assert_eq!(database.consume(&topic).await, (6, 0));
+        database.assert_effects(0..10);
     });
 }
 

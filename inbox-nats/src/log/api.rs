@@ -49,6 +49,10 @@ impl Api<'_> {
 
     /// Returns the message at a position.
     pub(super) async fn message_at(self, position: u64) -> Result<Option<RawMessage>> {
+        // Positions begin at 1, and the server refuses to look for 0.
+        if position == 0 {
+            return Ok(None);
+        }
         self.message(json!({"seq": position})).await
     }
 

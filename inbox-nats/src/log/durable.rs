@@ -122,6 +122,11 @@ impl Filter {
         self.0.join(" ")
     }
 
+    /// Reverses [`describe`](Self::describe). Subjects have no spaces.
+    pub(super) fn parse(text: &str) -> Self {
+        Self(text.split_terminator(' ').map(Into::into).collect())
+    }
+
     /// Returns at least one subject, possibly with wildcards.
     pub(super) fn patterns(&self) -> impl Iterator<Item = &str> {
         let all = self.0.is_empty().then_some(">");

@@ -14,13 +14,14 @@ use async_nats::jetstream::consumer::Info;
 use async_trait::async_trait;
 use inbox_consumer::broker::{Excerpt, Log, LogPosition, LogProgress};
 use inbox_consumer::{FetchLimit, Fetched, IdSource};
-use inbox_core::{Error, ErrorKind, Result};
+use inbox_core::{Error, ErrorKind, Message, Result};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use self::api::Api;
-use self::durable::{Durable, obstacle};
+use self::durable::{Durable, Filter, obstacle};
 use self::resets::Look;
+use crate::message::convert_stored;
 use crate::pull::{Received, WAIT};
 use crate::receipt::Receipt;
 
@@ -104,6 +105,20 @@ impl StreamLog {
     fn api(&self) -> Option<Api<'_>> {
         let consumer = &self.consumer;
         self.received.context.get().map(|context| Api { context, consumer })
+    }
+
+    fn reading_api(&self) -> Result<Api<'_>> {
+        let text = "cannot read the stream before the first delivery; call `JetStream::context`";
+        self.api().ok_or_else(|| Error::new(ErrorKind::Unavailable, text))
+    }
+
+    /// Returns the filter that was last reported.
+    async fn filter(&self, api: Api<'_>) -> Result<Filter> {
+        let reported = self.last.lock().await.as_ref().map(|look| look.durable.filter());
+        match reported {
+            Some(filter) => Ok(filter),
+            None => Ok(api.durable().await?.filter()),
+        }
     }
 
     /// Asks the server. Returns `None` if the consumer's settings have come to allow no checkpoints.
@@ -191,15 +206,22 @@ impl Log for StreamLog {
     }
 
     async fn read(&self, _partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt> {
-        let Some(api) = self.api() else {
-            let text = "cannot read the stream before the first delivery; call `JetStream::context`";
-            return Err(Error::new(ErrorKind::Unavailable, text));
-        };
-        let reported = self.last.lock().await.as_ref().map(|look| look.durable.filter());
-        let filter = match reported {
-            Some(filter) => filter,
-            None => api.durable().await?.filter(),
-        };
-        read::read(api, &filter, &self.ids, positions, limit).await
+        let api = self.reading_api()?;
+        read::read(api, &self.filter(api).await?, &self.ids, positions, limit).await
+    }
+
+    async fn end(&self, _partition: &str) -> Result<u64> {
+        let api = self.reading_api()?;
+        read::end(api, &self.filter(api).await?).await
+    }
+
+    async fn message_at(&self, _partition: &str, position: u64) -> Result<Option<Message>> {
+        let stored = self.reading_api()?.message_at(position).await?;
+        let fetched = stored.and_then(|stored| convert_stored(&stored, &self.consumer.stream_name, &self.ids));
+        Ok(fetched.map(|fetched| fetched.message))
+    }
+
+    fn selects(&self, filter: &str, subject: &str) -> Option<bool> {
+        Some(Filter::parse(filter).selects(subject))
     }
 }

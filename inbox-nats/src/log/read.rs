@@ -74,6 +74,22 @@ pub(super) async fn read(
     Ok(excerpt)
 }
 
+/// Returns the position after the last message that the filter selects. It searches by halves, because the stream's state
+/// needs another permission, and ignores the filter.
+pub(super) async fn end(api: Api<'_>, filter: &Filter) -> Result<u64> {
+    let patterns: Vec<&str> = filter.patterns().collect();
+    let (mut low, mut high) = (1_u64, u64::MAX);
+    while low < high {
+        // Doubles until it has passed the end.
+        let from = low.midpoint(high).min(low.saturating_mul(2));
+        match next_of(api, &patterns, from..high).await? {
+            found if found < high => low = found + 1,
+            _ => high = from,
+        }
+    }
+    Ok(low)
+}
+
 /// Returns the first of these positions that has a message with one of the subjects, or else their end.
 async fn next_of(api: Api<'_>, subjects: &[&str], positions: Range<u64>) -> Result<u64> {
     let mut first = positions.end;

@@ -192,9 +192,40 @@ async fn messages_that_a_filter_left_out_are_neither_skipped_nor_read_again() {
     let counts = server.consume(&inbox).await;
     assert_eq!((counts.reread, counts.unchecked), (0, 0));
 
+    purge(&inbox).await;
     server.create_again(json!({})).await;
-    server.consume(&inbox).await;
+    assert_eq!(server.consume(&inbox).await.skipped, 25);
     assert_orders(&inbox, 0..30);
+}
+
+#[tokio::test]
+async fn messages_from_before_the_first_checkpoint_are_skipped_after_their_purge() {
+    let (server, inbox) = (
+        Server::with_durable(json!({"filter_subject": "orders.even"})).await,
+        inbox(),
+    );
+    server.publish_both(0..40).await;
+    let older = server.until_caught_up(server.broker().await, &inbox);
+    assert_eq!(run(older.checkpoints(Checkpointing::Off)).await.processed, 20);
+    let seen = inbox.clone();
+    let surveyed = async move {
+        while !seen
+            .checkpoints()
+            .await
+            .unwrap()
+            .iter()
+            .any(|one| one.covers(1) && one.unsurveyed.is_none())
+        {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let until = async { tokio::time::timeout(Duration::from_secs(120), surveyed).await.unwrap() };
+    run(Consumer::new(server.broker().await, inbox.clone()).until(until)).await;
+
+    purge(&inbox).await;
+    server.create_again(json!({})).await;
+    assert_eq!(server.consume(&inbox).await.skipped, 20);
+    assert_orders(&inbox, 0..40);
 }
 
 /// nats-server 2.9.10 takes the new wildcard literally, and so passes all messages.

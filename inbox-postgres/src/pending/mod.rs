@@ -4,7 +4,7 @@ mod enqueue;
 mod operators;
 mod park;
 mod renew;
-mod row;
+pub(crate) mod row;
 mod take;
 
 use std::collections::{HashMap, HashSet};

@@ -13,7 +13,7 @@ const MICROSECOND: Duration = Duration::from_micros(1);
 
 /// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which PostgreSQL and its clients can
 /// represent.
-pub(super) fn ticks(time: SystemTime) -> i64 {
+pub(crate) fn ticks(time: SystemTime) -> i64 {
     to_ticks(time, MICROSECOND).clamp(-62_135_596_800_000_000, 253_402_300_799_999_999)
 }
 
@@ -54,7 +54,7 @@ pub(super) fn read(mut row: Row, group: &ConsumerGroup) -> Result<PendingMessage
     Ok(pending)
 }
 
-pub(super) fn time(row: &mut Row, column: usize) -> Result<Option<SystemTime>> {
+pub(crate) fn time(row: &mut Row, column: usize) -> Result<Option<SystemTime>> {
     let ticks: Option<i64> = row.take(column)?;
     Ok(ticks.and_then(|ticks| from_ticks(ticks, MICROSECOND)))
 }

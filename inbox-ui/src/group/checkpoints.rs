@@ -1,5 +1,6 @@
 //! How far the group has got in each partition of the broker's log.
 
+use inbox_core::operators::Unsurveyed;
 use inbox_core::{Checkpoint, Result};
 use maud::{Markup, html};
 
@@ -64,6 +65,9 @@ fn row(checkpoint: &Checkpoint) -> Markup {
                 @if earlier > 0 { div.quiet { (count(earlier as u64, "earlier range")) } }
                 @for range in checkpoint.finished.iter().skip(earlier) {
                     div { (number(range.start)) " to " (number(range.end.saturating_sub(1))) }
+                }
+                @if let Some(Unsurveyed { positions, .. }) = &checkpoint.unsurveyed {
+                    div.quiet { "unsurveyed: " (number(positions.start)) " to " (number(positions.end.saturating_sub(1))) }
                 }
             }
             td { (relative(checkpoint.complete_at)) p.quiet { @if checkpoint.is_open { "open" } @else { "closed" } } }

@@ -18,6 +18,7 @@ async fn group_without_records_shows_its_checkpoints() {
     for range in [0..1, 5..10, 20..30, 1_000..2_000] {
         old.finished.add(range);
     }
+    old.add_unsurveyed(30..1_000, time);
     assert!(table.write(&old).await.unwrap());
     for partition in 0..50 {
         let mut closed = Checkpoint::new("0", partition.to_string(), 0, time - Duration::from_hours(1));
@@ -32,6 +33,7 @@ async fn group_without_records_shows_its_checkpoints() {
         "&lt;b&gt;reader",
         "1 earlier range</div><div>5 to 9<",
         "1,000 to 1,999",
+        "unsurveyed: 30 to 999",
         r#"3 h ago</time><p class="quiet">open<"#,
         r#"4 h ago</time><p class="quiet">closed<"#,
         "1 newer or closed checkpoint.",

@@ -160,6 +160,11 @@ pub(super) async fn read<F: Fixture>(cx: &Context<F>) -> Checked {
     for ((position, delivery), in_range) in deliveries.iter().zip(&all) {
         let alone = reader.read(*position..position + 1, ALL).await?.messages;
         ensure!(alone.len() == 1, "nothing at {position}");
+        let single = patiently(|| reader.log.message_at(&reader.partition, *position)).await?;
+        ensure!(
+            single.as_ref() == Some(&delivery.message),
+            "`message_at({position})` returns {single:?}"
+        );
         for read in [in_range, &alone[0]] {
             let is_same = read.message == delivery.message && read.invalid.is_some() == delivery.invalid.is_some();
             ensure!(
@@ -192,6 +197,9 @@ pub(super) async fn ranges<F: Fixture>(cx: &Context<F>) -> Checked {
             &at[1..4]
         );
     }
+
+    cx.likely_cause("`read` refuses position 0, at which the consumer begins to look for older messages");
+    reader.read(0..1, ALL).await?;
 
     cx.likely_cause("`read` waits for new messages, or begins elsewhere if its first position does not exist");
     let last = at[4];
@@ -232,6 +240,12 @@ pub(super) async fn floor<F: Fixture>(cx: &Context<F>) -> Checked {
         after.since.is_none_or(|since| since <= a),
         "a is at {a}, before {after:?}"
     );
+
+    cx.likely_cause("`end` is the last message instead of the position after it, or ignores the filter");
+    cx.step("ask for the end");
+    let end = patiently(|| reader.log.end(&reader.partition)).await?;
+    ensure!(c < end, "c is at {c}, but the end is {end}");
+    reader.until_floor_passes(end - 1).await?;
     Ok(())
 }
 

@@ -46,6 +46,8 @@ pub(super) struct Server {
     pub(super) drops_acks: bool,
     pub(super) is_work_queue: bool,
     pub(super) read_refusal: Option<ErrorKind>,
+    /// The number of positions in all excerpts.
+    pub(super) positions_read: u64,
 }
 
 impl Server {
@@ -89,12 +91,19 @@ impl Server {
         self.open.clear();
     }
 
-    fn message<R>(&self, position: u64, receipt: R) -> Option<Fetched<R>> {
+    /// Its subject is its id.
+    fn stored(&self, position: u64) -> Option<Message> {
         let id = self.log.get(usize::try_from(position).unwrap())?;
         let mut message = Message::new(MessageId::new(id).unwrap(), []);
-        message.original_id.clone_from(id);
-        (position >= self.first && self.compacted != Some(position) && id.ends_with(self.filter))
-            .then(|| Fetched::new(message, receipt))
+        (message.original_id, message.subject) = (id.clone(), id.clone());
+        (position >= self.first && self.compacted != Some(position)).then_some(message)
+    }
+
+    fn message<R>(&self, position: u64, receipt: R) -> Option<Fetched<R>> {
+        let selected = self
+            .stored(position)
+            .filter(|message| message.subject.ends_with(self.filter));
+        selected.map(|message| Fetched::new(message, receipt))
     }
 }
 
@@ -115,6 +124,12 @@ impl Client {
             server: Arc::clone(server),
             is_closed: Arc::default(),
         }
+    }
+
+    async fn ask(&self) -> Result<()> {
+        sleep(ROUND_TRIP).await;
+        let refusal = self.server.lock().read_refusal;
+        refusal.map_or(Ok(()), |kind| Err(Error::new(kind, "test: cannot read the log")))
     }
 }
 
@@ -220,15 +235,27 @@ impl Log for Client {
     async fn read(&self, _: &str, positions: Range<u64>, _: FetchLimit) -> Result<Excerpt> {
         // Small, so that gaps take several steps.
         const MOST: u64 = 16;
-        sleep(ROUND_TRIP).await;
-        let server = self.server.lock();
-        if let Some(kind) = server.read_refusal {
-            return Err(Error::new(kind, "test: cannot read the log"));
-        }
+        self.ask().await?;
+        let mut server = self.server.lock();
         let start = server.first.clamp(positions.start, positions.end);
         let end = positions.end.min(start + MOST);
+        server.positions_read += end - start;
         let mut excerpt = Excerpt::new((start..end).filter_map(|at| server.message(at, at)).collect(), end);
         excerpt.deleted = start - positions.start;
         Ok(excerpt)
+    }
+
+    async fn end(&self, _: &str) -> Result<u64> {
+        self.ask().await?;
+        Ok(self.server.lock().log.len() as u64)
+    }
+
+    async fn message_at(&self, _: &str, position: u64) -> Result<Option<Message>> {
+        self.ask().await?;
+        Ok(self.server.lock().stored(position))
+    }
+
+    fn selects(&self, filter: &str, subject: &str) -> Option<bool> {
+        Some(subject.ends_with(filter))
     }
 }

@@ -8,8 +8,6 @@ use tracing::Level;
 use super::{KINDS, Kind, RETENTION, SECOND, World};
 use crate::logs::{events, warnings};
 
-pub(super) const HIDDEN_GAP: &str = "rewound after a crash or a restore";
-
 #[tokio::test(start_paused = true)]
 async fn restore_loses_nothing_even_if_the_backup_is_older_than_the_retention() {
     for (kind, before) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 30)]) {
@@ -184,9 +182,7 @@ async fn reported_gap_still_covers_its_messages_that_have_a_record() {
         sleep(2 * RETENTION).await;
         world.purge_blindly().await;
         // Like a consumer that has not noticed the restore yet.
-        world.checkpointing = Checkpointing::Off;
-        world.bill(20).await;
-        world.checkpointing = Checkpointing::On;
+        world.bill_without_checkpoints(20).await;
         let test = async { assert_eq!(world.run().await.unchecked, 720) };
         assert_eq!(events(Level::ERROR, "cannot read up to", test).await.len(), 1);
 
@@ -283,9 +279,7 @@ async fn moved_behind_the_back(filter: &'static str) -> World {
     world.bill(10).await;
     world.publish(40);
     world.broker.lock().move_without_a_record_to(50);
-    world.checkpointing = Checkpointing::Off;
-    world.bill(10).await;
-    world.checkpointing = Checkpointing::On;
+    world.bill_without_checkpoints(10).await;
     world
 }
 
@@ -324,11 +318,8 @@ async fn messages_with_a_record_on_both_sides_of_a_move_are_covered() {
     for is_known in [true, false] {
         let mut world = World::new(Kind::Shared);
         world.bill_and_crash(10).await;
-        world.publish(5_000);
-        world.broker.lock().move_to(5_010);
-        world.checkpointing = Checkpointing::Off;
-        world.bill(700).await;
-        world.checkpointing = Checkpointing::On;
+        world.leave_out(5_000);
+        world.bill_without_checkpoints(700).await;
         if !is_known {
             world.broker.lock().since = None;
         }
@@ -361,50 +352,4 @@ async fn reported_gap_in_which_every_other_message_has_a_record_repeats_none_of_
     world.purge().await;
     world.broker.lock().move_to(0);
     assert_eq!((world.run().await.skipped, world.tally()), (300, [0, 600, 0]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn purge_spares_a_gap_that_a_rewind_has_hidden_until_new_messages_come() {
-    for kind in KINDS {
-        let mut world = World::new(kind);
-        world.bill_and_crash(20).await;
-        sleep(2 * RETENTION).await;
-        world.broker.lock().move_to(0);
-        // The replay begins only after the consumer has looked at the subscription a few times.
-        world.inbox().pause().await.unwrap();
-        let process = world.start();
-        sleep(5 * SECOND).await;
-        world.inbox().purge(RETENTION).await.unwrap();
-        world.inbox().resume().await.unwrap();
-        world.settled().await;
-        assert_eq!(world.tally(), [0, 20, 0]);
-
-        world.publish(1);
-        world.settled().await;
-        assert!(world.inbox().purge_delay().await.unwrap() < RETENTION);
-        process.stop().await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn rewind_over_a_gap_is_reported_if_somebody_else_has_deleted_its_records() {
-    for is_deleted in [false, true] {
-        let mut world = World::new(Kind::Owned);
-        world.bill(10).await;
-        world.bill_and_crash(5).await;
-        sleep(2 * RETENTION).await;
-        if is_deleted {
-            world.purge_blindly().await;
-        }
-        world.broker.lock().move_to(0);
-        let reports = events(Level::ERROR, HIDDEN_GAP, async {
-            assert_eq!(world.run().await.skipped, 10);
-        })
-        .await;
-        let positions: Vec<_> = reports.iter().map(|report| report["position"].as_str()).collect();
-        assert_eq!(
-            (positions, world.tally()[2]),
-            if is_deleted { (vec!["10"], 5) } else { (vec![], 0) }
-        );
-    }
 }

@@ -1,11 +1,13 @@
 //! Checkpoints, with a simulated log and database.
 
 mod database;
+mod doubts;
 mod log;
 mod losses;
 mod model;
 mod replays;
 mod seal;
+mod survey;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,6 +125,19 @@ impl World {
     async fn bill(&mut self, count: usize) -> ConsumerCounts {
         self.publish(count);
         self.run().await
+    }
+
+    /// Publishes messages, and processes them as a version without checkpoints does.
+    async fn bill_without_checkpoints(&mut self, count: usize) {
+        let mode = std::mem::replace(&mut self.checkpointing, Checkpointing::Off);
+        self.bill(count).await;
+        self.checkpointing = mode;
+    }
+
+    /// Publishes messages, and moves the subscription past them.
+    fn leave_out(&mut self, count: usize) {
+        self.publish(count);
+        self.broker.lock().move_to(self.published as u64);
     }
 
     /// Processes messages, and crashes before the next checkpoint.

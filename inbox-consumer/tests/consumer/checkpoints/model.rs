@@ -1,5 +1,5 @@
 //! Mixes deliveries, crashes, purges, restores, rewinds and new logs at random. Each message has exactly one effect, or it
-//! is in a gap that was reported. At the end, the records are restored without their checkpoints.
+//! is in a gap or a replay that was reported. At the end, the records are restored without their checkpoints.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -8,11 +8,11 @@ use tokio::time::sleep;
 use tracing::Level;
 
 use super::database::Data;
-use super::losses::HIDDEN_GAP;
+use super::doubts::UNACCOUNTED;
 use super::seal::IN_DOUBT;
 use super::{KINDS, Kind, Process, RETENTION, SECOND, World};
 use crate::chaos::Random;
-use crate::logs::{events, warnings};
+use crate::logs::{Fields, all_events, warnings};
 
 const STEPS: usize = 50;
 
@@ -177,7 +177,7 @@ async fn run(kind: Kind, seed: u64) -> bool {
         has_lost: false,
         story: Vec::new(),
     };
-    let reports = events(Level::ERROR, "", async {
+    let logged = all_events(async {
         for _ in 0..STEPS {
             model.step().await;
         }
@@ -186,22 +186,39 @@ async fn run(kind: Kind, seed: u64) -> bool {
     })
     .await;
     model.crash_all().await;
-    let context = format!("{kind:?}, seed {seed}: {}; {reports:?}", model.story.join(", "));
+    let of_level = |level| {
+        logged
+            .iter()
+            .filter(move |(own, _)| *own == level)
+            .map(|(_, fields)| fields)
+    };
+    let reports: Vec<&Fields> = of_level(Level::ERROR).collect();
+    let doubts: Vec<&Fields> = of_level(Level::WARN)
+        .filter(|one| one["message"].contains(UNACCOUNTED))
+        .collect();
+    let context = format!(
+        "{kind:?}, seed {seed}: {}; {reports:?}; {doubts:?}",
+        model.story.join(", ")
+    );
     let log = model.world.broker.lock().log.clone();
-    let gap = |report: &crate::logs::Fields| {
-        let number = |field| report[field].parse::<usize>().unwrap();
-        if report["message"].contains(HIDDEN_GAP) {
-            return number("position")..log.len();
-        }
+    let number = |report: &Fields, field| report[field].parse::<usize>().unwrap();
+    let gap = |report: &&Fields| {
         assert!(report["message"].contains("cannot read up to"), "{context}");
-        number("position")..number("position") + number("messages")
+        number(report, "position")..number(report, "position") + number(report, "messages")
     };
     let gaps: Vec<Range<usize>> = reports.iter().map(gap).collect();
+    let doubted = doubts
+        .iter()
+        .flat_map(|doubt| number(doubt, "position")..number(doubt, "until"));
+    let in_doubt: HashSet<&String> = doubted.filter_map(|at| log.get(at)).collect();
     let in_log: HashSet<&String> = log.iter().collect();
     let in_gap: HashSet<&String> = gaps.into_iter().flatten().filter_map(|at| log.get(at)).collect();
     for (id, effects) in model.world.effects() {
         // Messages of a log that is gone cannot be read again, which its own warning says.
-        let is_excused = in_gap.contains(&id) || (!in_log.contains(&id) && (effects == 0 || !reports.is_empty()));
+        let may_miss = in_gap.contains(&id) || !in_log.contains(&id);
+        // Only a deletion behind the consumers' backs excuses a repetition, and only if that was reported.
+        let may_repeat = is_hostile && (in_doubt.contains(&id) || (!in_log.contains(&id) && !doubts.is_empty()));
+        let is_excused = if effects == 0 { may_miss } else { may_repeat };
         assert!(effects == 1 || is_excused, "{id} has {effects} effects; {context}");
     }
     let first = model.restore_without_checkpoints().await;

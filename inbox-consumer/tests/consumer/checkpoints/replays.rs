@@ -3,10 +3,9 @@
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId, Purge};
 use tokio::time::sleep;
-use tracing::Level;
 
 use super::{KINDS, Kind, SECOND, World};
-use crate::logs::{events, warnings};
+use crate::logs::warnings;
 
 #[tokio::test(start_paused = true)]
 async fn replay_after_a_purge_is_skipped_in_each_shard() {
@@ -144,22 +143,6 @@ async fn messages_that_arrive_behind_a_move_past_the_end_are_processed_after_a_r
 }
 
 #[tokio::test(start_paused = true)]
-async fn rewind_to_before_the_first_checkpoint_warns_that_only_records_skip_these_messages() {
-    for (kind, (position, expected)) in KINDS.into_iter().flat_map(|kind| [(kind, (4, 1)), (kind, (10, 0))]) {
-        let mut world = World::new(kind);
-        world.checkpointing = Checkpointing::Off;
-        world.bill(10).await;
-        world.checkpointing = Checkpointing::On;
-        world.bill(10).await;
-        world.broker.lock().move_to(position);
-        let test = async { assert_eq!(world.run().await.skipped, 10) };
-        let warnings = events(Level::WARN, "its checkpoint does not cover", test).await;
-        assert_eq!(warnings.len(), expected);
-        assert!(warnings.iter().all(|warning| warning["positions"] == "6"));
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn messages_that_a_filter_has_left_out_are_processed_after_a_rewind() {
     let mut world = World::new(Kind::Shared);
     let process = world.start();
@@ -172,6 +155,37 @@ async fn messages_that_a_filter_has_left_out_are_processed_after_a_rewind() {
     world.broker.lock().move_to(0);
     world.settled().await;
     assert_eq!((process.stop().await.reread, world.tally()), (0, [0, 60, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_were_finished_under_another_filter_are_skipped() {
+    for (filters, name) in [["7", ""], ["", "7"]]
+        .into_iter()
+        .flat_map(|two| [(two, "billing"), (two, "billing-2")])
+    {
+        let mut world = World::new(Kind::Shared);
+        world.checkpointing = Checkpointing::StopAtLoss;
+        world.broker.lock().filter = filters[0];
+        world.bill(100).await;
+        world.purge().await;
+        world.broker.lock().filter = filters[1];
+        world.broker.lock().subscription = name;
+        world.broker.lock().move_to(0);
+        assert_eq!((world.run().await.skipped, world.tally()), (10, [0, 100, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_in_a_replay_under_another_filter_reads_no_skipped_message_again() {
+    let mut world = World::new(Kind::Shared);
+    world.broker.lock().filter = "7";
+    world.bill(100).await;
+    world.purge().await;
+    world.broker.lock().filter = "";
+    world.broker.lock().move_to(0);
+    world.bill_and_crash(0).await;
+    let counts = world.run().await;
+    assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 0, [0, 100, 0]));
 }
 
 #[tokio::test(start_paused = true)]

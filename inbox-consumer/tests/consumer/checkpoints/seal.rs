@@ -74,7 +74,8 @@ async fn restore_that_loses_only_the_last_commits_before_a_crash_skips_nothing()
         let backup = world.database().backup();
         world.publish(1);
         world.broker.lock().log.extend((0..20).map(|_| "m0".to_owned()));
-        while !world.inbox().checkpoints().await.unwrap()[0].covers(10) {}
+        let covered = async { while !world.inbox().checkpoints().await.unwrap()[0].covers(10) {} };
+        tokio::time::timeout(60 * SECOND, covered).await.unwrap();
         sleep(Duration::from_millis(millis)).await;
         process.crash().await;
         assert_repaired(&world, &backup, 10).await;
@@ -224,13 +225,15 @@ async fn forgotten_newest_record_is_no_sign_of_a_restore() {
 #[tokio::test(start_paused = true)]
 async fn canary_that_has_outlived_expired_records_is_no_sign_of_a_restore() {
     let mut world = World::new(Kind::Shared);
-    // The canaries are from a time with a longer expiry.
+    // The canaries are from a time with a longer expiry. Only a consumer with a retention looks for older records.
+    world.retention = Some(100 * RETENTION);
     let process = world.start();
     sleep(7 * RETENTION + SECOND).await;
     world.publish(20);
     world.settled().await;
     process.stop().await;
     world.database().server.lock().expiry = Some(RETENTION);
+    world.retention = Some(RETENTION);
     sleep(RETENTION).await;
     world.database().delete_records(20);
     world

@@ -1,0 +1,118 @@
+//! Replays that neither a checkpoint nor a record accounts for.
+
+use inbox_consumer::Checkpointing;
+use tokio::time::{sleep, timeout};
+use tracing::Level;
+
+use super::{KINDS, Kind, RETENTION, SECOND, World};
+use crate::logs::events;
+
+pub(super) const UNACCOUNTED: &str = "neither a checkpoint nor a record accounts for";
+
+/// Returns the first position of each reported replay.
+async fn reported(test: impl Future<Output = ()>) -> Vec<u64> {
+    let reports = events(Level::WARN, UNACCOUNTED, test).await;
+    reports.iter().map(|one| one["position"].parse().unwrap()).collect()
+}
+
+/// The records of the first 40 messages are purged before the first checkpoint.
+async fn upgraded(kind: Kind) -> World {
+    let mut world = World::new(kind);
+    world.bill_without_checkpoints(40).await;
+    world.purge().await;
+    world.bill_without_checkpoints(10).await;
+    world.bill(10).await;
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_is_reported_once_if_it_runs_a_handler() {
+    for (kind, (position, expected)) in KINDS
+        .into_iter()
+        .flat_map(|kind| [(kind, (4, vec![4])), (kind, (40, vec![]))])
+    {
+        let world = upgraded(kind).await;
+        world.broker.lock().move_to(position);
+        assert_eq!(
+            reported(async { assert_eq!(world.run().await.skipped, 20) }).await,
+            expected
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_replay_under_a_running_consumer_is_reported_although_the_broker_has_no_record_of_the_move() {
+    let world = upgraded(Kind::Shared).await;
+    let process = world.start();
+    let test = async {
+        for position in [39, 38] {
+            world.settled().await;
+            world.broker.lock().move_without_a_record_to(position);
+        }
+        world.settled().await;
+    };
+    assert_eq!(reported(test).await, [39, 38]);
+    process.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_can_stop_before_the_handler_until_an_operator_has_decided() {
+    for is_wanted in [false, true] {
+        let mut world = upgraded(Kind::Owned).await;
+        world.checkpointing = Checkpointing::StopAtLoss;
+        world.broker.lock().move_to(4);
+        let error = timeout(60 * SECOND, world.start().task)
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap_err();
+        assert!(error.to_string().contains("from position 4 to below 60"), "{error}");
+        assert_eq!(world.tally(), [0, 60, 0]);
+
+        if is_wanted {
+            world.inbox().reset_checkpoints().await.unwrap();
+        } else {
+            world.broker.lock().move_to(60);
+        }
+        world.run().await;
+        assert_eq!(world.tally()[2], if is_wanted { 36 } else { 0 });
+    }
+}
+
+/// Without earlier messages, the rewind leaves no trace: the subscription is where it has begun.
+#[tokio::test(start_paused = true)]
+async fn rewind_over_a_gap_is_reported_if_somebody_else_has_deleted_its_records() {
+    for (before, is_deleted) in [(10, false), (10, true), (0, false), (0, true)] {
+        let mut world = World::new(Kind::Owned);
+        world.bill(before).await;
+        world.bill_and_crash(5).await;
+        sleep(2 * RETENTION).await;
+        if is_deleted {
+            world.purge_blindly().await;
+        }
+        world.broker.lock().move_to(0);
+        let positions = reported(async { assert_eq!(world.run().await.skipped, before as u64) }).await;
+        let expected = if is_deleted {
+            (vec![before as u64], 5)
+        } else {
+            (vec![], 0)
+        };
+        assert_eq!((positions, world.tally()[2]), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_after_a_crash_or_a_move_raises_no_doubt() {
+    for (kind, is_crash) in KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+        let mut world = World::new(kind);
+        (world.checkpointing, world.retention) = (Checkpointing::StopAtLoss, Some(RETENTION));
+        world.bill(10).await;
+        if is_crash {
+            world.bill_and_crash(0).await;
+        } else {
+            world.broker.lock().move_to(5);
+        }
+        world.purge().await;
+        assert_eq!(world.bill(20).await.processed, 20);
+    }
+}

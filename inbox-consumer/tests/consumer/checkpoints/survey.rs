@@ -1,0 +1,117 @@
+//! Records that no checkpoint covers stay until one does.
+
+use inbox_core::ErrorKind;
+use tokio::time::sleep;
+
+use super::{KINDS, Kind, RETENTION, SECOND, World};
+use crate::logs::warnings;
+
+/// Purges all records, and replays the log. Returns how many messages were skipped.
+async fn replay_after_purge(world: &World) -> u64 {
+    world.purge().await;
+    assert!(world.database().backup().records.is_empty());
+    world.broker.lock().move_to(0);
+    world.run().await.skipped
+}
+
+async fn finished(world: &World) -> Vec<(u64, u64)> {
+    let checkpoint = world.inbox().checkpoints().await.unwrap().remove(0);
+    checkpoint
+        .finished
+        .iter()
+        .map(|range| (range.start, range.end))
+        .collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_from_before_the_first_checkpoint_are_covered_in_each_shard() {
+    for (kind, shards) in KINDS.into_iter().zip([1, 3]) {
+        let mut world = World::with_shards(kind, shards);
+        world.leave_out(100);
+        world.bill_without_checkpoints(200).await;
+        world.run().await;
+        assert_eq!(finished(&world).await.len(), 1);
+        assert!(replay_after_purge(&world).await >= 200);
+        assert_eq!(world.tally(), [0, 300, 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_between_two_moves_are_covered() {
+    let mut world = World::new(Kind::Shared);
+    world.bill(10).await;
+    for _ in 0..2 {
+        world.leave_out(900);
+        world.bill_without_checkpoints(5).await;
+    }
+    world.leave_out(10);
+    world.run().await;
+    assert_eq!((replay_after_purge(&world).await, world.tally()), (20, [0, 1_830, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_history_is_only_sampled_but_its_records_are_found() {
+    let mut world = World::new(Kind::Owned);
+    world.leave_out(100_000);
+    world.bill_without_checkpoints(1_500).await;
+    world.leave_out(20_000);
+    world.run().await;
+    assert_eq!(finished(&world).await, [(100_000, 101_500)]);
+    let read = world.broker.lock().positions_read;
+    assert!(read < 8_000, "{read} positions");
+    assert!(world.inbox().purge_delay().await.unwrap().is_zero());
+}
+
+#[tokio::test(start_paused = true)]
+async fn purges_wait_for_a_survey_that_has_failed_or_was_stopped() {
+    let mut world = World::new(Kind::Owned);
+    world.bill_without_checkpoints(20).await;
+    world.broker.lock().read_refusal = Some(ErrorKind::Unavailable);
+    let test = async { assert_eq!(world.bill(5).await.processed, 5) };
+    assert_eq!(warnings("cannot survey", test).await.len(), 1);
+    world.purge().await;
+
+    world.broker.lock().read_refusal = None;
+    world.run().await;
+    assert_eq!((replay_after_purge(&world).await, world.tally()), (25, [0, 25, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_with_a_record_are_covered_again_after_compaction_has_deleted_the_anchor() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(20).await;
+    world.broker.lock().compacted = Some(19);
+    world.run().await;
+    assert_eq!((replay_after_purge(&world).await, world.tally()), (19, [0, 20, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reset_is_not_undone_by_a_survey() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(20).await;
+    world.inbox().reset_checkpoints().await.unwrap();
+    world.run().await;
+    assert_eq!((replay_after_purge(&world).await, world.tally()), (0, [0, 0, 20]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn purges_spare_a_gap_that_a_rewind_has_hidden_through_a_pause_and_a_clean_stop() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill_and_crash(20).await;
+        world.broker.lock().move_to(0);
+        world.inbox().pause().await.unwrap();
+        let process = world.start();
+        sleep(5 * RETENTION).await;
+        world.purge().await;
+        process.stop().await;
+        world.purge().await;
+
+        world.inbox().resume().await.unwrap();
+        let process = world.start();
+        world.settled().await;
+        assert_eq!(world.tally(), [0, 20, 0]);
+        assert!(world.inbox().purge_delay().await.unwrap() < 15 * SECOND);
+        process.stop().await;
+    }
+}
