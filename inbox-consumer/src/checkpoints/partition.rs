@@ -43,7 +43,7 @@ pub(super) struct Partition {
     passed: Option<Anchor>,
     findings: Findings,
     pub(super) survey: Option<Survey>,
-    /// Whether this consumer has seen a checkpoint. If that disappears, somebody has reset it.
+    /// Whether this consumer has seen a checkpoint. If that disappears, somebody has just reset or restored it.
     has_had_checkpoint: bool,
     identified_at: Option<Instant>,
 }
@@ -80,6 +80,7 @@ impl Partition {
             timeline: &timeline,
             passed_until: self.passed_until,
             passed: self.passed,
+            asked_until: asked.iter().map(|one| one.position.position + 1).max().unwrap_or(0),
             progress,
         };
         let stored = table.checkpoint(&log.subscription, &progress.partition)?;
@@ -181,7 +182,7 @@ impl Partition {
             log_end: None,
             kept_since: None,
         };
-        if found != Found::Same || look.may_hide_gap(&checkpoint) {
+        if found != Found::Same || look.may_hide_gap(&checkpoint) || look.progress.floor < checkpoint.passed.end {
             start.log_end = Some(log.end(&checkpoint.partition).await?);
             start.kept_since = notes::kept_since(setup, &notes::current(setup, table).await?, look.now);
         }
@@ -215,20 +216,27 @@ impl Partition {
         look: &Look<'_>,
     ) -> Result<Checkpoint, Failure> {
         let mut first = look.first_checkpoint(&log.subscription);
-        if !table.was_reset() {
-            first.passed = 0..look.progress.floor;
-            first.add_unsurveyed(first.passed.clone(), look.now);
+        let (floor, reset_at) = (look.progress.floor, table.reset_at(&first.partition));
+        if self.has_had_checkpoint && reset_at.is_some() {
+            return Ok(first);
         }
-        let others = table.checkpoints()?.into_iter();
-        let alike = others.filter(|other| other.partition == first.partition && !self.has_had_checkpoint);
-        if let Some(latest) = alike.max_by_key(|other| (other.filter == first.filter, other.written_at)) {
-            if latest.filter == first.filter {
-                first.passed = first.passed.start.min(latest.passed.start)..first.passed.end.max(latest.passed.end);
-            }
-            (first.filter, first.finished, first.former) = (latest.filter, latest.finished, latest.former);
-            (first.anchor, first.checked_anchor) = (latest.anchor, latest.checked_anchor);
-            first.sealed_at = latest.sealed_at;
+        first.passed = reset_at.unwrap_or(0).min(floor)..floor;
+        first.add_unsurveyed(first.passed.start..first.next, look.now);
+
+        let mut others = table.checkpoints()?;
+        others.retain(|other| other.partition == first.partition);
+        // One anchor can only vouch for one of them.
+        if let Some(best) = others
+            .iter()
+            .max_by_key(|other| (other.filter == first.filter, other.written_at))
+            .cloned()
+        {
+            (first.filter, first.finished, first.former) = (best.filter, best.finished, best.former);
+            (first.anchor, first.checked_anchor, first.sealed_at) = (best.anchor, best.checked_anchor, best.sealed_at);
             first.change_filter(&look.progress.filter);
+        }
+        for other in &others {
+            first.doubt_what_was_passed(other);
         }
         Ok(first)
     }

@@ -36,11 +36,12 @@ impl Past {
                 Some(true) | None => Self::InDoubt,
             })
         };
-        match checkpoint.former.iter().filter_map(verdict).max() {
-            Some(past @ (Self::Finished | Self::New)) => past,
-            _ if checkpoint.passed.contains(&position) => Self::InDoubt,
-            _ => Self::New,
-        }
+        let otherwise = if checkpoint.passed.contains(&position) {
+            Self::InDoubt
+        } else {
+            Self::New
+        };
+        checkpoint.former.iter().filter_map(verdict).max().unwrap_or(otherwise)
     }
 }
 
@@ -111,9 +112,13 @@ impl Replays {
     /// A replay is over when it has passed its positions, or when another begins.
     fn lift_reported_doubts(&mut self, settled: &mut HashMap<Arc<str>, Checkpoint>) {
         self.doubted.retain(|partition, next| match settled.get_mut(partition) {
-            Some(checkpoint) if (*next..checkpoint.passed.end).contains(&checkpoint.next) => {
+            Some(checkpoint) if (*next..doubtful_until(checkpoint)).contains(&checkpoint.next) => {
                 *next = checkpoint.next;
                 checkpoint.passed.end = checkpoint.next;
+                checkpoint
+                    .former
+                    .iter_mut()
+                    .for_each(|former| former.finished.truncate(former.recognized_until));
                 true
             }
             _ => false,
@@ -127,7 +132,12 @@ impl Replays {
         let mut reported = HashSet::new();
         for (Question { position, id, .. }, checkpoint) in doubtful {
             if missing.contains(&Delivery::new(*id)) && reported.insert(&position.partition) {
-                report(setup, &position.partition, position.position, checkpoint.passed.end)?;
+                report(
+                    setup,
+                    &position.partition,
+                    position.position,
+                    doubtful_until(checkpoint),
+                )?;
                 self.doubted.insert(Arc::clone(&position.partition), checkpoint.next);
             }
         }
@@ -135,12 +145,20 @@ impl Replays {
     }
 }
 
+fn doubtful_until(checkpoint: &Checkpoint) -> u64 {
+    let former = checkpoint
+        .former
+        .iter()
+        .filter_map(|former| former.finished.iter().next_back());
+    former.fold(checkpoint.passed.end, |end, last| end.max(last.end))
+}
+
 fn report(setup: &Setup, partition: &str, position: u64, until: u64) -> Result<(), Failure> {
     let group = setup.store.group();
     if setup.mode == Checkpointing::StopAtLoss {
         let text = format!(
             "the group {group} gets messages that it may have processed before their records were deleted, in {partition} \
-             from position {position} to below {until}; to process them, run `inbox checkpoints reset` for this group, or \
+             from position {position} to below {until}; to process them, run once with `Checkpointing::On`, or \
              else move the subscription forward"
         );
         return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));

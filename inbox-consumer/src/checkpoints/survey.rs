@@ -21,9 +21,6 @@ const PARTS: u64 = 16;
 
 const SAMPLE: FetchLimit = FetchLimit::new(50, CHUNK.bytes);
 
-/// A checkpoint drops its oldest ranges if it has too many, so a survey adds none beyond this number.
-const ROOM_FOR_RANGES: usize = 900;
-
 /// Runs between the keeper's rounds, which write what it has found. It ends with its partition's track.
 pub(super) struct Survey {
     /// The checkpoint's first unsurveyed position at the last round.
@@ -115,11 +112,8 @@ impl Survey {
     /// Adds what it has found to a checkpoint.
     pub(super) fn report_to(&self, checkpoint: &mut Checkpoint) {
         for (positions, anchor) in &self.found {
-            let continues = checkpoint.finished.around(positions.start.saturating_sub(1)).is_some();
-            if continues || checkpoint.finished.iter().count() < ROOM_FOR_RANGES {
-                checkpoint.finished.add(positions.clone());
-                raise_anchor(checkpoint, Some(*anchor));
-            }
+            checkpoint.finished.add(positions.clone());
+            raise_anchor(checkpoint, Some(*anchor));
         }
         if let Some(unsurveyed) = &mut checkpoint.unsurveyed
             && (self.began_at..self.left.start).contains(&unsurveyed.positions.start)

@@ -8,6 +8,10 @@ use inbox_core::operators::Anchor;
 
 use crate::broker::{Excerpt, LogProgress};
 
+/// No consumer processes more positions than this beyond its last checkpoint. Without a bound, frequent restarts of a lagging
+/// group would keep purges waiting for good.
+const LONGEST_LEAD: u64 = 1_000_000;
+
 /// One look at a partition: at the database first, then at this process's deliveries, and then at the broker.
 pub(super) struct Look<'l> {
     pub(super) now: SystemTime,
@@ -16,6 +20,8 @@ pub(super) struct Look<'l> {
     pub(super) passed_until: u64,
     /// The highest that it has passed in this series of looks.
     pub(super) passed: Option<Anchor>,
+    /// No delivery at or above this position waits at the gate.
+    pub(super) asked_until: u64,
     pub(super) progress: &'l LogProgress,
 }
 
@@ -39,10 +45,10 @@ impl Look<'_> {
         }
     }
 
-    /// Returns whether the group may have processed messages beyond the checkpoint that no gap will show. A rewind hides how far
-    /// the acks had got, and one to the checkpoint's own position can look like a crash.
+    /// Returns whether the group may have processed messages beyond the floor, which no gap shows: their acks were lost in a
+    /// crash, or a rewind has undone them.
     pub(super) fn may_hide_gap(&self, checkpoint: &Checkpoint) -> bool {
-        (checkpoint.is_open && self.progress.floor <= checkpoint.next) || self.has_moved(checkpoint)
+        checkpoint.is_open || self.has_moved(checkpoint)
     }
 
     /// Creates a checkpoint that says nothing about earlier deliveries.
@@ -82,7 +88,7 @@ pub(super) enum Change {
 /// What a new series finds in the log and among the records.
 pub(super) struct Start {
     pub(super) found: Found,
-    /// The end of the log, if the anchor is not the same or a gap [may be hidden](Look::may_hide_gap).
+    /// The end of the log, unless the subscription is where a clean stop has left it.
     pub(super) log_end: Option<u64>,
     /// No record was deleted since this time.
     pub(super) kept_since: Option<SystemTime>,
@@ -224,24 +230,30 @@ impl Track {
     }
 }
 
-/// Lets the checkpoint begin again unless the log has its anchor.
+/// Lets the checkpoint begin again unless the log has its anchor. A log without it may still have the messages before it, so
+/// these stay in doubt.
 fn follow_log(look: &Look<'_>, checkpoint: &mut Checkpoint, start: &Start) -> Option<Change> {
-    let anchor = checkpoint.anchor.filter(|_| start.found != Found::Same)?.position;
+    let was_reached = checkpoint.anchor.is_none_or(|anchor| anchor.position < look.frontier());
     let change = match start.found {
-        Found::Hole if anchor < look.frontier() => Some(Change::NoAnchor),
+        Found::Same => None,
         // The broker's retention has deleted the message.
-        Found::Nothing if anchor < look.frontier() => None,
-        _ => Some(Change::OtherLog),
+        Found::Nothing if was_reached => None,
+        Found::Hole if was_reached => Some(Change::NoAnchor),
+        Found::Nothing | Found::Hole | Found::Another => Some(Change::OtherLog),
     };
-    // Otherwise, this may be the same log without its anchor, and a replay is in doubt.
-    if start.found == Found::Another || (change.is_some() && start.log_end.is_some_and(|end| end <= anchor)) {
-        (checkpoint.passed, checkpoint.unsurveyed) = (0..look.progress.floor, None);
+    if start.found != Found::Same {
+        checkpoint.passed.end = checkpoint.passed.end.max(look.progress.floor);
+        checkpoint.cover_nothing(look.now);
     }
-    checkpoint.cover_nothing(look.now);
+    if let (None, Some(end)) = (checkpoint.anchor, start.log_end) {
+        // Waiting deliveries may be a replay of the log that is gone.
+        let end = end.max(look.asked_until);
+        checkpoint.passed = checkpoint.passed.start.min(end)..checkpoint.passed.end.min(end);
+    }
     change
 }
 
-/// Keeps the records of all messages up to the end of the log, until the subscription has passed them again.
+/// Keeps the records of a hidden gap until the subscription has passed it. `rest` is the log after the recognized positions.
 fn spare_hidden_gap(look: &Look<'_>, checkpoint: &mut Checkpoint, rest: Range<u64>, kept_since: Option<SystemTime>) {
     if look.may_hide_gap(checkpoint) {
         // Purges have not waited for a closed checkpoint, which needed none of the records that they have deleted.
@@ -250,7 +262,14 @@ fn spare_hidden_gap(look: &Look<'_>, checkpoint: &mut Checkpoint, rest: Range<u6
             complete_at if checkpoint.is_open => complete_at,
             complete_at => complete_at.max(deleted_until),
         };
-        checkpoint.add_unsurveyed(checkpoint.next.min(rest.start)..rest.end, since);
+        // A move may also have been a program without checkpoints, which can have got anywhere.
+        let lead = if look.has_moved(checkpoint) {
+            u64::MAX
+        } else {
+            LONGEST_LEAD
+        };
+        let end = checkpoint.next.max(look.reach()).saturating_add(lead).min(rest.end);
+        checkpoint.add_unsurveyed(checkpoint.next.min(rest.start)..end, since);
     }
     if let Some(unsurveyed) = &mut checkpoint.unsurveyed {
         unsurveyed.positions.end = unsurveyed.positions.end.min(rest.end);

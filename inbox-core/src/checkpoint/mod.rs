@@ -129,17 +129,54 @@ impl Checkpoint {
             finished: mem::take(&mut self.finished),
             recognized_until: self.recognized_until(),
         };
+        self.add_former(former);
+    }
+
+    /// Notes that the messages which another subscription has passed in this partition may be processed.
+    pub fn doubt_what_was_passed(&mut self, other: &Self) {
+        let mut passed = Ranges::default();
+        passed.add(other.passed.clone());
+        let former = other.former.iter().map(|former| (&former.filter, &former.finished));
+        for (filter, finished) in former.chain([(&other.filter, &passed)]) {
+            let is_same = |one: &FormerFilter| one.filter == *filter && one.recognized_until == 0;
+            let mut finished = finished.clone();
+            if let Some(at) = self.former.iter().position(is_same) {
+                self.former
+                    .remove(at)
+                    .finished
+                    .iter()
+                    .for_each(|range| finished.add(range));
+            }
+            self.add_former(FormerFilter {
+                filter: filter.clone(),
+                finished,
+                recognized_until: 0,
+            });
+        }
+    }
+
+    fn add_former(&mut self, former: FormerFilter) {
         if !former.finished.is_empty() {
             self.former.push(former);
         }
         while table::to_json(&self.former).is_ok_and(|json| json.len() > ROOM_FOR_FILTERS) {
-            self.former.remove(0);
+            let dropped = self.former.remove(0);
+            self.count_as_passed(&dropped.finished);
+        }
+    }
+
+    fn count_as_passed(&mut self, ranges: &Ranges) {
+        for range in ranges.iter() {
+            self.passed = self.passed.start.min(range.start)..self.passed.end.max(range.end);
         }
     }
 
     /// Forgets what is finished, so that only a survey of the records can cover the [passed](Self::passed) positions again.
     pub fn cover_nothing(&mut self, now: SystemTime) {
-        (self.finished, self.former) = Default::default();
+        let former = mem::take(&mut self.former).into_iter().map(|former| former.finished);
+        for finished in former.chain([mem::take(&mut self.finished)]) {
+            self.count_as_passed(&finished);
+        }
         (self.anchor, self.checked_anchor) = (None, None);
         self.add_unsurveyed(self.passed.clone(), now);
     }
@@ -168,7 +205,7 @@ impl Checkpoint {
     }
 }
 
-/// What a subscription has finished with another filter.
+/// What the group has finished in a partition with another filter, or under another name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FormerFilter {
@@ -176,7 +213,7 @@ pub struct FormerFilter {
     pub filter: String,
     /// The messages at these positions are finished if the filter selects them. The others were left out.
     pub finished: Ranges,
-    /// [`Checkpoint::recognized_until`] when the filter changed.
+    /// From this position on, the log may have other messages, so they are not skipped.
     pub recognized_until: u64,
 }
 

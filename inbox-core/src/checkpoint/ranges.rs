@@ -12,7 +12,7 @@ const MOST: usize = 1_000;
 pub struct Ranges(Vec<(u64, u64)>);
 
 impl Ranges {
-    /// Adds positions. Beyond 1,000 separate ranges, it drops the lowest.
+    /// Adds positions. Beyond 1,000 separate ranges, it drops the shortest, but never the highest, which may still grow.
     pub fn add(&mut self, Range { mut start, mut end }: Range<u64>) {
         if start >= end {
             return;
@@ -26,7 +26,10 @@ impl Ranges {
         });
         self.0.push((start, end));
         self.0.sort_unstable();
-        self.0.drain(..self.0.len().saturating_sub(MOST));
+        if self.0.len() > MOST {
+            let shortest = (0..MOST).min_by_key(|&at| self.0[at].1 - self.0[at].0);
+            self.0.remove(shortest.unwrap_or(0));
+        }
     }
 
     /// Removes the positions from `end` on.
@@ -59,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn touching_ranges_are_joined_and_the_lowest_are_dropped() {
+    fn touching_ranges_are_joined_and_the_shortest_are_dropped() {
         let mut ranges = Ranges::default();
         for range in [10..20, 0..5, 30..40, 20..30, 7..7] {
             ranges.add(range);
@@ -70,6 +73,8 @@ mod tests {
         for start in (100..2_098).step_by(2) {
             ranges.add(start..start + 1);
         }
-        assert_eq!((ranges.iter().count(), ranges.iter().next()), (MOST, Some(10..40)));
+        assert_eq!(ranges.iter().count(), MOST);
+        let kept = [0, 100, 102, 2_096].map(|at| ranges.around(at).is_some());
+        assert_eq!(kept, [true, false, true, true]);
     }
 }

@@ -15,7 +15,7 @@ use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, Messag
 const STATE: &str = "state/";
 const CHECKPOINT: &str = "state/log/";
 const NOTES: &str = "state/notes";
-const RESET: &str = "state/reset";
+const RESET: &str = "state/reset/";
 const FORGOTTEN: &str = "forgotten/";
 
 const SEAL: Uuid = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a4);
@@ -105,14 +105,27 @@ impl<'s> CheckpointTable<'s> {
         self.store.swap_checkpoint(self.group, swap).await
     }
 
-    /// Returns whether somebody has ever [reset](crate::Inbox::reset_checkpoints) the checkpoints. New ones then say nothing
-    /// about earlier messages.
-    pub fn was_reset(&self) -> bool {
-        self.read.rows.contains_key(RESET)
+    /// Returns how far the group had got in a partition at the last [reset](crate::Inbox::reset_checkpoints). A new
+    /// checkpoint says nothing about the messages before that.
+    pub fn reset_at(&self, partition: &str) -> Option<u64> {
+        self.parse(&name_of_reset(partition)).ok().flatten()
     }
 
-    pub(crate) async fn mark_reset(&mut self) -> Result<bool> {
-        self.swap(RESET.into(), Some("{}".into())).await
+    /// Notes how far a checkpoint has got, and deletes it.
+    pub(crate) async fn reset(&mut self, name: String) -> Result<bool> {
+        if let Ok(Some(Checkpoint {
+            partition,
+            next,
+            passed,
+            ..
+        })) = self.parse(&name)
+        {
+            let position = next.max(passed.end).max(self.reset_at(&partition).unwrap_or(0));
+            if !self.swap(name_of_reset(&partition), Some(position.to_string())).await? {
+                return Ok(false);
+            }
+        }
+        self.swap(name, None).await
     }
 
     pub(crate) fn checkpoint_names(&self) -> Vec<String> {
@@ -120,7 +133,7 @@ impl<'s> CheckpointTable<'s> {
         names.cloned().collect()
     }
 
-    pub(crate) async fn swap(&mut self, name: String, new: Option<String>) -> Result<bool> {
+    async fn swap(&mut self, name: String, new: Option<String>) -> Result<bool> {
         let swap = self.read.swap(&name, new.as_deref());
         if swap.expected != swap.new && !self.store.swap_checkpoint(self.group, swap).await? {
             return Ok(false);
@@ -154,6 +167,10 @@ impl fmt::Debug for CheckpointTable<'_> {
 fn name_of(subscription: &str, partition: &str) -> String {
     let both = format!("{}/{subscription}/{partition}", subscription.len());
     format!("{CHECKPOINT}{}", Uuid::new_v5(&MessageId::NAMESPACE, both.as_bytes()))
+}
+
+fn name_of_reset(partition: &str) -> String {
+    format!("{RESET}{}", Uuid::new_v5(&MessageId::NAMESPACE, partition.as_bytes()))
 }
 
 /// Escapes what is not ASCII, so that the text is the same in every encoding of a database.

@@ -40,7 +40,7 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records, and also the
     /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, for up to seven days.
-    /// This is normally a few seconds while consumers run, and zero after they have stopped cleanly.
+    /// Without unsurveyed positions, this is a few seconds while consumers run, and zero after they have stopped cleanly.
     ///
     /// # Errors
     ///
@@ -70,13 +70,9 @@ impl<S: InboxStore> Inbox<S> {
             let Some(mut table) = self.checkpoint_table(group).await? else {
                 return Ok(0);
             };
-            // First, because running consumers begin new checkpoints at once.
-            if !table.checkpoint_names().is_empty() && !table.mark_reset().await? {
-                continue;
-            }
             let mut changed = Vec::new();
             for name in left.unwrap_or_else(|| table.checkpoint_names()) {
-                if table.swap(name.clone(), None).await? {
+                if table.reset(name.clone()).await? {
                     deleted += 1;
                 } else {
                     changed.push(name);

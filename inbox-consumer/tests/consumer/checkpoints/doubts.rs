@@ -1,6 +1,7 @@
 //! Replays that neither a checkpoint nor a record accounts for.
 
 use inbox_consumer::Checkpointing;
+use inbox_core::ErrorKind;
 use tokio::time::{sleep, timeout};
 use tracing::Level;
 
@@ -69,14 +70,100 @@ async fn consumer_can_stop_before_the_handler_until_an_operator_has_decided() {
         assert!(error.to_string().contains("from position 4 to below 60"), "{error}");
         assert_eq!(world.tally(), [0, 60, 0]);
 
+        world.purge().await;
         if is_wanted {
-            world.inbox().reset_checkpoints().await.unwrap();
+            assert!(error.to_string().contains("Checkpointing::On"), "{error}");
+            world.checkpointing = Checkpointing::On;
         } else {
             world.broker.lock().move_to(60);
         }
         world.run().await;
         assert_eq!(world.tally()[2], if is_wanted { 36 } else { 0 });
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_of_what_a_truncation_has_left_is_reported() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(20).await;
+    world.purge().await;
+    world.broker.lock().log.truncate(15);
+    world.broker.lock().move_to(0);
+    assert_eq!(
+        reported(async { assert_eq!(world.run().await.processed, 15) }).await,
+        [0]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_whose_log_is_deleted_while_it_waits_is_reported() {
+    let mut world = World::new(Kind::Shared);
+    let process = world.start();
+    world.publish(20);
+    world.settled().await;
+    world.purge().await;
+    world.broker.lock().read_refusal = Some(ErrorKind::Unavailable);
+    world.broker.lock().move_to(0);
+    sleep(2 * SECOND).await;
+    world.replace_log();
+    world.broker.lock().read_refusal = None;
+    assert_eq!(reported(world.settled()).await, [0]);
+    process.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_log_that_the_consumer_has_seen_empty_raises_no_doubt() {
+    for is_anchor_deleted in [false, true] {
+        let mut world = World::new(Kind::Owned);
+        world.checkpointing = Checkpointing::StopAtLoss;
+        world.bill(20).await;
+        if is_anchor_deleted {
+            world.broker.lock().first = 20;
+            world.run().await;
+            world.broker.lock().first = 0;
+        }
+        world.replace_log();
+        world.run().await;
+        assert_eq!(world.bill(5).await.processed, 5);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_that_replaces_two_skips_the_messages_of_one_and_reports_those_of_the_other() {
+    let mut world = World::new(Kind::Shared);
+    let subscribe = async |world: &World, name, filter, position| {
+        world.broker.lock().subscription = name;
+        world.broker.lock().filter = filter;
+        world.broker.lock().move_to(position);
+        let positions = reported(async { assert!(world.run().await.processed > 0) }).await;
+        world.purge().await;
+        positions
+    };
+    for position in [0, 30] {
+        world.publish(30);
+        assert_eq!(subscribe(&world, "threes", "3", position).await, [0; 0]);
+        assert_eq!(subscribe(&world, "sevens", "7", position).await, [0; 0]);
+    }
+    // The sevens know what the threes had finished when they began.
+    assert_eq!(subscribe(&world, "all", "", 0).await, [33]);
+    assert_eq!(world.tally(), [0, 57, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_were_finished_again_after_a_reset_are_in_doubt_without_their_anchor() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(20).await;
+    world.inbox().reset_checkpoints().await.unwrap();
+    world.run().await;
+    world.broker.lock().move_to(0);
+    world.run().await;
+    world.purge().await;
+    world.broker.lock().compacted = Some(19);
+    world.broker.lock().move_to(0);
+    assert_eq!(
+        reported(async { assert_eq!(world.run().await.processed, 19) }).await,
+        [0]
+    );
 }
 
 /// Without earlier messages, the rewind leaves no trace: the subscription is where it has begun.

@@ -1,5 +1,6 @@
 //! Records that no checkpoint covers stay until one does.
 
+use inbox_consumer::Checkpointing;
 use inbox_core::ErrorKind;
 use tokio::time::sleep;
 
@@ -86,12 +87,48 @@ async fn messages_with_a_record_are_covered_again_after_compaction_has_deleted_t
 }
 
 #[tokio::test(start_paused = true)]
-async fn reset_is_not_undone_by_a_survey() {
+async fn survey_does_not_undo_a_reset_but_covers_later_messages() {
     let mut world = World::new(Kind::Owned);
     world.bill(20).await;
     world.inbox().reset_checkpoints().await.unwrap();
+    world.bill_without_checkpoints(5).await;
     world.run().await;
-    assert_eq!((replay_after_purge(&world).await, world.tally()), (0, [0, 0, 20]));
+    assert_eq!((replay_after_purge(&world).await, world.tally()), (5, [0, 5, 20]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_were_in_flight_at_the_first_checkpoint_are_covered() {
+    let mut world = World::new(Kind::Shared);
+    (world.checkpointing, world.broker.lock().drops_acks) = (Checkpointing::Off, true);
+    world.publish(20);
+    let older = world.start();
+    sleep(SECOND).await;
+    older.crash().await;
+    (world.checkpointing, world.broker.lock().drops_acks) = (Checkpointing::On, false);
+    world.run().await;
+    assert_eq!((replay_after_purge(&world).await, world.tally()), (20, [0, 20, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn purges_spare_records_whose_acks_a_crash_has_lost_while_the_group_is_paused() {
+    let mut world = World::new(Kind::Owned);
+    let process = world.start();
+    sleep(SECOND / 10).await;
+    world.publish(10);
+    world.drained().await;
+    world.broker.lock().drops_acks = true;
+    world.publish(5);
+    sleep(SECOND / 2).await;
+    process.crash().await;
+    assert_eq!(world.tally(), [0, 15, 0]);
+
+    world.broker.lock().drops_acks = false;
+    world.inbox().pause().await.unwrap();
+    let process = world.start();
+    world.purge().await;
+    world.inbox().resume().await.unwrap();
+    world.settled().await;
+    assert_eq!((process.stop().await.duplicates, world.tally()), (5, [0, 15, 0]));
 }
 
 #[tokio::test(start_paused = true)]
