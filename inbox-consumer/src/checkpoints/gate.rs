@@ -15,7 +15,7 @@ use crate::job::Job;
 use crate::scheduler::Load;
 
 /// The most messages in one fetch of a replay. Each fetch costs a look at the log and the database.
-const REPLAY_FETCH: usize = 2_000;
+const REPLAY_FETCH: usize = 5_000;
 
 /// What the gate and the keeper of a shard tell each other.
 #[derive(Default)]
