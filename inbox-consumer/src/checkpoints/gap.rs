@@ -9,10 +9,12 @@ use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{Checkpoint, Error, ErrorKind, Message};
 use tokio::sync::oneshot;
 
-use super::keeper::Setup;
+use super::hidden_gap::records_needed_since;
+use super::look::Look;
 use super::replay::Past;
 use super::servers::{Failure, Reader};
-use super::track::{Look, finish, last_anchor, records_needed_since};
+use super::setup::Setup;
+use super::track::{finish, last_anchor};
 use super::{Checkpointing, News, notes};
 use crate::broker::Fetched;
 

@@ -13,12 +13,15 @@
 
 mod gap;
 mod gate;
+mod hidden_gap;
 mod keeper;
+mod look;
 mod notes;
 mod partition;
 mod replay;
 mod seal;
 mod servers;
+mod setup;
 mod survey;
 mod track;
 
@@ -32,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::gate::Gate;
 use self::keeper::Keeper;
 use self::servers::{Reader, Store};
+use self::setup::Setup;
 use crate::broker::{Broker, Fetched, LogPosition};
 use crate::parts::Parts;
 use crate::retention::Retention;
@@ -107,7 +111,7 @@ impl Keepers {
             let (lanes, questions) = gate.add_shard(log.clone());
             let select = options.shard.clone();
             let shards = parts.shards.len();
-            let keeper = Keeper::new(keeper::Setup {
+            let keeper = Keeper::new(Setup {
                 store: Box::new(Store {
                     inbox: shard.inbox.clone(),
                     ages: retention.map(|retention| retention.ages),

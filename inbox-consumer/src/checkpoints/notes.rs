@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
 use inbox_core::{Delivery, MessageId, Result};
 
-use super::keeper::Setup;
+use super::setup::Setup;
 
 /// These limits keep the row small.
 const LONGEST_SOURCE: usize = 300;

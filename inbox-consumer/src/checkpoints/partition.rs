@@ -8,13 +8,14 @@ use inbox_core::operators::Anchor;
 use tokio::time::Instant;
 
 use super::gap::{Findings, Gap, Step};
-use super::keeper::Setup;
+use super::look::Look;
 use super::replay::Past;
 use super::seal::Seal;
 use super::servers::{Failure, Reader};
+use super::setup::Setup;
 use super::survey::Survey;
-use super::track::{Change, Found, Look, Start, Track, doubt_unless_kept};
-use super::{Question, notes};
+use super::track::{Change, Found, Start, Track};
+use super::{Question, hidden_gap, notes};
 use crate::broker::LogProgress;
 
 /// How often the checkpoint of an idle partition is written, so that purges do not wait for it.
@@ -136,7 +137,7 @@ impl Partition {
         }
         self.survey.iter().for_each(|survey| survey.report_to(&mut checkpoint));
         if checkpoint.unsurveyed.is_some() {
-            doubt_unless_kept(&mut checkpoint, notes::kept_since(setup, &table.notes()?, look.now));
+            hidden_gap::doubt_unless_kept(&mut checkpoint, notes::kept_since(setup, &table.notes()?, look.now));
         }
         track.advance(&look, &mut checkpoint);
         while let Some(tail) = track.tail_without_anchor(&look, &checkpoint) {
@@ -182,7 +183,8 @@ impl Partition {
             log_end: None,
             kept_since: None,
         };
-        if found != Found::Same || look.may_hide_gap(&checkpoint) || look.progress.floor < checkpoint.passed.end {
+        let has_gone_back = look.progress.floor < checkpoint.passed.end;
+        if found != Found::Same || has_gone_back || hidden_gap::is_possible(look, &checkpoint) {
             start.log_end = Some(log.end(&checkpoint.partition).await?);
             start.kept_since = notes::kept_since(setup, &notes::current(setup, table).await?, look.now);
         }

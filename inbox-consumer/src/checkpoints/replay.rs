@@ -8,8 +8,8 @@ use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::FormerFilter;
 use inbox_core::{Checkpoint, Delivery, Error, ErrorKind};
 
-use super::keeper::Setup;
 use super::servers::Failure;
+use super::setup::Setup;
 use super::{Answers, Checkpointing, Question};
 use crate::broker::Log;
 

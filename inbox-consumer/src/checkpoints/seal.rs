@@ -11,8 +11,8 @@ use inbox_core::{Checkpoint, Claim, Error, ErrorKind, Key, Processed, Result, fr
 use tokio::time::sleep;
 
 use super::Checkpointing;
-use super::keeper::Setup;
 use super::servers::Failure;
+use super::setup::Setup;
 
 /// The precision of a seal's time.
 const TICK: Duration = Duration::from_millis(1);

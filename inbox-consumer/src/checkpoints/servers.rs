@@ -15,7 +15,7 @@ use inbox_core::{
 };
 use tokio::time::timeout;
 
-use crate::broker::{Excerpt, FetchLimit, Fetched, Log, LogProgress};
+use crate::broker::{Excerpt, FetchLimit, Log, LogProgress};
 use crate::outage::ends_run;
 use crate::retention::Ages;
 
@@ -40,15 +40,6 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         Self::Store(error)
     }
-}
-
-/// One shard's messages of an excerpt.
-#[derive(Default)]
-pub(super) struct Sorted {
-    /// Those without a record.
-    pub(super) missing: Vec<Fetched<u64>>,
-    /// The positions of the others.
-    pub(super) recorded: Vec<u64>,
 }
 
 /// The records and checkpoints of one group in one shard.

@@ -8,8 +8,8 @@ use std::ops::Range;
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, Ranges};
 
-use super::keeper::Setup;
-use super::servers::{CHUNK, Failure, Reader, Sorted};
+use super::servers::{CHUNK, Failure, Reader};
+use super::setup::{Setup, Sorted};
 use super::track::{last_anchor, raise_anchor};
 use crate::broker::FetchLimit;
 

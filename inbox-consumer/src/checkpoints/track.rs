@@ -6,63 +6,9 @@ use std::time::SystemTime;
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
 
-use crate::broker::{Excerpt, LogProgress};
-
-/// No consumer processes more positions than this beyond its last checkpoint. Without a bound, frequent restarts of a lagging
-/// group would keep purges waiting for good.
-const LONGEST_LEAD: u64 = 1_000_000;
-
-/// One look at a partition: at the database first, then at this process's deliveries, and then at the broker.
-pub(super) struct Look<'l> {
-    pub(super) now: SystemTime,
-    pub(super) timeline: &'l str,
-    /// This process has never passed a delivery at or above this position to its workers.
-    pub(super) passed_until: u64,
-    /// The highest that it has passed in this series of looks.
-    pub(super) passed: Option<Anchor>,
-    /// No delivery at or above this position waits at the gate.
-    pub(super) asked_until: u64,
-    pub(super) progress: &'l LogProgress,
-}
-
-impl Look<'_> {
-    /// Returns the position from which only this process may have had deliveries.
-    fn frontier(&self) -> u64 {
-        self.progress.floor.max(self.progress.shared_until)
-    }
-
-    /// Returns the position from which no worker has had a delivery before this look.
-    pub(super) fn reach(&self) -> u64 {
-        self.frontier()
-            .max(self.passed_until.min(self.progress.delivered_until))
-    }
-
-    /// Returns whether somebody has moved the subscription since the checkpoint was written.
-    pub(super) fn has_moved(&self, checkpoint: &Checkpoint) -> bool {
-        match self.progress.since {
-            Some(_) => checkpoint.since != self.progress.since,
-            None => checkpoint.since.is_some() || checkpoint.tenure != self.progress.tenure,
-        }
-    }
-
-    /// Returns whether the group may have processed messages beyond the floor, which no gap shows: their acks were lost in a
-    /// crash, or a rewind has undone them.
-    pub(super) fn may_hide_gap(&self, checkpoint: &Checkpoint) -> bool {
-        checkpoint.is_open || self.has_moved(checkpoint)
-    }
-
-    /// Creates a checkpoint that says nothing about earlier deliveries.
-    pub(super) fn first_checkpoint(&self, subscription: &str) -> Checkpoint {
-        let progress = self.progress;
-        let mut checkpoint = Checkpoint::new(subscription, &*progress.partition, self.reach(), self.now);
-        // No consumer has left it open.
-        checkpoint.is_open = false;
-        checkpoint.since = progress.since;
-        checkpoint.tenure.clone_from(&progress.tenure);
-        checkpoint.filter.clone_from(&progress.filter);
-        checkpoint
-    }
-}
+use super::hidden_gap;
+use super::look::Look;
+use crate::broker::Excerpt;
 
 /// What the log has at the position of a checkpoint's anchor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +74,7 @@ impl Track {
         let cut = checkpoint.recognized_until().max(progress.floor);
         checkpoint.finished.truncate(cut);
         if let Some(end) = start.log_end {
-            spare_hidden_gap(look, checkpoint, cut..end, start.kept_since);
+            hidden_gap::spare(look, checkpoint, cut..end, start.kept_since);
         }
 
         let stopped_at = checkpoint.next.min(frontier);
@@ -253,39 +199,6 @@ fn follow_log(look: &Look<'_>, checkpoint: &mut Checkpoint, start: &Start) -> Op
     change
 }
 
-/// Keeps the records of a hidden gap until the subscription has passed it. `rest` is the log after the recognized positions.
-fn spare_hidden_gap(look: &Look<'_>, checkpoint: &mut Checkpoint, rest: Range<u64>, kept_since: Option<SystemTime>) {
-    if look.may_hide_gap(checkpoint) {
-        // Purges have not waited for a closed checkpoint, which needed none of the records that they have deleted.
-        let deleted_until = kept_since.unwrap_or(look.now);
-        let since = match checkpoint.complete_at {
-            complete_at if checkpoint.is_open => complete_at,
-            complete_at => complete_at.max(deleted_until),
-        };
-        // A move may also have been a program without checkpoints, which can have got anywhere.
-        let lead = if look.has_moved(checkpoint) {
-            u64::MAX
-        } else {
-            LONGEST_LEAD
-        };
-        let end = checkpoint.next.max(look.reach()).saturating_add(lead).min(rest.end);
-        checkpoint.add_unsurveyed(checkpoint.next.min(rest.start)..end, since);
-    }
-    if let Some(unsurveyed) = &mut checkpoint.unsurveyed {
-        unsurveyed.positions.end = unsurveyed.positions.end.min(rest.end);
-    }
-    doubt_unless_kept(checkpoint, kept_since);
-}
-
-/// Counts a hidden gap as passed if some of its records may have been deleted nevertheless.
-pub(super) fn doubt_unless_kept(checkpoint: &mut Checkpoint, kept_since: Option<SystemTime>) {
-    if let Some(unsurveyed) = &checkpoint.unsurveyed
-        && kept_since.is_none_or(|kept| unsurveyed.since < kept)
-    {
-        checkpoint.passed.end = checkpoint.passed.end.max(unsurveyed.positions.end);
-    }
-}
-
 /// Takes the finished positions off the start of the unsurveyed ones.
 fn trim_unsurveyed(checkpoint: &mut Checkpoint) {
     if let Some(unsurveyed) = &mut checkpoint.unsurveyed
@@ -296,12 +209,6 @@ fn trim_unsurveyed(checkpoint: &mut Checkpoint) {
     checkpoint
         .unsurveyed
         .take_if(|unsurveyed| unsurveyed.positions.is_empty());
-}
-
-/// Returns the time after which the messages from the checkpoint's next position on were first delivered.
-pub(super) fn records_needed_since(checkpoint: &Checkpoint) -> SystemTime {
-    let ahead = (checkpoint.unsurveyed.iter()).filter(|unsurveyed| checkpoint.next < unsurveyed.positions.end);
-    ahead.fold(checkpoint.complete_at, |time, unsurveyed| time.min(unsurveyed.since))
 }
 
 /// Adds the positions up to `end` to a checkpoint. `seen` is a message among them.

@@ -1,0 +1,56 @@
+//! Protects a *hidden gap*: messages beyond the broker's floor that the group may have processed. Their acks were lost in a
+//! crash, or a rewind has undone them. Only their records skip them, so they count as unsurveyed. No I/O.
+
+use std::ops::Range;
+use std::time::SystemTime;
+
+use inbox_core::Checkpoint;
+
+use super::look::Look;
+
+/// No consumer processes more positions than this beyond its last checkpoint. Without a bound, frequent restarts of a lagging
+/// group would keep purges waiting for good.
+const LONGEST_LEAD: u64 = 1_000_000;
+
+pub(super) fn is_possible(look: &Look<'_>, checkpoint: &Checkpoint) -> bool {
+    checkpoint.is_open || look.has_moved(checkpoint)
+}
+
+/// Keeps the records of a hidden gap until the subscription has passed it. `rest` is the log after the recognized positions.
+pub(super) fn spare(look: &Look<'_>, checkpoint: &mut Checkpoint, rest: Range<u64>, kept_since: Option<SystemTime>) {
+    if is_possible(look, checkpoint) {
+        // Purges have not waited for a closed checkpoint, which needed none of the records that they have deleted.
+        let deleted_until = kept_since.unwrap_or(look.now);
+        let since = match checkpoint.complete_at {
+            complete_at if checkpoint.is_open => complete_at,
+            complete_at => complete_at.max(deleted_until),
+        };
+        // A move may also have been a program without checkpoints, which can have got anywhere.
+        let lead = if look.has_moved(checkpoint) {
+            u64::MAX
+        } else {
+            LONGEST_LEAD
+        };
+        let end = checkpoint.next.max(look.reach()).saturating_add(lead).min(rest.end);
+        checkpoint.add_unsurveyed(checkpoint.next.min(rest.start)..end, since);
+    }
+    if let Some(unsurveyed) = &mut checkpoint.unsurveyed {
+        unsurveyed.positions.end = unsurveyed.positions.end.min(rest.end);
+    }
+    doubt_unless_kept(checkpoint, kept_since);
+}
+
+/// Counts a hidden gap as passed if some of its records may have been deleted nevertheless.
+pub(super) fn doubt_unless_kept(checkpoint: &mut Checkpoint, kept_since: Option<SystemTime>) {
+    if let Some(unsurveyed) = &checkpoint.unsurveyed
+        && kept_since.is_none_or(|kept| unsurveyed.since < kept)
+    {
+        checkpoint.passed.end = checkpoint.passed.end.max(unsurveyed.positions.end);
+    }
+}
+
+/// Returns the time after which the messages from the checkpoint's next position on were first delivered.
+pub(super) fn records_needed_since(checkpoint: &Checkpoint) -> SystemTime {
+    let ahead = (checkpoint.unsurveyed.iter()).filter(|unsurveyed| checkpoint.next < unsurveyed.positions.end);
+    ahead.fold(checkpoint.complete_at, |time, unsurveyed| time.min(unsurveyed.since))
+}
