@@ -105,7 +105,7 @@ pub struct LogProgress {
     /// Set it if [`since`](Self::since) can miss a move. A gap with more messages than that is not processed again.
     pub deliveries: Option<u64>,
     /// Changes whenever the floor may have jumped, or the log may have been replaced: for example, with each assignment of
-    /// the partition, or when the subscription is created again.
+    /// the partition, or when the subscription is created again. Clients that own a partition in turn never have the same.
     pub tenure: String,
     /// Describes which messages the subscription gets. Empty for all.
     pub filter: String,

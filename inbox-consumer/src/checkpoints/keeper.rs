@@ -36,6 +36,9 @@ const SURVEY_BACKOFF: Duration = Duration::from_secs(30);
 /// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
 const NOTE_ATTEMPTS: usize = 5;
 
+/// A failed write is repeated at once this often, because it may have been the one that makes purges wait.
+const WRITE_ATTEMPTS: u32 = 4;
+
 /// Other consumers are not faster this many times in a row.
 const LONG_CONTENTION: u32 = 60;
 
@@ -223,7 +226,7 @@ impl Keeper {
             }
         }
         self.note_contention(round.is_contended);
-        if round.is_behind {
+        if round.is_behind || (1..WRITE_ATTEMPTS).contains(&self.contention) {
             return Ok(Next::AtOnce);
         }
         let answers = (self.replays).decide(&setup, &*log.log, &table, &mut round.settled, &self.questions);
@@ -325,10 +328,10 @@ impl Keeper {
             }
             Failure::Log(error) if self.questions.is_empty() => error,
             Failure::Log(error) => {
-                if self.may_be_replay().await {
-                    self.outage = Some(meter::broker_outage(self.setup.store.group()));
-                } else {
+                if self.may_pass_without_log().await.unwrap_or(false) {
                     self.answer(Answers::default());
+                } else {
+                    self.outage = Some(meter::broker_outage(self.setup.store.group()));
                 }
                 error
             }
@@ -353,16 +356,30 @@ impl Keeper {
         Next::Never
     }
 
-    /// Returns `false` if no checkpoint has passed the position of any question, whichever log it is from.
-    async fn may_be_replay(&self) -> bool {
-        let checkpoints = self.setup.table().await.and_then(|table| table.checkpoints());
-        let (Ok(checkpoints), Some(log)) = (checkpoints, &self.setup.log) else {
-            return true;
+    /// Returns whether no checkpoint has passed the position of a waiting delivery, whichever log it is from. Opens their
+    /// checkpoints, so that purges spare their records until the broker has their acks.
+    async fn may_pass_without_log(&self) -> Result<bool> {
+        let (mut table, Some(log)) = (self.setup.table().await?, &self.setup.log) else {
+            return Ok(true);
         };
-        self.questions.iter().any(|question| {
-            let mut same = (checkpoints.iter()).filter(|one| *one.partition == *question.position.partition);
-            same.any(|checkpoint| question.past(checkpoint, &*log.log) != Past::New)
-        })
+        for checkpoint in table.checkpoints()? {
+            let is_its = |question: &&Question| *question.position.partition == *checkpoint.partition;
+            let asked: Vec<&Question> = self.questions.iter().filter(is_its).collect();
+            if asked
+                .iter()
+                .any(|question| question.past(&checkpoint, &*log.log) != Past::New)
+            {
+                return Ok(false);
+            }
+            if !asked.is_empty() && checkpoint.subscription == log.subscription {
+                let mut opened = checkpoint;
+                opened.is_open = true;
+                if !table.write(&opened).await? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Keeps purges from waiting for checkpoints that this consumer cannot continue.

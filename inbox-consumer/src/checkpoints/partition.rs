@@ -96,7 +96,9 @@ impl Partition {
         {
             self.look_away();
         }
-        if progress.is_over && self.track.is_none() {
+        // The next owner of the partition may have opened the checkpoint already, and must find it open.
+        if progress.is_over && (self.track.is_none() || checkpoint.tenure != progress.tenure) {
+            self.look_away();
             return Ok(Outcome::Over);
         }
         self.track.iter_mut().for_each(|track| track.stored(&checkpoint));

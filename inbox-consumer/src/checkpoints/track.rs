@@ -151,6 +151,10 @@ impl Track {
             checkpoint.complete_at = checkpoint.complete_at.max(mark.1);
         }
         trim_unsurveyed(checkpoint);
+        // Whoever opens it may close it.
+        if !checkpoint.is_open {
+            checkpoint.tenure.clone_from(&look.progress.tenure);
+        }
         checkpoint.is_open = !look.progress.is_over || checkpoint.next < look.reach();
         self.frontier = look.frontier();
     }

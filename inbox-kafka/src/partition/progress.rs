@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use inbox_consumer::broker::LogProgress;
+use inbox_core::uuid::Uuid;
 
 use crate::commit::Commit;
 
@@ -21,7 +21,8 @@ pub(crate) struct Progress {
 /// A time in which only the acknowledgements of this owner move the group's offset.
 #[derive(Debug, Clone, Copy)]
 struct Stretch {
-    number: u64,
+    /// Unique among all processes.
+    name: Uuid,
     since: i64,
     began_at: i64,
     floor: i64,
@@ -29,9 +30,8 @@ struct Stretch {
 
 impl Progress {
     pub(super) fn begin(&mut self, since: i64, offset: i64) {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
         self.stretch = Some(Stretch {
-            number: NEXT.fetch_add(1, Ordering::Relaxed),
+            name: Uuid::new_v4(),
             since,
             began_at: offset,
             floor: offset,
@@ -80,7 +80,7 @@ impl Progress {
     pub(crate) fn report(&self, partition: &Arc<str>) -> Option<LogProgress> {
         let stretch = self.stretch?;
         let floor = stretch.floor.unsigned_abs();
-        let mut report = LogProgress::new(Arc::clone(partition), stretch.number.to_string(), floor);
+        let mut report = LogProgress::new(Arc::clone(partition), stretch.name.to_string(), floor);
         report.since = Some(stretch.since.unsigned_abs());
         report.shared_until = stretch.began_at.unsigned_abs();
         report.delivered_until = floor.max(self.delivered_until.unsigned_abs());

@@ -31,7 +31,7 @@ pub(super) struct Server {
     pub(super) refusal: Option<ErrorKind>,
     /// The store says that its records expire after this time.
     pub(super) expiry: Option<Duration>,
-    /// So many of the next writes that move a checkpoint on fail their comparison.
+    /// So many of the next writes that open a checkpoint or move it on fail their comparison.
     pub(super) failing_swaps: u32,
 }
 
@@ -175,7 +175,8 @@ impl Checkpoints for Database {
             ..
         } = &mut *self.server.lock();
         let next = |text: Option<&str>| Some(text?.split_once("\"next\":")?.1.split_once(',')?.0.to_owned());
-        if *failing_swaps > 0 && next(swap.expected) != next(swap.new) {
+        let state = |text: Option<&str>| (next(text), text.is_some_and(|text| text.contains("\"is_open\":true")));
+        if *failing_swaps > 0 && state(swap.expected) != state(swap.new) {
             *failing_swaps -= 1;
             return Ok(false);
         }

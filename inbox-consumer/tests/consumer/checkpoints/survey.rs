@@ -2,6 +2,7 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::ErrorKind;
+use inbox_core::for_consumers::CheckpointTable;
 use tokio::time::sleep;
 
 use super::{KINDS, Kind, RETENTION, SECOND, World};
@@ -151,4 +152,41 @@ async fn purges_spare_a_gap_that_a_rewind_has_hidden_through_a_pause_and_a_clean
         assert!(world.inbox().purge_delay().await.unwrap() < 15 * SECOND);
         process.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn checkpoint_is_open_before_a_delivery_passes_although_the_first_try_has_failed() {
+    for is_log in [false, true] {
+        let mut world = World::new(Kind::Owned);
+        world.bill(10).await;
+        world.database().server.lock().failing_swaps = u32::from(!is_log);
+        world.broker.lock().read_refusal = is_log.then_some(ErrorKind::Unavailable);
+        world.broker.lock().drops_acks = true;
+        world.publish(5);
+        let process = world.start();
+        sleep(SECOND / 2).await;
+        process.crash().await;
+        assert_eq!(world.tally(), [0, 15, 0]);
+
+        world.purge().await;
+        world.broker.lock().read_refusal = None;
+        world.broker.lock().drops_acks = false;
+        assert_eq!((world.run().await.duplicates, world.tally()), (5, [0, 15, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn former_owner_does_not_close_the_checkpoint_of_the_next() {
+    let mut world = World::new(Kind::Owned);
+    let former = world.start();
+    world.publish(10);
+    world.settled().await;
+    let mut table = CheckpointTable::read(world.database(), world.inbox().group())
+        .await
+        .unwrap();
+    let mut checkpoint = table.checkpoints().unwrap().remove(0);
+    checkpoint.tenure = "of the next owner".into();
+    assert!(table.write(&checkpoint).await.unwrap());
+    former.stop().await;
+    assert!(world.inbox().checkpoints().await.unwrap()[0].is_open);
 }
