@@ -13,7 +13,12 @@ use super::look::Look;
 const LONGEST_LEAD: u64 = 1_000_000;
 
 pub(super) fn is_possible(look: &Look<'_>, checkpoint: &Checkpoint) -> bool {
-    checkpoint.is_open || look.has_moved(checkpoint)
+    checkpoint.is_open || look.has_moved(checkpoint) || has_later_deliveries(look, checkpoint)
+}
+
+/// A process that stops can close the checkpoint just before another one gets deliveries, and crashes.
+fn has_later_deliveries(look: &Look<'_>, checkpoint: &Checkpoint) -> bool {
+    look.progress.shared_until > checkpoint.next.max(look.progress.floor)
 }
 
 /// Keeps the records of a hidden gap until the subscription has passed it. `rest` is the log after the recognized positions.
@@ -25,6 +30,9 @@ pub(super) fn spare(look: &Look<'_>, checkpoint: &mut Checkpoint, rest: Range<u6
             complete_at if checkpoint.is_open => complete_at,
             complete_at => complete_at.max(deleted_until),
         };
+        if has_later_deliveries(look, checkpoint) && checkpoint.complete_at < deleted_until {
+            checkpoint.passed.end = checkpoint.passed.end.max(look.progress.shared_until);
+        }
         // A move may also have been a program without checkpoints, which can have got anywhere.
         let lead = if look.has_moved(checkpoint) {
             u64::MAX

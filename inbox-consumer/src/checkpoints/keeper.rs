@@ -356,13 +356,13 @@ impl Keeper {
         Next::Never
     }
 
-    /// Returns whether no checkpoint has passed the position of a waiting delivery, whichever log it is from. Opens their
-    /// checkpoints, so that purges spare their records until the broker has their acks.
+    /// Returns whether no checkpoint has passed the position of a waiting delivery, whichever log it is from. Then notes them
+    /// as unsurveyed, because their checkpoints may be closed, and purges must spare their records until the broker has their acks.
     async fn may_pass_without_log(&self) -> Result<bool> {
         let (mut table, Some(log)) = (self.setup.table().await?, &self.setup.log) else {
             return Ok(true);
         };
-        for checkpoint in table.checkpoints()? {
+        for mut checkpoint in table.checkpoints()? {
             let is_its = |question: &&Question| *question.position.partition == *checkpoint.partition;
             let asked: Vec<&Question> = self.questions.iter().filter(is_its).collect();
             if asked
@@ -371,10 +371,11 @@ impl Keeper {
             {
                 return Ok(false);
             }
-            if !asked.is_empty() && checkpoint.subscription == log.subscription {
-                let mut opened = checkpoint;
-                opened.is_open = true;
-                if !table.write(&opened).await? {
+            if checkpoint.subscription == log.subscription {
+                for position in asked.iter().map(|question| question.position.position) {
+                    checkpoint.add_unsurveyed(position..position + 1, table.now());
+                }
+                if !table.write(&checkpoint).await? {
                     return Ok(false);
                 }
             }

@@ -238,6 +238,7 @@ impl Partition {
             (first.filter, first.finished, first.former) = (best.filter, best.finished, best.former);
             (first.anchor, first.checked_anchor, first.sealed_at) = (best.anchor, best.checked_anchor, best.sealed_at);
             first.change_filter(&look.progress.filter);
+            first.former.iter_mut().for_each(|former| former.is_complete = false);
         }
         for other in &others {
             first.doubt_what_was_passed(other);

@@ -30,11 +30,11 @@ impl Past {
         }
         let verdict = |former: &FormerFilter| {
             former.finished.around(position)?;
-            Some(match log.selects(&former.filter, subject) {
-                Some(true) if position < former.recognized_until => Self::Finished,
-                Some(false) => Self::New,
-                Some(true) | None => Self::InDoubt,
-            })
+            match log.selects(&former.filter, subject) {
+                Some(true) if position < former.recognized_until => Some(Self::Finished),
+                Some(true) | None => Some(Self::InDoubt),
+                Some(false) => former.is_complete.then_some(Self::New),
+            }
         };
         let otherwise = if checkpoint.passed.contains(&position) {
             Self::InDoubt

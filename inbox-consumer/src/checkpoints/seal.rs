@@ -119,7 +119,8 @@ fn key(setup: &Setup) -> Key {
 
 /// Returns the time that a checkpoint needs the seal to have at least.
 fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
-    let covers_nothing = checkpoint.finished.is_empty() && checkpoint.former.is_empty();
+    let covers_nothing =
+        checkpoint.finished.is_empty() && checkpoint.former.iter().all(|former| former.recognized_until == 0);
     checkpoint.sealed_at.filter(|_| !covers_nothing)
 }
 

@@ -150,7 +150,7 @@ impl Track {
             }
             checkpoint.complete_at = checkpoint.complete_at.max(mark.1);
         }
-        trim_unsurveyed(checkpoint);
+        checkpoint.trim_unsurveyed();
         // Whoever opens it may close it.
         if !checkpoint.is_open {
             checkpoint.tenure.clone_from(&look.progress.tenure);
@@ -199,20 +199,11 @@ fn follow_log(look: &Look<'_>, checkpoint: &mut Checkpoint, start: &Start) -> Op
         // Waiting deliveries may be a replay of the log that is gone.
         let end = end.max(look.asked_until);
         checkpoint.passed = checkpoint.passed.start.min(end)..checkpoint.passed.end.min(end);
+        for former in &mut checkpoint.former {
+            former.finished.truncate(end);
+        }
     }
     change
-}
-
-/// Takes the finished positions off the start of the unsurveyed ones.
-fn trim_unsurveyed(checkpoint: &mut Checkpoint) {
-    if let Some(unsurveyed) = &mut checkpoint.unsurveyed
-        && let Some(finished) = checkpoint.finished.around(unsurveyed.positions.start)
-    {
-        unsurveyed.positions.start = finished.end;
-    }
-    checkpoint
-        .unsurveyed
-        .take_if(|unsurveyed| unsurveyed.positions.is_empty());
 }
 
 /// Adds the positions up to `end` to a checkpoint. `seen` is a message among them.

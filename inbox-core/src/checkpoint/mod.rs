@@ -128,6 +128,7 @@ impl Checkpoint {
             filter: mem::replace(&mut self.filter, new.into()),
             finished: mem::take(&mut self.finished),
             recognized_until: self.recognized_until(),
+            is_complete: true,
         };
         self.add_former(former);
     }
@@ -151,6 +152,7 @@ impl Checkpoint {
                 filter: filter.clone(),
                 finished,
                 recognized_until: 0,
+                is_complete: false,
             });
         }
     }
@@ -173,24 +175,41 @@ impl Checkpoint {
 
     /// Forgets what is finished, so that only a survey of the records can cover the [passed](Self::passed) positions again.
     pub fn cover_nothing(&mut self, now: SystemTime) {
-        let former = mem::take(&mut self.former).into_iter().map(|former| former.finished);
-        for finished in former.chain([mem::take(&mut self.finished)]) {
-            self.count_as_passed(&finished);
+        let finished = mem::take(&mut self.finished);
+        self.count_as_passed(&finished);
+        for former in &mut self.former {
+            (former.recognized_until, former.is_complete) = (0, false);
         }
         (self.anchor, self.checked_anchor) = (None, None);
         self.add_unsurveyed(self.passed.clone(), now);
     }
 
     /// Extends the [unsurveyed](Self::unsurveyed) positions, and makes purges count back from `since` at the latest.
-    pub fn add_unsurveyed(&mut self, mut positions: Range<u64>, mut since: SystemTime) {
+    pub fn add_unsurveyed(&mut self, positions: Range<u64>, since: SystemTime) {
         if positions.is_empty() {
             return;
         }
-        if let Some(earlier) = &self.unsurveyed {
-            positions = positions.start.min(earlier.positions.start)..positions.end.max(earlier.positions.end);
-            since = since.min(earlier.since);
+        let all = self.unsurveyed.get_or_insert_with(|| Unsurveyed {
+            positions: positions.clone(),
+            since,
+            later: None,
+        });
+        let (from, time) = all.later.unwrap_or((all.positions.end, since));
+        all.positions = all.positions.start.min(positions.start)..all.positions.end.max(positions.end);
+        all.since = all.since.min(since);
+        all.later = (from < all.positions.end).then_some((from, time.min(since)));
+    }
+
+    /// Takes what is finished off the start of the [unsurveyed](Self::unsurveyed) positions.
+    pub fn trim_unsurveyed(&mut self) {
+        let Some(left) = &mut self.unsurveyed else { return };
+        if let Some(finished) = self.finished.around(left.positions.start) {
+            left.positions.start = finished.end;
         }
-        self.unsurveyed = Some(Unsurveyed { positions, since });
+        if let Some((_, time)) = left.later.take_if(|(from, _)| *from <= left.positions.start) {
+            left.since = time;
+        }
+        self.unsurveyed.take_if(|left| left.positions.is_empty());
     }
 
     /// Returns the times from which purges count back because of this checkpoint.
@@ -211,8 +230,10 @@ impl Checkpoint {
 pub struct FormerFilter {
     /// The filter, in the broker's words.
     pub filter: String,
-    /// The messages at these positions are finished if the filter selects them. The others were left out.
+    /// The messages at these positions are finished if the filter selects them.
     pub finished: Ranges,
+    /// Whether the others there were left out. That is unknown if the filter was another subscription's.
+    pub is_complete: bool,
     /// From this position on, the log may have other messages, so they are not skipped.
     pub recognized_until: u64,
 }
@@ -226,6 +247,8 @@ pub struct Unsurveyed {
     pub positions: Range<u64>,
     /// Purges count back from this time, by the store's clock.
     pub since: SystemTime,
+    /// The positions from this one on were added afterwards, and only need this time.
+    later: Option<(u64, SystemTime)>,
 }
 
 /// A message that was seen at a position. Logs are created again or truncated, and then reuse their positions.

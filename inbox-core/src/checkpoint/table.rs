@@ -105,7 +105,7 @@ impl<'s> CheckpointTable<'s> {
         self.store.swap_checkpoint(self.group, swap).await
     }
 
-    /// Returns how far the group had got in a partition at the last [reset](crate::Inbox::reset_checkpoints). A new
+    /// Returns how far the group may have got in a partition at the last [reset](crate::Inbox::reset_checkpoints). A new
     /// checkpoint says nothing about the messages before that.
     pub fn reset_at(&self, partition: &str) -> Option<u64> {
         self.parse(&name_of_reset(partition)).ok().flatten()
@@ -113,14 +113,15 @@ impl<'s> CheckpointTable<'s> {
 
     /// Notes how far a checkpoint has got, and deletes it.
     pub(crate) async fn reset(&mut self, name: String) -> Result<bool> {
-        if let Ok(Some(Checkpoint {
-            partition,
-            next,
-            passed,
-            ..
-        })) = self.parse(&name)
-        {
-            let position = next.max(passed.end).max(self.reset_at(&partition).unwrap_or(0));
+        if let Ok(Some(checkpoint)) = self.parse::<Checkpoint>(&name) {
+            // The group may have got anywhere behind an open one.
+            let reached = if checkpoint.is_open {
+                u64::MAX
+            } else {
+                checkpoint.next.max(checkpoint.passed.end)
+            };
+            let partition = checkpoint.partition;
+            let position = reached.max(self.reset_at(&partition).unwrap_or(0));
             if !self.swap(name_of_reset(&partition), Some(position.to_string())).await? {
                 return Ok(false);
             }

@@ -203,3 +203,40 @@ async fn backlog_after_a_crash_or_a_move_raises_no_doubt() {
         assert_eq!(world.bill(20).await.processed, 20);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn filter_of_another_subscription_neither_lifts_a_doubt_nor_raises_one() {
+    for (is_work_queue, floor, expected) in [(false, 30, vec![7]), (true, 0, vec![])] {
+        let mut world = World::new(Kind::Shared);
+        world.broker.lock().filter = "3";
+        world.bill(30).await;
+        // Such a stream has deleted the anchor.
+        world.broker.lock().compacted = is_work_queue.then_some(23);
+        world.broker.lock().subscription = "sevens";
+        world.broker.lock().filter = "7";
+        world.broker.lock().move_to(floor);
+        let test = async {
+            world.run().await;
+            world.broker.lock().move_to(0);
+            world.run().await;
+        };
+        assert_eq!((reported(test).await, world.tally()), (expected, [24, 6, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deliveries_after_the_close_of_a_checkpoint_are_in_doubt_after_a_purge() {
+    let mut world = World::new(Kind::Shared);
+    world.bill(10).await;
+    (world.checkpointing, world.broker.lock().drops_acks) = (Checkpointing::Off, true);
+    world.publish(5);
+    let other = world.start();
+    sleep(SECOND).await;
+    other.crash().await;
+    world.purge().await;
+    (world.checkpointing, world.broker.lock().drops_acks) = (Checkpointing::On, false);
+    assert_eq!(
+        reported(async { assert_eq!(world.run().await.processed, 5) }).await,
+        [10]
+    );
+}

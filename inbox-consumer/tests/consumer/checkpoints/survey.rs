@@ -1,8 +1,10 @@
 //! Records that no checkpoint covers stay until one does.
 
+use std::time::SystemTime;
+
 use inbox_consumer::Checkpointing;
-use inbox_core::ErrorKind;
 use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::{Checkpoint, ErrorKind};
 use tokio::time::sleep;
 
 use super::{KINDS, Kind, RETENTION, SECOND, World};
@@ -155,7 +157,7 @@ async fn purges_spare_a_gap_that_a_rewind_has_hidden_through_a_pause_and_a_clean
 }
 
 #[tokio::test(start_paused = true)]
-async fn checkpoint_is_open_before_a_delivery_passes_although_the_first_try_has_failed() {
+async fn purges_spare_first_deliveries_although_the_checkpoint_could_not_be_opened_at_once() {
     for is_log in [false, true] {
         let mut world = World::new(Kind::Owned);
         world.bill(10).await;
@@ -189,4 +191,30 @@ async fn former_owner_does_not_close_the_checkpoint_of_the_next() {
     assert!(table.write(&checkpoint).await.unwrap());
     former.stop().await;
     assert!(world.inbox().checkpoints().await.unwrap()[0].is_open);
+}
+
+#[test]
+fn wait_of_purges_moves_on_although_each_restart_extends_the_unsurveyed_positions() {
+    let at = |seconds| SystemTime::UNIX_EPOCH + seconds * SECOND;
+    let mut checkpoint = Checkpoint::new("billing", "orders", 0, at(0));
+    for restart in 0..20 {
+        let next = 10 * u64::from(restart);
+        checkpoint.finished.add(0..next);
+        checkpoint.trim_unsurveyed();
+        checkpoint.add_unsurveyed(next..next + 25, at(restart));
+        let since = checkpoint.unsurveyed.as_ref().unwrap().since;
+        assert!(
+            (at(restart.saturating_sub(6))..=at(restart.saturating_sub(2))).contains(&since),
+            "{checkpoint:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn survey_does_not_undo_a_reset_after_a_crash() {
+    let mut world = World::new(Kind::Owned);
+    world.bill_and_crash(20).await;
+    world.inbox().reset_checkpoints().await.unwrap();
+    world.run().await;
+    assert_eq!((replay_after_purge(&world).await, world.tally()), (0, [0, 0, 20]));
 }
