@@ -81,7 +81,13 @@ impl Server {
         let caught_up = async move {
             Self::drained(context.clone()).await;
             let last = durable(&context).await.cached_info().delivered.stream_sequence;
-            while seen.checkpoints().await.unwrap().iter().any(|one| one.next <= last) {
+            while seen
+                .checkpoints()
+                .await
+                .unwrap()
+                .iter()
+                .any(|one| one.next <= last || one.unsurveyed.is_some())
+            {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
