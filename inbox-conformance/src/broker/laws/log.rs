@@ -160,11 +160,6 @@ pub(super) async fn read<F: Fixture>(cx: &Context<F>) -> Checked {
     for ((position, delivery), in_range) in deliveries.iter().zip(&all) {
         let alone = reader.read(*position..position + 1, ALL).await?.messages;
         ensure!(alone.len() == 1, "nothing at {position}");
-        let single = patiently(|| reader.log.message_at(&reader.partition, *position)).await?;
-        ensure!(
-            single.as_ref() == Some(&delivery.message),
-            "`message_at({position})` returns {single:?}"
-        );
         for read in [in_range, &alone[0]] {
             let is_same = read.message == delivery.message && read.invalid.is_some() == delivery.invalid.is_some();
             ensure!(
@@ -173,6 +168,11 @@ pub(super) async fn read<F: Fixture>(cx: &Context<F>) -> Checked {
                 delivery.message
             );
         }
+        let single = patiently(|| reader.log.message_at(&reader.partition, *position)).await?;
+        ensure!(
+            single.as_ref() == Some(&delivery.message),
+            "`message_at({position})` returns {single:?}"
+        );
     }
 
     cx.likely_cause("`read` uses the subscription itself, or commits what it has read");
