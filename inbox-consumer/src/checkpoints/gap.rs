@@ -92,7 +92,7 @@ impl Gap<'_, '_> {
             return Ok(Step::Later);
         }
         if has_deleted {
-            self.report(excerpt.deleted, "the broker has deleted them");
+            self.report(next, excerpt.deleted, "the broker has deleted them");
         }
         let anchor = last_anchor(&excerpt);
         let lost = self.without_record(excerpt.messages).await?;
@@ -121,14 +121,19 @@ impl Gap<'_, '_> {
             self.checkpoint.next = excerpt.end;
             return Ok(Step::Moved);
         };
-        finish(self.checkpoint, first.unwrap_or(after_last), anchor);
-        if let Some(first) = first {
-            if first >= self.findings.moved_until {
-                self.report(end - first, reason);
-            }
-            self.checkpoint.add_unsurveyed(first..end, self.checkpoint.complete_at);
-            self.checkpoint.next = end;
+        // Messages of other shards may be left out too, and only a survey looks at their records.
+        let recorded_until = first.unwrap_or(after_last);
+        let covered_until = if self.setup.shards.are_several() {
+            next
+        } else {
+            recorded_until
+        };
+        finish(self.checkpoint, covered_until, anchor);
+        if let Some(first) = first.filter(|first| *first >= self.findings.moved_until) {
+            self.report(first, end - first, reason);
         }
+        self.checkpoint.next = if first.is_some() { end } else { after_last };
+        (self.checkpoint).add_unsurveyed(covered_until..self.checkpoint.next, self.checkpoint.complete_at);
         Ok(Step::Moved)
     }
 
@@ -170,13 +175,15 @@ impl Gap<'_, '_> {
         Ok(false)
     }
 
+    /// Returns only messages of this shard.
     async fn without_record(&self, mut messages: Vec<Fetched<u64>>) -> Result<Vec<Fetched<u64>>, Failure> {
-        let checkpoint = &*self.checkpoint;
+        let (checkpoint, Setup { shards, shard, .. }) = (&*self.checkpoint, self.setup);
         messages.retain(|Fetched { message, receipt, .. }| {
-            checkpoint.finished.around(*receipt).is_none()
+            shards.of(message) == *shard
+                && checkpoint.finished.around(*receipt).is_none()
                 && Past::of(checkpoint, &*self.log.log, *receipt, &message.subject) != Past::Finished
         });
-        let mut missing = self.setup.sort_by_records(messages).await?.missing;
+        let mut missing = shards.sort_by_records(messages).await?.missing;
         if !missing.is_empty() {
             // A forgotten message waits for its next delivery.
             let forgotten = self.table.forgotten().await?;
@@ -226,19 +233,25 @@ impl Gap<'_, '_> {
     }
 
     /// Before the write, because a crash in between must not hide the gap.
-    fn report(&mut self, positions: u64, reason: &str) {
-        let Checkpoint { partition, next, .. } = &*self.checkpoint;
-        if self.findings.reported.contains(&(*next, positions)) {
+    fn report(&mut self, position: u64, positions: u64, reason: &str) {
+        if self.findings.reported.contains(&(position, positions)) {
             return;
         }
-        self.findings.reported.push((*next, positions));
-        let group = self.setup.store.group();
+        self.findings.reported.push((position, positions));
+        let (group, partition) = (self.setup.store.group(), &self.checkpoint.partition);
         self.setup.counts.unchecked(group, positions);
         tracing::error!(
-            %group, partition, position = next, messages = positions, since = self.since(), reason,
+            %group, partition, position, messages = positions, since = self.since(), reason,
             "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
              their effects are missing, and their producers have to send them again"
         );
+        if self.setup.shards.are_several() {
+            tracing::warn!(
+                %group, partition, position, shard = self.setup.shard,
+                "other shards may count these positions as finished; if you replay them, do so before you move their \
+                 messages to another shard"
+            );
+        }
     }
 
     fn since(&self) -> String {

@@ -292,7 +292,7 @@ impl Keeper {
             if !survey.has_work() {
                 continue;
             }
-            match survey.step(setup, log, partition).await {
+            match survey.step(&setup.shards, log, partition).await {
                 Ok(()) => turns.push_back((partition, survey)),
                 Err(Failure::Store(error) | Failure::Log(error)) => {
                     let (group, error) = (setup.store.group(), format!("{error:#}"));

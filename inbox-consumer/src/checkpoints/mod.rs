@@ -22,6 +22,7 @@ mod replay;
 mod seal;
 mod servers;
 mod setup;
+mod shards;
 mod survey;
 mod track;
 
@@ -34,12 +35,12 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::gate::Gate;
 use self::keeper::Keeper;
-use self::servers::{Reader, Store};
+use self::servers::{Reader, Records, Store};
 use self::setup::Setup;
+use self::shards::Shards;
 use crate::broker::{Broker, Fetched, LogPosition};
-use crate::parts::Parts;
+use crate::parts::{Parts, Shard};
 use crate::retention::Retention;
-use crate::source::shard_of;
 use crate::standby::Role;
 
 /// What a consumer does with checkpoints. See [`Consumer::checkpoints`](crate::Consumer::checkpoints).
@@ -103,25 +104,27 @@ impl Keepers {
         let source = parts.broker.source().filter(|_| is_on);
         let (news, received) = mpsc::unbounded_channel();
         let mut gate = Gate::new(received);
+        let store = |shard: &Shard<S>| -> Arc<dyn Records> {
+            Arc::new(Store {
+                inbox: shard.inbox.clone(),
+                ages: retention.map(|retention| retention.ages),
+            })
+        };
+        let stores: Vec<_> = parts.shards.iter().map(store).collect();
+        let shards = Arc::new(Shards::new(&stores, options));
         for (index, shard) in parts.shards.iter().enumerate() {
             if shard.inbox.store().checkpoints().is_none() || (log.is_none() && source.is_none()) {
                 gate.add_open_shard();
                 continue;
             }
             let (lanes, questions) = gate.add_shard(log.clone());
-            let select = options.shard.clone();
-            let shards = parts.shards.len();
             let keeper = Keeper::new(Setup {
-                store: Box::new(Store {
-                    inbox: shard.inbox.clone(),
-                    ages: retention.map(|retention| retention.ages),
-                }),
+                store: Arc::clone(&stores[index]),
                 log: log.clone().map(Reader::new),
                 source: source.clone(),
                 shard: index,
-                is_own: Box::new(move |message| shard_of(select.as_ref(), shards, message).unwrap_or(0) == index),
+                shards: Arc::clone(&shards),
                 mode: options.checkpointing,
-                compares_payloads: options.compares_payloads,
                 retention: options.retention.or(shard.inbox.store().retention()),
                 expiry: shard
                     .inbox

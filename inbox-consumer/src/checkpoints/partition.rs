@@ -142,7 +142,7 @@ impl Partition {
             hidden_gap::doubt_unless_kept(&mut checkpoint, notes::kept_since(setup, &table.notes()?, look.now));
         }
         track.advance(&look, &mut checkpoint);
-        while let Some(tail) = track.tail_without_anchor(&look, &checkpoint) {
+        while let Some(tail) = track.tail_without_anchor(&look, &checkpoint, setup.shards.are_several()) {
             let excerpt = log.read(&progress.partition, tail).await?;
             track.anchor_at(&excerpt, &mut checkpoint);
         }

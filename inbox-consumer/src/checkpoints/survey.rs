@@ -2,6 +2,8 @@
 //!
 //! Records do not know their positions, so the survey reads the log. It reads every message while it finds records. A stretch
 //! without any can be the whole history of a log, so there it takes samples, which get closer towards the stretch's end.
+//!
+//! It also looks up the messages of other shards, because one that was left out may belong to this shard at a later replay.
 
 use std::ops::Range;
 
@@ -9,7 +11,7 @@ use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, Ranges};
 
 use super::servers::{CHUNK, Failure, Reader};
-use super::setup::{Setup, Sorted};
+use super::shards::{Shards, Sorted};
 use super::track::{last_anchor, raise_anchor};
 use crate::broker::FetchLimit;
 
@@ -63,7 +65,7 @@ impl Survey {
     }
 
     /// Reads one excerpt. Cancel safe.
-    pub(super) async fn step(&mut self, setup: &Setup, log: &Reader, partition: &str) -> Result<(), Failure> {
+    pub(super) async fn step(&mut self, shards: &Shards, log: &Reader, partition: &str) -> Result<(), Failure> {
         let start = self.left.start;
         if let Some(finished) = self.finished.around(start) {
             (self.left.start, self.pace) = (finished.end, Pace::EveryMessage);
@@ -80,7 +82,7 @@ impl Survey {
         let limit = if from > start { SAMPLE } else { CHUNK };
         let excerpt = log.read_up_to(partition, from..end, limit).await?;
         let last = last_anchor(&excerpt);
-        let sorted = setup.sort_by_records(excerpt.messages).await?;
+        let sorted = shards.sort_by_records(excerpt.messages).await?;
         let is_blank = sorted.recorded.is_empty() && !sorted.missing.is_empty();
         if from == start {
             last.inspect(|last| self.cover(start, &sorted, *last));

@@ -31,6 +31,9 @@ pub(super) enum Change {
     MovedForward(u64),
 }
 
+/// How far a shard looks back for a message of another one.
+const LONGEST_TAIL: u64 = 10_000;
+
 /// What a new series finds in the log and among the records.
 pub(super) struct Start {
     pub(super) found: Found,
@@ -159,11 +162,21 @@ impl Track {
         self.frontier = look.frontier();
     }
 
-    /// Returns the last finished positions if only another process has seen their messages, and no more are coming.
-    pub(super) fn tail_without_anchor(&self, look: &Look<'_>, checkpoint: &Checkpoint) -> Option<Range<u64>> {
+    /// Returns the last finished positions if only another process or shard has seen their messages, and no more are coming.
+    pub(super) fn tail_without_anchor(
+        &self,
+        look: &Look<'_>,
+        checkpoint: &Checkpoint,
+        has_other_shards: bool,
+    ) -> Option<Range<u64>> {
         let last = checkpoint.finished.iter().next_back()?;
-        let recognized = checkpoint.recognized_until();
-        let tail = last.start.max(recognized).max(self.searched_until)..last.end.min(look.progress.shared_until);
+        let start = last.start.max(checkpoint.recognized_until()).max(self.searched_until);
+        let tail = if has_other_shards {
+            // This shard may have had no message for hours.
+            start.max(last.end.saturating_sub(LONGEST_TAIL))..last.end
+        } else {
+            start..last.end.min(look.progress.shared_until)
+        };
         (!tail.is_empty() && (look.progress.is_over || checkpoint.next >= look.reach())).then_some(tail)
     }
 

@@ -7,6 +7,7 @@ mod losses;
 mod model;
 mod replays;
 mod seal;
+mod shards;
 mod survey;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,8 @@ struct World {
     broker: Arc<Mutex<Server>>,
     /// One per shard.
     inboxes: Vec<Inbox<Database>>,
+    /// Each message belongs this many shards further than at first.
+    shard_shift: usize,
     checkpointing: Checkpointing,
     retention: Option<Duration>,
     published: usize,
@@ -52,6 +55,7 @@ impl World {
             inboxes: (0..shards)
                 .map(|_| Inbox::new(Database::new(), "billing").unwrap())
                 .collect(),
+            shard_shift: 0,
             checkpointing: Checkpointing::On,
             retention: None,
             published: 0,
@@ -81,10 +85,10 @@ impl World {
     }
 
     fn start(&self) -> Process {
-        let (stop, shards) = (CancellationToken::new(), self.inboxes.len());
+        let (stop, shards, shift) = (CancellationToken::new(), self.inboxes.len(), self.shard_shift);
         let mut consumer = Consumer::new(Client::new(&self.broker), self.inbox().clone())
             .sharded(self.inboxes.clone(), move |message| {
-                usize::from(message.id.as_bytes()[0]) % shards
+                (usize::from(message.id.as_bytes()[0]) + shift) % shards
             })
             .checkpoints(self.checkpointing)
             .batch(4)

@@ -35,8 +35,7 @@ async fn messages_from_before_the_first_checkpoint_are_covered_in_each_shard() {
         world.bill_without_checkpoints(200).await;
         world.run().await;
         assert_eq!(finished(&world).await.len(), 1);
-        assert!(replay_after_purge(&world).await >= 200);
-        assert_eq!(world.tally(), [0, 300, 0]);
+        assert_eq!((replay_after_purge(&world).await, world.tally()), (200, [0, 300, 0]));
     }
 }
 
