@@ -1,6 +1,8 @@
 //! A PostgreSQL server.
 
 use std::ffi::OsStr;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
@@ -137,6 +139,17 @@ impl Postgres {
 
     pub(crate) fn data_folder(&self) -> PathBuf {
         self.shell.folder().join("data")
+    }
+
+    /// Makes a standby the primary. Not with `pg_promote()`: the recovery that it waits for can conflict with its snapshot.
+    pub(crate) fn promote(&self) {
+        let data = self.data_folder();
+        let owner = data
+            .metadata()
+            .unwrap_or_else(|error| panic!("{}: {error}", data.display()));
+        let mut pg_ctl = Command::new(find("pg_ctl", "postgresql"));
+        pg_ctl.uid(owner.uid()).gid(owner.gid()).current_dir(&data);
+        run(pg_ctl.args(["promote", "--pgdata=.", "--wait", "--timeout=300"]));
     }
 
     /// Runs a statement, and returns one line per row.

@@ -105,7 +105,7 @@ impl ReplicatedPostgres {
             .and_then(|()| fs::rename(self.standby.data_folder(), &data))
             .unwrap_or_else(|error| panic!("{}: {error}", data.display()));
         self.primary.start_again();
-        assert_eq!(self.primary.query("SELECT pg_promote()"), "t");
+        self.primary.promote();
         self.standby = self.primary.start_standby();
         self.wait_for_standby();
     }
