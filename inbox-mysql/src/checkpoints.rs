@@ -3,15 +3,17 @@
 use std::time::SystemTime;
 
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, ErrorKind, Key, Result, Transactions, async_trait,
-    from_ticks, to_ticks,
+    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, ErrorKind, Key, MessageId, Result, Transactions,
+    async_trait, from_ticks, to_ticks,
 };
 use sqlx::Row;
 use sqlx::mysql::MySqlRow;
 
+use crate::claim::find_records;
 use crate::error;
 use crate::row::MICROSECOND;
 use crate::script::{self, parse};
+use crate::sql::ReadLock;
 use crate::store::{MySqlInbox, repeat_after_conflict};
 
 #[async_trait]
@@ -55,6 +57,14 @@ impl Checkpoints for MySqlInbox {
             }
         })
         .await
+    }
+
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        let ids: Vec<_> = ids.iter().map(|id| id.as_uuid()).collect();
+        let mut tx = self.begin().await?;
+        let found = find_records(&mut tx.conn, &self.sql.records, group, &ids, ReadLock::None).await?;
+        self.rollback(tx).await?;
+        found.records.into_keys().map(MessageId::from_uuid).collect()
     }
 }
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Key, Result, Transactions,
-    async_trait,
+    CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Key, MessageId, Result,
+    Transactions, async_trait,
 };
 
 use crate::access::ROW_SECURITY_REMEDY;
@@ -108,6 +108,13 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
             Some(mut row) => time(&mut row, 0),
             None => Ok(None),
         }
+    }
+
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        let (mut tx, ids) = (self.begin_read_committed().await?, ids.iter().map(|id| id.as_uuid()));
+        let found = self.find_records(tx.conn(), group, ids.collect()).await?;
+        self.rollback(tx).await?;
+        found.into_iter().map(|found| MessageId::from_uuid(found.id)).collect()
     }
 }
 

@@ -23,6 +23,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     large_text(cx, &one.of_group("large")).await?;
     upkeep(cx, &one.of_group("upkeep")).await?;
     redating(cx, &one.of_group("seal"), &other.of_group("seal")).await?;
+    recorded_ids(cx, &one.of_group("old"), &other.of_group("old")).await?;
     clock(cx, &one.of_group("clock")).await
 }
 
@@ -235,6 +236,24 @@ async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         )?;
     }
     Ok(())
+}
+
+async fn recorded_ids(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    cx.case(
+        "500 ids, some of which have a record",
+        "`may_have_records` misses a record, so a replay repeats its message after a purge",
+    );
+    let ids: Vec<_> = (0..500).map(|_| cx.new_id()).collect();
+    let recorded = [ids[0], ids[250], ids[499]];
+    one.process_all(&recorded).await?;
+    let table = other.checkpoints()?;
+    let found = cx.retry(|| table.may_have_records(&other.group, &ids)).await?;
+    let missed: Vec<_> = recorded.iter().filter(|id| !found.contains(id)).collect();
+    expect(
+        missed.is_empty(),
+        "each id with a record",
+        format!("none of {missed:?}"),
+    )
 }
 
 async fn clock(cx: &Context, consumer: &Consumer) -> Check {

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_conformance::async_trait;
-use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Key, Result, Upkeep};
+use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Key, MessageId, Result, Upkeep};
 
 use crate::store::{Mistake, Store};
 
@@ -55,5 +55,14 @@ impl Checkpoints for Store {
         let current = self.memory.find(&key).await?.and_then(|record| record.processed_at);
         let compared = current.filter(|_| self.mistake == Mistake::RedateIgnoresTime);
         self.memory.redate_record(&key, compared.unwrap_or(expected), new).await
+    }
+
+    async fn may_have_records(&self, _: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        let most = if self.mistake == Mistake::LookUpStopsEarly {
+            100
+        } else {
+            usize::MAX
+        };
+        Ok(ids.iter().copied().take(most).collect())
     }
 }

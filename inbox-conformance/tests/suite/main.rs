@@ -97,6 +97,7 @@ broken_stores! {
     swap_in_any_timeline: SwapIgnoresTimeline breaks Checkpoints, "does not compare the timeline";
     swap_that_looks_first: SwapLooksFirst breaks Checkpoints, "reads the row before it writes";
     redating_that_compares_nothing: RedateIgnoresTime breaks Checkpoints, "the old time is not compared";
+    look_up_with_a_limit: LookUpStopsEarly breaks Checkpoints, "misses a record";
     rows_of_any_prefix: ReadIgnoresPrefix breaks Checkpoints, "the prefix or the group is ignored";
     rows_of_groups_without_case: GroupsIgnoreCase breaks Checkpoints, "the prefix or the group is ignored";
     truncated_text: TextIsTruncated breaks Checkpoints, "the column is too small";

@@ -70,6 +70,7 @@ pub(crate) enum Mistake {
     SwapIgnoresTimeline,
     SwapLooksFirst,
     RedateIgnoresTime,
+    LookUpStopsEarly,
     ReadIgnoresPrefix,
     TextIsTruncated,
     PurgeDeletesCheckpoints,

@@ -7,12 +7,12 @@ use async_trait::async_trait;
 
 #[cfg(doc)]
 use crate::{Checkpoint, ErrorKind, InboxStore, Upkeep};
-use crate::{ConsumerGroup, Key, Result};
+use crate::{ConsumerGroup, Key, MessageId, Result};
 
 /// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
 ///
 /// It is a table of texts by group and name, which the store does not interpret. A name has at most 64 characters of
-/// `a-z`, `0-9`, `-` and `/`. A text is JSON in ASCII, of less than 64 KiB. One more method changes the time of a record.
+/// `a-z`, `0-9`, `-` and `/`. A text is JSON in ASCII, of less than 64 KiB. Two more methods concern records.
 ///
 /// # Rules
 ///
@@ -52,6 +52,19 @@ pub trait Checkpoints: Send + Sync {
     ///
     /// Implementations return [`ErrorKind::Denied`] if the user may not change records.
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>>;
+
+    /// Returns those of up to 500 ids that may have a record. It leaves out none that has a committed one. Cancel safe.
+    ///
+    /// Consumers look up old messages by claims that they roll back, but only those with these ids. The default
+    /// implementation returns all. Replace it with a query if such a claim leaves work behind, such as a dead row.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        let _ = group;
+        Ok(ids.to_vec())
+    }
 }
 
 /// The result of [`Checkpoints::read_checkpoints`].

@@ -94,3 +94,15 @@ async fn timeline_changes_with_a_restored_dump_and_with_a_crash() {
             .unwrap()
     );
 }
+
+#[tokio::test]
+async fn old_messages_without_a_record_need_no_claim() {
+    let database = Database::new().await;
+    let inbox = database.inbox().await;
+    assert!(process(&inbox, "b").await.unwrap().may_acknowledge());
+    let ids = ["a", "b", "c"].map(id);
+    assert_eq!(
+        inbox.store().may_have_records(inbox.group(), &ids).await.unwrap(),
+        [id("b")]
+    );
+}

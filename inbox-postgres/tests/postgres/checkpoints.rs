@@ -195,3 +195,15 @@ async fn checkpoints_wait_for_no_standby_and_notice_a_failover_behind_a_pooler()
     );
     assert!(change(&store).await.unwrap());
 }
+
+#[tokio::test]
+async fn old_messages_without_a_record_need_no_claim() {
+    let database = Database::new().await;
+    let inbox = database.inbox().await;
+    assert!(process(&inbox, "b").await.unwrap().may_acknowledge());
+    let ids = ["a", "b", "c"].map(id);
+    assert_eq!(
+        inbox.store().may_have_records(inbox.group(), &ids).await.unwrap(),
+        [id("b")]
+    );
+}
