@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::{HandlerProgress, meter};
-use inbox_core::{Delivery, Error, Fingerprint, Message, PendingMessage};
+use inbox_core::{Delivery, Error, Message, PendingMessage};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -156,18 +156,23 @@ impl<T> Job<T> {
     }
 
     pub(crate) fn delivery(&self, compares_payloads: bool) -> Delivery {
-        let delivery = Delivery::new(self.message().id);
+        let message = self.message();
         match self.origin {
-            Origin::Broker(_) if compares_payloads => {
-                delivery.with_fingerprint(Fingerprint::of(&self.message().payload))
-            }
-            Origin::Broker(_) => delivery,
-            Origin::Store => delivery.with_lease(self.message().token),
+            Origin::Broker(_) => delivery_from_broker(message, compares_payloads),
+            Origin::Store => Delivery::new(message.id).with_lease(message.token),
         }
     }
 
     /// Returns whether the broker may redeliver the message later. With an ordering key, others would overtake it.
     pub(crate) fn can_return(&self) -> bool {
         self.origin != Origin::Store && self.key().is_none()
+    }
+}
+
+pub(crate) fn delivery_from_broker(message: &Message, compares_payloads: bool) -> Delivery {
+    if compares_payloads {
+        message.id.with_payload(&message.payload)
+    } else {
+        Delivery::new(message.id)
     }
 }

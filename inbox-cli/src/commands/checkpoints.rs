@@ -28,6 +28,9 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpo
     }
 }
 
+/// The most ranges in a row of the table. JSON has all.
+const RANGES: usize = 3;
+
 /// Unlike [`Inbox::checkpoints`], this has the store's time, and fails if the table is missing.
 pub(super) async fn read<S: Store>(inbox: &Inbox<S>) -> inbox::Result<CheckpointTable<'_>> {
     let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
@@ -73,9 +76,11 @@ fn json(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Value 
 }
 
 fn row(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Vec<String> {
-    let finished = checkpoint.finished.iter();
-    let finished = finished.map(|range| format!("{}-{}", range.start, range.end.saturating_sub(1)));
-    let mut finished = finished.collect::<Vec<_>>().join(", ");
+    let earlier = checkpoint.finished.iter().count().saturating_sub(RANGES);
+    let last = checkpoint.finished.iter().skip(earlier);
+    let last = last.map(|range| format!("{}-{}", range.start, range.end.saturating_sub(1)));
+    let earlier = (earlier > 0).then(|| format!("{earlier} earlier"));
+    let mut finished = earlier.into_iter().chain(last).collect::<Vec<_>>().join(", ");
     if finished.is_empty() {
         finished = "none".into();
     }

@@ -11,10 +11,10 @@ use tokio::sync::oneshot;
 
 use super::hidden_gap::records_needed_since;
 use super::look::Look;
-use super::replay::Past;
-use super::servers::{Failure, Reader};
+use super::replay::is_finished;
+use super::servers::{Failure, Reader, last_anchor};
 use super::setup::Setup;
-use super::track::{finish, last_anchor};
+use super::track::finish;
 use super::{Checkpointing, News, notes};
 use crate::broker::Fetched;
 
@@ -131,6 +131,13 @@ impl Gap<'_, '_> {
         finish(self.checkpoint, covered_until, anchor);
         if let Some(first) = first.filter(|first| *first >= self.findings.moved_until) {
             self.report(first, end - first, reason);
+            if self.setup.shards.are_several() {
+                tracing::warn!(
+                    group = %self.setup.store.group(), partition = self.checkpoint.partition, shard = self.setup.shard,
+                    "move no messages out of this shard while `inbox checkpoints` shows unsurveyed positions; until then, \
+                     other shards may count the missing ones as finished"
+                );
+            }
         }
         self.checkpoint.next = if first.is_some() { end } else { after_last };
         (self.checkpoint).add_unsurveyed(covered_until..self.checkpoint.next, self.checkpoint.complete_at);
@@ -177,13 +184,12 @@ impl Gap<'_, '_> {
 
     /// Returns only messages of this shard.
     async fn without_record(&self, mut messages: Vec<Fetched<u64>>) -> Result<Vec<Fetched<u64>>, Failure> {
-        let (checkpoint, Setup { shards, shard, .. }) = (&*self.checkpoint, self.setup);
-        messages.retain(|Fetched { message, receipt, .. }| {
-            shards.of(message) == *shard
-                && checkpoint.finished.around(*receipt).is_none()
-                && Past::of(checkpoint, &*self.log.log, *receipt, &message.subject) != Past::Finished
-        });
-        let mut missing = shards.sort_by_records(messages).await?.missing;
+        let Setup { shards, shard, .. } = self.setup;
+        messages.retain(|fetched| !is_finished(self.checkpoint, &*self.log.log, fetched));
+        let mut placed = shards.place(messages);
+        placed.retain(|one| one.shard == *shard);
+        let missing = shards.sort_by_records(placed).await?.missing;
+        let mut missing: Vec<_> = missing.into_iter().map(|one| one.fetched).collect();
         if !missing.is_empty() {
             // A forgotten message waits for its next delivery.
             let forgotten = self.table.forgotten().await?;
@@ -245,13 +251,6 @@ impl Gap<'_, '_> {
             "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
              their effects are missing, and their producers have to send them again"
         );
-        if self.setup.shards.are_several() {
-            tracing::warn!(
-                %group, partition, position, shard = self.setup.shard,
-                "other shards may count these positions as finished; if you replay them, do so before you move their \
-                 messages to another shard"
-            );
-        }
     }
 
     fn since(&self) -> String {

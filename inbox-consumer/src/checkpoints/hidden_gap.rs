@@ -50,9 +50,10 @@ pub(super) fn spare(look: &Look<'_>, checkpoint: &mut Checkpoint, rest: Range<u6
 
 /// Counts a hidden gap as passed if some of its records may have been deleted nevertheless.
 pub(super) fn doubt_unless_kept(checkpoint: &mut Checkpoint, kept_since: Option<SystemTime>) {
-    if let Some(unsurveyed) = &checkpoint.unsurveyed
-        && kept_since.is_none_or(|kept| unsurveyed.since < kept)
-    {
+    let Some(unsurveyed) = &checkpoint.unsurveyed else {
+        return;
+    };
+    if kept_since.is_none_or(|kept| unsurveyed.since < kept) {
         checkpoint.passed.end = checkpoint.passed.end.max(unsurveyed.positions.end);
     }
 }

@@ -1,6 +1,6 @@
 //! [`Keeper`]: the task that keeps the checkpoints of one shard, and answers its gate.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::replay::{Past, Replays};
 use super::seal::Seal;
 use super::servers::Failure;
 use super::setup::Setup;
-use super::{Answers, News, Question, notes};
+use super::{Answers, News, Question, notes, survey};
 use crate::broker::LogProgress;
 use crate::outage::ends_run;
 use crate::standby::Role;
@@ -49,8 +49,6 @@ pub(super) struct Keeper {
     questions: Vec<Question>,
     notes_due: Instant,
     seal: Seal,
-    /// A replay has many rounds per second. A restore in between is found later, because the seal keeps its old time.
-    verification_due: Instant,
     has_worked: bool,
     /// Since the last round that worked.
     has_warned: bool,
@@ -98,7 +96,6 @@ impl Keeper {
             questions: Vec::new(),
             notes_due: Instant::now(),
             seal: Seal::default(),
-            verification_due: Instant::now(),
             has_worked: false,
             has_warned: false,
             outage: None,
@@ -123,6 +120,7 @@ impl Keeper {
             return self.close().await;
         }
         self.setup.lanes.lock().is_off = true;
+        self.setup.shards.give_up(self.setup.shard);
         self.setup.tell(News::Ready);
         if !self.questions.is_empty() {
             self.answer(Answers::default());
@@ -165,10 +163,10 @@ impl Keeper {
                 Next::AfterPause => (10 * began.elapsed()).clamp(INTERVAL, LONGEST_INTERVAL),
             };
             let due = Instant::now() + pause;
-            if let Err(failure) = self.survey(|| !questions.is_empty()).await
-                && self.fail(failure).await == Next::Never
-            {
-                return;
+            if let Err(failure) = self.survey(|| !questions.is_empty()).await {
+                if self.fail(failure).await == Next::Never {
+                    return;
+                }
             }
             tokio::select! {
                 Some(asked) = questions.recv() => self.questions = asked,
@@ -190,12 +188,10 @@ impl Keeper {
         };
 
         // In this order. A commit that was acknowledged before the last look is in the database of the first, or lost.
-        let mut table = if self.questions.is_empty() || Instant::now() < self.verification_due {
+        let mut table = if self.questions.is_empty() {
             setup.table().await?
         } else {
-            let table = self.seal.verified_table(&setup).await?;
-            self.verification_due = Instant::now() + INTERVAL;
-            table
+            self.seal.verified_table(&setup).await?
         };
         self.seal.expect_commits();
         for (name, passed) in mem::take(&mut setup.lanes.lock().passed) {
@@ -271,38 +267,24 @@ impl Keeper {
         }
     }
 
-    /// Lets the surveys of all partitions take turns for a while, unless deliveries wait.
+    /// Runs the surveys for a while, unless deliveries wait.
     async fn survey(&mut self, is_asked: impl Fn() -> bool) -> Result<(), Failure> {
         let (setup, began) = (&*self.setup, Instant::now());
-        let Some(log) = setup
-            .log
-            .as_ref()
-            .filter(|_| began >= self.survey_due && self.questions.is_empty())
-        else {
+        let is_due = began >= self.survey_due && self.questions.is_empty();
+        let Some(log) = setup.log.as_ref().filter(|_| is_due) else {
             return Ok(());
         };
-        let surveys = self.partitions.iter_mut();
-        let mut turns: VecDeque<_> = surveys
-            .filter_map(|(name, one)| Some((name, one.survey.as_mut()?)))
-            .collect();
-        while let Some((partition, survey)) = turns
-            .pop_front()
-            .filter(|_| began.elapsed() < SURVEY_TIME && !is_asked())
-        {
-            if !survey.has_work() {
-                continue;
+        let surveys = self.partitions.values_mut().filter_map(|one| one.survey.as_mut());
+        let may_go_on = || began.elapsed() < SURVEY_TIME && !is_asked();
+        match survey::take_turns(setup, log, surveys.collect(), may_go_on).await {
+            Err(Failure::Store(error) | Failure::Log(error)) => {
+                let (group, error) = (setup.store.group(), format!("{error:#}"));
+                tracing::warn!(%group, error, "cannot survey older messages, so purges wait; trying again");
+                self.survey_due = Instant::now() + SURVEY_BACKOFF;
+                Ok(())
             }
-            match survey.step(&setup.shards, log, partition).await {
-                Ok(()) => turns.push_back((partition, survey)),
-                Err(Failure::Store(error) | Failure::Log(error)) => {
-                    let (group, error) = (setup.store.group(), format!("{error:#}"));
-                    tracing::warn!(%group, %partition, error, "cannot survey older messages, so purges wait; trying again");
-                    self.survey_due = Instant::now() + SURVEY_BACKOFF;
-                }
-                Err(failure) => return Err(failure),
-            }
+            result => result,
         }
-        Ok(())
     }
 
     fn answer(&mut self, answers: Answers) {

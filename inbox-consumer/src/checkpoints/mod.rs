@@ -5,7 +5,8 @@
 //! - It was delivered while this process watched the database, and saw no sign of lost commits ([`track`]).
 //! - Its message was read again, and has a record. If it has none, it is processed again first ([`gap`]).
 //!
-//! A [`survey`] adds other positions whose messages have a record, such as those from before the first checkpoint.
+//! A [`survey`] adds other positions whose messages have a record, such as those from before the first checkpoint. What
+//! it finds without one, it takes out of the checkpoints of [`other_shards`].
 //!
 //! One [`keeper`] per shard does that, in a task of its own. The [`gate`] holds a delivery back if it may be a [`replay`],
 //! until the keeper has looked at the log and the database **after** that delivery. In doubt, nothing is skipped and
@@ -17,6 +18,7 @@ mod hidden_gap;
 mod keeper;
 mod look;
 mod notes;
+mod other_shards;
 mod partition;
 mod replay;
 mod seal;
@@ -105,10 +107,10 @@ impl Keepers {
         let (news, received) = mpsc::unbounded_channel();
         let mut gate = Gate::new(received);
         let store = |shard: &Shard<S>| -> Arc<dyn Records> {
-            Arc::new(Store {
-                inbox: shard.inbox.clone(),
-                ages: retention.map(|retention| retention.ages),
-            })
+            Arc::new(Store::new(
+                shard.inbox.clone(),
+                retention.map(|retention| retention.ages),
+            ))
         };
         let stores: Vec<_> = parts.shards.iter().map(store).collect();
         let shards = Arc::new(Shards::new(&stores, options));

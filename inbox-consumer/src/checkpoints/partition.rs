@@ -142,9 +142,12 @@ impl Partition {
             hidden_gap::doubt_unless_kept(&mut checkpoint, notes::kept_since(setup, &table.notes()?, look.now));
         }
         track.advance(&look, &mut checkpoint);
-        while let Some(tail) = track.tail_without_anchor(&look, &checkpoint, setup.shards.are_several()) {
-            let excerpt = log.read(&progress.partition, tail).await?;
-            track.anchor_at(&excerpt, &mut checkpoint);
+        if let Some(tail) = track.tail_without_anchor(&look, &checkpoint, setup.shards.are_several()) {
+            track.anchor_before(
+                tail.end,
+                log.last_among(&progress.partition, tail).await?,
+                &mut checkpoint,
+            );
         }
         if checkpoint.finished != identified.finished {
             checkpoint.sealed_at = Some(seal.after_commits(setup, table).await?);
@@ -190,6 +193,13 @@ impl Partition {
             start.log_end = Some(log.end(&checkpoint.partition).await?);
             start.kept_since = notes::kept_since(setup, &notes::current(setup, table).await?, look.now);
         }
+        // A new checkpoint cannot tell which shards are new.
+        let added_at = if checkpoint.shards_since.is_empty() {
+            0
+        } else {
+            checkpoint.next
+        };
+        checkpoint.shards_since.resize(setup.shards.count(), added_at);
         let (mut track, change) = Track::begin(look, &mut checkpoint, &start);
         self.findings.has_counted = false;
         self.findings.moved_until = match change {
@@ -237,6 +247,8 @@ impl Partition {
         {
             (first.filter, first.finished, first.former) = (best.filter, best.finished, best.former);
             (first.anchor, first.checked_anchor, first.sealed_at) = (best.anchor, best.checked_anchor, best.sealed_at);
+            (first.left_out, first.accountable_from) = (best.left_out, best.accountable_from);
+            first.shards_since = best.shards_since;
             first.change_filter(&look.progress.filter);
             first.former.iter_mut().for_each(|former| former.is_complete = false);
         }

@@ -11,7 +11,7 @@ use inbox_core::{Checkpoint, Delivery, Error, ErrorKind};
 use super::servers::Failure;
 use super::setup::Setup;
 use super::{Answers, Checkpointing, Question};
-use crate::broker::Log;
+use crate::broker::{Fetched, Log};
 
 /// What a checkpoint says about a message, provided that the log still has its anchor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +43,12 @@ impl Past {
         };
         checkpoint.former.iter().filter_map(verdict).max().unwrap_or(otherwise)
     }
+}
+
+/// Returns whether a message from an excerpt needs no look at its record.
+pub(super) fn is_finished(checkpoint: &Checkpoint, log: &dyn Log, fetched: &Fetched<u64>) -> bool {
+    checkpoint.finished.around(fetched.receipt).is_some()
+        || Past::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == Past::Finished
 }
 
 impl Question {
@@ -100,8 +106,8 @@ impl Replays {
                 tracing::warn!(
                     group = %setup.store.group(), %partition, position,
                     "the broker replays finished messages; skipping them. To process them again, on purpose or because \
-                     their effects were restored without the checkpoints, run `inbox checkpoints reset` for this group; \
-                     those that have a record are still duplicates"
+                     their effects were restored without the checkpoints or moved here from a shard that was just \
+                     restored, run `inbox checkpoints reset` for this group; those that have a record are still duplicates"
                 );
             }
         }

@@ -8,11 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use inbox_core::for_consumers::{self, answer};
+use inbox_core::for_consumers::{self, CheckpointParts, CheckpointTable, answer};
+use inbox_core::operators::Anchor;
 use inbox_core::{
     CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, Key, Message,
     MessageId, Result, Transactions,
 };
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::broker::{Excerpt, FetchLimit, Log, LogProgress};
@@ -22,7 +24,7 @@ use crate::retention::Ages;
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How much of a log is read at a time.
-pub(super) const CHUNK: FetchLimit = FetchLimit::new(500, 8 << 20);
+const CHUNK: FetchLimit = FetchLimit::new(500, 8 << 20);
 
 /// Why a round has ended early.
 #[derive(Debug)]
@@ -47,7 +49,7 @@ impl From<Error> for Failure {
 pub(super) trait Records: Checkpoints {
     fn group(&self) -> &ConsumerGroup;
 
-    fn as_checkpoints(&self) -> &dyn Checkpoints;
+    async fn table(&self) -> Result<CheckpointTable<'_>>;
 
     /// Returns the deliveries that have no committed record, an unfinished one, or one with another fingerprint.
     async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>>;
@@ -63,12 +65,21 @@ pub(super) trait Records: Checkpoints {
 }
 
 pub(super) struct Store<S> {
-    pub(super) inbox: Inbox<S>,
+    inbox: Inbox<S>,
     /// Only a consumer with a retention has this.
-    pub(super) ages: Option<Ages<S>>,
+    ages: Option<Ages<S>>,
+    parts: Mutex<CheckpointParts>,
 }
 
 impl<S: Transactions> Store<S> {
+    pub(super) fn new(inbox: Inbox<S>, ages: Option<Ages<S>>) -> Self {
+        Self {
+            inbox,
+            ages,
+            parts: Mutex::default(),
+        }
+    }
+
     fn rows(&self) -> Result<&dyn Checkpoints> {
         let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
         self.inbox.store().checkpoints().ok_or_else(unsupported)
@@ -108,6 +119,16 @@ impl<S: Transactions> Checkpoints for Store<S> {
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         answer(&self.inbox, self.rows()?.redate_record(key, expected, new)).await
     }
+
+    /// Takes any number of ids.
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        let Ok(rows) = self.rows() else { return Ok(ids.to_vec()) };
+        let mut found = Vec::new();
+        for chunk in ids.chunks(CHUNK.messages) {
+            found.extend(answer(&self.inbox, rows.may_have_records(group, chunk)).await?);
+        }
+        Ok(found)
+    }
 }
 
 #[async_trait]
@@ -116,8 +137,11 @@ impl<S: Transactions> Records for Store<S> {
         self.inbox.group()
     }
 
-    fn as_checkpoints(&self) -> &dyn Checkpoints {
-        self
+    async fn table(&self) -> Result<CheckpointTable<'_>> {
+        let parts = self.parts.lock().clone();
+        let table = CheckpointTable::read_again(self, self.group(), parts).await?;
+        self.parts.lock().clone_from(table.parts());
+        Ok(table)
     }
 
     async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>> {
@@ -184,17 +208,8 @@ impl Reader {
     }
 
     pub(super) async fn read(&self, partition: &str, positions: Range<u64>) -> Result<Excerpt, Failure> {
-        self.read_up_to(partition, positions, CHUNK).await
-    }
-
-    pub(super) async fn read_up_to(
-        &self,
-        partition: &str,
-        positions: Range<u64>,
-        limit: FetchLimit,
-    ) -> Result<Excerpt, Failure> {
         let excerpt = self
-            .ask_of_messages(self.log.read(partition, positions.clone(), limit))
+            .ask_of_messages(self.log.read(partition, positions.clone(), CHUNK))
             .await?;
         if excerpt.end <= positions.start || excerpt.end > positions.end {
             let text = format!(
@@ -206,11 +221,33 @@ impl Reader {
         Ok(excerpt)
     }
 
+    /// Searches from the end, because the positions may be those of hours.
+    pub(super) async fn last_among(&self, partition: &str, positions: Range<u64>) -> Result<Option<Anchor>, Failure> {
+        let (mut end, mut length, mut last) = (positions.end, CHUNK.messages as u64, None);
+        while last.is_none() && positions.start < end {
+            let start = end.saturating_sub(length).max(positions.start);
+            let mut next = start;
+            while next < end {
+                let excerpt = self.read(partition, next..end).await?;
+                (next, last) = (excerpt.end, last_anchor(&excerpt).or(last));
+            }
+            (end, length) = (start, length.saturating_mul(2));
+        }
+        Ok(last)
+    }
+
     async fn ask_of_messages<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T, Failure> {
         let answer = ask(request, &self.has_read).await?;
         self.has_read.store(true, Ordering::Relaxed);
         Ok(answer)
     }
+}
+
+pub(super) fn last_anchor(excerpt: &Excerpt) -> Option<Anchor> {
+    excerpt
+        .messages
+        .last()
+        .map(|last| Anchor::new(last.receipt, &last.message))
 }
 
 async fn ask<T>(request: impl Future<Output = Result<T>>, has_worked: &AtomicBool) -> Result<T, Failure> {

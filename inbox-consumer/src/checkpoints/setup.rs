@@ -41,6 +41,6 @@ impl Setup {
     }
 
     pub(super) async fn table(&self) -> Result<CheckpointTable<'_>> {
-        CheckpointTable::read(self.store.as_checkpoints(), self.store.group()).await
+        self.store.table().await
     }
 }

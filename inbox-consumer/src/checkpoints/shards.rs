@@ -2,77 +2,123 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use inbox_core::{Delivery, Fingerprint, Message, Result};
+use inbox_core::{Delivery, MessageId, Result};
 use tokio::sync::Mutex;
 
 use super::servers::Records;
 use crate::broker::Fetched;
+use crate::job::delivery_from_broker;
 use crate::options::{Options, Selector};
 use crate::source::shard_of;
 
-/// The messages of an excerpt.
-#[derive(Default)]
+/// A message from an excerpt.
+pub(super) struct Placed {
+    pub(super) fetched: Fetched<u64>,
+    /// One that belongs to none is a dead letter in the first.
+    pub(super) shard: usize,
+    delivery: Delivery,
+}
+
+impl Placed {
+    pub(super) const fn position(&self) -> u64 {
+        self.fetched.receipt
+    }
+}
+
+/// The messages of an excerpt, in their order.
 pub(super) struct Sorted {
-    /// Those without a record.
-    pub(super) missing: Vec<Fetched<u64>>,
-    /// The positions of the others.
-    pub(super) recorded: Vec<u64>,
+    pub(super) recorded: Vec<Placed>,
+    pub(super) missing: Vec<Placed>,
+}
+
+pub(super) struct Shard {
+    pub(super) store: Arc<dyn Records>,
+    has_given_up: AtomicBool,
+    /// The keepers take turns, because a look-up is a claim, and claims of the same messages conflict.
+    turn: Mutex<()>,
 }
 
 pub(super) struct Shards {
-    /// The keepers take turns, because a look-up is a claim, and claims of the same messages conflict.
-    stores: Vec<Mutex<Arc<dyn Records>>>,
+    all: Vec<Shard>,
     select: Option<Selector<usize>>,
     compares_payloads: bool,
 }
 
 impl Shards {
     pub(super) fn new(stores: &[Arc<dyn Records>], options: &Options) -> Self {
+        let shard = |store| Shard {
+            store,
+            has_given_up: AtomicBool::new(false),
+            turn: Mutex::new(()),
+        };
         Self {
-            stores: stores.iter().cloned().map(Mutex::new).collect(),
+            all: stores.iter().cloned().map(shard).collect(),
             select: options.shard.clone(),
             compares_payloads: options.compares_payloads,
         }
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.all.len()
+    }
+
     pub(super) fn are_several(&self) -> bool {
-        self.stores.len() > 1
+        self.count() > 1
     }
 
-    /// Returns the position of a message's shard. One that belongs to none is a dead letter in the first.
-    pub(super) fn of(&self, message: &Message) -> usize {
-        shard_of(self.select.as_ref(), self.stores.len(), message).unwrap_or(0)
+    pub(super) fn except(&self, shard: usize) -> impl Iterator<Item = (usize, &Shard)> {
+        self.all.iter().enumerate().filter(move |(index, _)| *index != shard)
     }
 
-    /// Keeps the order of the messages, and asks only the shards that they belong to.
-    pub(super) async fn sort_by_records(&self, messages: Vec<Fetched<u64>>) -> Result<Sorted> {
-        let places: Vec<(usize, Delivery)> = (messages.iter())
-            .map(|Fetched { message, .. }| (self.of(message), self.delivery(message)))
-            .collect();
+    /// Notes that a shard's keeper has ended, so that no other one waits for it.
+    pub(super) fn give_up(&self, shard: usize) {
+        self.all[shard].has_given_up.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn place(&self, messages: Vec<Fetched<u64>>) -> Vec<Placed> {
+        let place = |fetched: Fetched<u64>| Placed {
+            shard: shard_of(self.select.as_ref(), self.all.len(), &fetched.message).unwrap_or(0),
+            delivery: delivery_from_broker(&fetched.message, self.compares_payloads),
+            fetched,
+        };
+        messages.into_iter().map(place).collect()
+    }
+
+    /// Asks only the shards that the messages belong to. No worker may have these.
+    pub(super) async fn sort_by_records(&self, messages: Vec<Placed>) -> Result<Sorted> {
         let mut by_shard: BTreeMap<usize, Vec<Delivery>> = BTreeMap::new();
-        for &(shard, delivery) in &places {
-            by_shard.entry(shard).or_default().push(delivery);
+        for one in &messages {
+            by_shard.entry(one.shard).or_default().push(one.delivery);
         }
-        let mut missing = HashSet::new();
+        let mut found = HashSet::new();
         for (shard, deliveries) in by_shard {
-            let found = self.stores[shard].lock().await.missing(&deliveries).await?;
-            missing.extend(found.into_iter().map(|delivery| (shard, delivery)));
+            let recorded = self.all[shard].recorded(deliveries).await?;
+            found.extend(recorded.into_iter().map(|delivery| (shard, delivery)));
         }
-        let mut sorted = Sorted::default();
-        for (fetched, place) in messages.into_iter().zip(places) {
-            if missing.contains(&place) {
-                sorted.missing.push(fetched);
-            } else {
-                sorted.recorded.push(fetched.receipt);
-            }
-        }
-        Ok(sorted)
+        let (recorded, missing) = (messages.into_iter()).partition(|one| found.contains(&(one.shard, one.delivery)));
+        Ok(Sorted { recorded, missing })
+    }
+}
+
+impl Shard {
+    pub(super) fn has_keeper(&self) -> bool {
+        !self.has_given_up.load(Ordering::Relaxed)
     }
 
-    fn delivery(&self, message: &Message) -> Delivery {
-        let delivery = Delivery::new(message.id);
-        let fingerprint = self.compares_payloads.then(|| Fingerprint::of(&message.payload));
-        fingerprint.map_or(delivery, |fingerprint| delivery.with_fingerprint(fingerprint))
+    async fn recorded(&self, mut deliveries: Vec<Delivery>) -> Result<Vec<Delivery>> {
+        let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
+        let possible: HashSet<_> = self
+            .store
+            .may_have_records(self.store.group(), &ids)
+            .await?
+            .into_iter()
+            .collect();
+        deliveries.retain(|delivery| possible.contains(&delivery.id()));
+        let _turn = self.turn.lock().await;
+        let missing = self.store.missing(&deliveries).await?;
+        deliveries.retain(|delivery| !missing.contains(delivery));
+        Ok(deliveries)
     }
 }

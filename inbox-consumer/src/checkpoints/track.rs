@@ -1,5 +1,6 @@
 //! [`Track`]: what this process has seen of one partition, and what follows from that for its checkpoint. No I/O.
 
+use std::iter;
 use std::ops::Range;
 use std::time::SystemTime;
 
@@ -8,7 +9,6 @@ use inbox_core::operators::Anchor;
 
 use super::hidden_gap;
 use super::look::Look;
-use crate::broker::Excerpt;
 
 /// What the log has at the position of a checkpoint's anchor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,9 +30,6 @@ pub(super) enum Change {
     /// The subscription has passed this many positions without a consumer that keeps checkpoints.
     MovedForward(u64),
 }
-
-/// How far a shard looks back for a message of another one.
-const LONGEST_TAIL: u64 = 10_000;
 
 /// What a new series finds in the log and among the records.
 pub(super) struct Start {
@@ -101,6 +98,14 @@ impl Track {
             Some(position) => position.min(stopped_at),
             None => stopped_at,
         };
+        // After a rewind, each shard gets earlier messages too.
+        for position in checkpoint
+            .shards_since
+            .iter_mut()
+            .chain([&mut checkpoint.accountable_from])
+        {
+            *position = checkpoint.next.min(*position);
+        }
         checkpoint.since = progress.since;
         checkpoint.tenure.clone_from(&progress.tenure);
 
@@ -171,19 +176,19 @@ impl Track {
     ) -> Option<Range<u64>> {
         let last = checkpoint.finished.iter().next_back()?;
         let start = last.start.max(checkpoint.recognized_until()).max(self.searched_until);
-        let tail = if has_other_shards {
-            // This shard may have had no message for hours.
-            start.max(last.end.saturating_sub(LONGEST_TAIL))..last.end
+        let unseen_until = if has_other_shards {
+            u64::MAX
         } else {
-            start..last.end.min(look.progress.shared_until)
+            look.progress.shared_until
         };
+        let tail = start..last.end.min(unseen_until);
         (!tail.is_empty() && (look.progress.is_over || checkpoint.next >= look.reach())).then_some(tail)
     }
 
-    /// Takes the last message of an excerpt as the anchor.
-    pub(super) fn anchor_at(&mut self, excerpt: &Excerpt, checkpoint: &mut Checkpoint) {
-        raise_anchor(checkpoint, last_anchor(excerpt));
-        self.searched_until = excerpt.end;
+    /// Takes the last message before a position as the anchor.
+    pub(super) fn anchor_before(&mut self, end: u64, last: Option<Anchor>, checkpoint: &mut Checkpoint) {
+        raise_anchor(checkpoint, last);
+        self.searched_until = end;
     }
 
     /// Notes what the database has now.
@@ -205,6 +210,16 @@ fn follow_log(look: &Look<'_>, checkpoint: &mut Checkpoint, start: &Start) -> Op
         Found::Nothing | Found::Hole | Found::Another => Some(Change::OtherLog),
     };
     if start.found != Found::Same {
+        let unsurveyed = checkpoint
+            .unsurveyed
+            .iter()
+            .map(|unsurveyed| unsurveyed.positions.start);
+        checkpoint.accountable_from = match change {
+            Some(Change::OtherLog) => 0,
+            _ => unsurveyed
+                .fold(checkpoint.next, u64::min)
+                .max(checkpoint.accountable_from),
+        };
         checkpoint.passed.end = checkpoint.passed.end.max(look.progress.floor);
         checkpoint.cover_nothing(look.now);
     }
@@ -221,16 +236,9 @@ fn follow_log(look: &Look<'_>, checkpoint: &mut Checkpoint, start: &Start) -> Op
 
 /// Adds the positions up to `end` to a checkpoint. `seen` is a message among them.
 pub(super) fn finish(checkpoint: &mut Checkpoint, end: u64, seen: Option<Anchor>) {
-    checkpoint.finished.add(checkpoint.next..end);
+    checkpoint.cover(&iter::once(checkpoint.next..end).collect());
     (checkpoint.next, checkpoint.rereads) = (end, 0);
     raise_anchor(checkpoint, seen);
-}
-
-pub(super) fn last_anchor(excerpt: &Excerpt) -> Option<Anchor> {
-    excerpt
-        .messages
-        .last()
-        .map(|last| Anchor::new(last.receipt, &last.message))
 }
 
 pub(super) fn raise_anchor(checkpoint: &mut Checkpoint, seen: Option<Anchor>) {

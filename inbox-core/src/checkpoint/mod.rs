@@ -3,6 +3,7 @@
 //! The names of the rows and the fields of these types are part of the stored format.
 
 mod notes;
+mod parts;
 mod ranges;
 mod table;
 
@@ -14,12 +15,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::notes::{Canary, GroupNotes};
+pub use self::parts::CheckpointParts;
 pub use self::ranges::Ranges;
 pub use self::table::CheckpointTable;
 use crate::{Message, MessageId};
-
-/// The most bytes for a checkpoint's former filters, so that its row has less than 64 KiB.
-const ROOM_FOR_FILTERS: usize = 16 << 10;
 
 /// How far a consumer group has got in one partition of a broker's log, as its database knows it.
 ///
@@ -37,9 +36,20 @@ pub struct Checkpoint {
     pub next: u64,
     /// Below this position, a message without a record may have been left out on purpose. It is not processed again.
     pub reread_from: u64,
-    /// The positions whose messages have a record in this database, or had one.
+    /// The positions whose messages have a record, or had one. With shards, that is in the message's own shard.
     pub finished: Ranges,
-    /// The same under the subscription's earlier filters, oldest first.
+    /// The positions of this shard's messages that have no record, although other shards had counted them as finished.
+    /// Consumers keep these out of the other shards' checkpoints, because a message can move there.
+    #[serde(default)]
+    pub left_out: Ranges,
+    /// From this position on, a message of this shard is `left_out` if it is neither `finished` nor has a record. An earlier
+    /// one may have been finished in another shard, or before the checkpoint began again.
+    #[serde(default)]
+    pub accountable_from: u64,
+    /// For each shard, the position below which it has had no messages, because it was added later.
+    #[serde(default)]
+    pub shards_since: Vec<u64>,
+    /// What was `finished` under the subscription's earlier filters, oldest first.
     #[serde(default)]
     pub former: Vec<FormerFilter>,
     /// The group may have processed the messages at these positions, also those that are not `finished`.
@@ -84,6 +94,9 @@ impl Checkpoint {
             reread_from: next,
             since: None,
             finished: Ranges::default(),
+            left_out: Ranges::default(),
+            accountable_from: next,
+            shards_since: Vec::new(),
             former: Vec::new(),
             passed: next..next,
             unsurveyed: None,
@@ -118,8 +131,21 @@ impl Checkpoint {
         self.anchor.map_or(0, |anchor| anchor.position + 1)
     }
 
-    /// Moves what is finished to the [former](Self::former) filters, unless the filter is the same. The oldest are dropped if
-    /// the row would become too large.
+    /// Notes that the messages at these positions are finished.
+    pub fn cover(&mut self, positions: &Ranges) {
+        self.finished.extend(positions.iter());
+        self.left_out.remove(positions.iter());
+    }
+
+    /// Notes that the messages at these positions are not finished, under any filter.
+    pub fn uncover(&mut self, positions: &Ranges) {
+        self.finished.remove(positions.iter());
+        for former in &mut self.former {
+            former.finished.remove(positions.iter());
+        }
+    }
+
+    /// Moves what is finished to the [former](Self::former) filters, unless the filter is the same.
     pub fn change_filter(&mut self, new: &str) {
         if self.filter == new {
             return;
@@ -142,11 +168,7 @@ impl Checkpoint {
             let is_same = |one: &FormerFilter| one.filter == *filter && one.recognized_until == 0;
             let mut finished = finished.clone();
             if let Some(at) = self.former.iter().position(is_same) {
-                self.former
-                    .remove(at)
-                    .finished
-                    .iter()
-                    .for_each(|range| finished.add(range));
+                finished.extend(self.former.remove(at).finished.iter());
             }
             self.add_former(FormerFilter {
                 filter: filter.clone(),
@@ -161,22 +183,14 @@ impl Checkpoint {
         if !former.finished.is_empty() {
             self.former.push(former);
         }
-        while table::to_json(&self.former).is_ok_and(|json| json.len() > ROOM_FOR_FILTERS) {
-            let dropped = self.former.remove(0);
-            self.count_as_passed(&dropped.finished);
-        }
-    }
-
-    fn count_as_passed(&mut self, ranges: &Ranges) {
-        for range in ranges.iter() {
-            self.passed = self.passed.start.min(range.start)..self.passed.end.max(range.end);
-        }
     }
 
     /// Forgets what is finished, so that only a survey of the records can cover the [passed](Self::passed) positions again.
     pub fn cover_nothing(&mut self, now: SystemTime) {
         let finished = mem::take(&mut self.finished);
-        self.count_as_passed(&finished);
+        if let Some((first, last)) = finished.iter().next().zip(finished.iter().next_back()) {
+            self.passed = self.passed.start.min(first.start)..self.passed.end.max(last.end);
+        }
         for former in &mut self.former {
             (former.recognized_until, former.is_complete) = (0, false);
         }
@@ -212,10 +226,10 @@ impl Checkpoint {
         self.unsurveyed.take_if(|left| left.positions.is_empty());
     }
 
-    /// Returns the times from which purges count back because of this checkpoint.
-    pub(crate) fn purge_limits(&self) -> impl Iterator<Item = SystemTime> {
-        let unsurveyed = self.unsurveyed.as_ref().map(|unsurveyed| unsurveyed.since);
-        self.is_open.then_some(self.complete_at).into_iter().chain(unsurveyed)
+    fn purge_limits(self, since: SystemTime) -> impl Iterator<Item = SystemTime> {
+        let unsurveyed = self.unsurveyed.map(|unsurveyed| unsurveyed.since);
+        let limits = self.is_open.then_some(self.complete_at).into_iter().chain(unsurveyed);
+        limits.filter(move |limit| since < self.written_at.max(*limit))
     }
 
     /// Makes all consumers check again what they have concluded from this checkpoint.

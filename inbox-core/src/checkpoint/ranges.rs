@@ -1,80 +1,246 @@
 //! [`Ranges`]: a set of positions.
 
+use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// More ranges than this are not kept, so that a row has less than 64 KiB.
-const MOST: usize = 1_000;
+/// The most ranges in a page, so that it fits into a row in either of its forms.
+const PAGE: usize = 1_000;
 
-/// A set of positions in a log.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Ranges(Vec<(u64, u64)>);
+/// A set of positions in a log. It takes about four bytes per range, which its clones share.
+#[derive(Clone, Default)]
+pub struct Ranges {
+    /// In ascending order. A change replaces only the pages that it touches.
+    pub(super) pages: Vec<Page>,
+}
+
+/// Consecutive ranges, at least one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Page {
+    /// From the start of the first to the end of the last.
+    pub(super) span: Range<u64>,
+    /// A JSON array with the distance of each start and end from the one before it, or from zero.
+    pub(super) steps: Arc<str>,
+}
+
+impl Page {
+    fn pack(ranges: &[Range<u64>]) -> Option<Self> {
+        let span = ranges.first()?.start..ranges.last()?.end;
+        let bounds = ranges.iter().flat_map(|range| [range.start, range.end]);
+        let steps = bounds.scan(0, |before, bound| Some(bound - std::mem::replace(before, bound)));
+        let steps = serde_json::to_string(&steps.collect::<Vec<u64>>()).ok()?.into();
+        Some(Self { span, steps })
+    }
+
+    /// A damaged page has no ranges, so that nothing is skipped because of it.
+    fn unpack(&self) -> Vec<Range<u64>> {
+        let steps: Vec<u64> = serde_json::from_str(&self.steps).unwrap_or_default();
+        let ranges = steps.chunks_exact(2).scan(0_u64, |end, step| {
+            let start = end.checked_add(step[0])?;
+            *end = start.checked_add(step[1])?;
+            Some(start..*end)
+        });
+        let ranges: Vec<_> = ranges.collect();
+        let is_whole = ranges.last().is_some_and(|last| last.end == self.span.end);
+        if is_whole { ranges } else { Vec::new() }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Change {
+    Add,
+    Remove,
+}
 
 impl Ranges {
-    /// Adds positions. Beyond 1,000 separate ranges, it drops the shortest, but never the highest, which may still grow.
-    pub fn add(&mut self, Range { mut start, mut end }: Range<u64>) {
-        if start >= end {
-            return;
-        }
-        self.0.retain(|&(from, to)| {
-            let touches = from <= end && start <= to;
-            if touches {
-                (start, end) = (start.min(from), end.max(to));
-            }
-            !touches
-        });
-        self.0.push((start, end));
-        self.0.sort_unstable();
-        if self.0.len() > MOST {
-            let shortest = (0..MOST).min_by_key(|&at| self.0[at].1 - self.0[at].0);
-            self.0.remove(shortest.unwrap_or(0));
-        }
+    /// Adds positions. For many ranges, [`extend`](Extend::extend) is faster.
+    pub fn add(&mut self, positions: Range<u64>) {
+        self.extend([positions]);
+    }
+
+    /// Removes the positions of all these ranges. That is fastest in ascending order.
+    pub fn remove(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
+        self.change(Change::Remove, ranges);
     }
 
     /// Removes the positions from `end` on.
     pub fn truncate(&mut self, end: u64) {
-        self.0.retain_mut(|(from, to)| {
-            *to = end.min(*to);
-            from < to
-        });
+        self.pages.retain(|page| page.span.start < end);
+        self.remove(Some(end..u64::MAX));
     }
 
     /// Returns whether there are no positions.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.pages.is_empty()
     }
 
     /// Returns the range that contains a position.
     pub fn around(&self, position: u64) -> Option<Range<u64>> {
-        let &(start, end) = self.0.get(self.0.partition_point(|&(_, end)| end <= position))?;
-        (start <= position).then_some(start..end)
+        let page = self
+            .pages
+            .get(self.pages.partition_point(|page| page.span.end <= position))?;
+        page.unpack().into_iter().find(|range| range.contains(&position))
     }
 
     /// Returns the ranges in ascending order. None of them is empty, and no two touch.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = Range<u64>> + '_ {
-        self.0.iter().map(|&(start, end)| start..end)
+        self.pages.iter().flat_map(Page::unpack)
+    }
+
+    fn change(&mut self, change: Change, ranges: impl IntoIterator<Item = Range<u64>>) {
+        let mut ranges = ranges.into_iter().filter(|range| !range.is_empty()).peekable();
+        while let Some(first) = ranges.peek() {
+            let places = self.pages_for(first);
+            let before: Vec<_> = self.pages[places.clone()].iter().flat_map(Page::unpack).collect();
+            let mut after = before.clone();
+            while let Some(range) = ranges.next_if(|range| self.pages_for(range) == places) {
+                change.apply(&mut after, range);
+                if after.len() > before.len() + PAGE {
+                    break;
+                }
+            }
+            if after != before {
+                // Evenly, so that each page has room for more.
+                let length = after.len().div_ceil(after.len().div_ceil(PAGE).max(1)).max(1);
+                self.pages.splice(places, after.chunks(length).filter_map(Page::pack));
+            }
+        }
+    }
+
+    /// Returns the places of the pages that touch a range, or else of one next to it.
+    fn pages_for(&self, range: &Range<u64>) -> Range<usize> {
+        let first = self.pages.partition_point(|page| page.span.end < range.start);
+        let end = self.pages.partition_point(|page| page.span.start <= range.end);
+        if first < end {
+            first..end
+        } else {
+            first.saturating_sub(1)..first.max(1).min(self.pages.len())
+        }
+    }
+}
+
+impl Change {
+    fn apply(self, ranges: &mut Vec<Range<u64>>, Range { start, end }: Range<u64>) {
+        let places = ranges.partition_point(|one| one.end < start)..ranges.partition_point(|one| one.start <= end);
+        let touched = &ranges[places.clone()];
+        let low = touched.first().map_or(start, |first| first.start.min(start));
+        let high = touched.last().map_or(end, |last| last.end.max(end));
+        let new = match self {
+            Self::Add => [low..high, high..high],
+            Self::Remove => [low..start, end..high],
+        };
+        ranges.splice(places, new.into_iter().filter(|range| !range.is_empty()));
+    }
+}
+
+impl Extend<Range<u64>> for Ranges {
+    fn extend<I: IntoIterator<Item = Range<u64>>>(&mut self, ranges: I) {
+        self.change(Change::Add, ranges);
+    }
+}
+
+impl FromIterator<Range<u64>> for Ranges {
+    fn from_iter<I: IntoIterator<Item = Range<u64>>>(ranges: I) -> Self {
+        let mut all = Self::default();
+        all.extend(ranges);
+        all
+    }
+}
+
+impl PartialEq for Ranges {
+    fn eq(&self, other: &Self) -> bool {
+        // Most changes are at the end.
+        self.pages == other.pages || self.iter().rev().eq(other.iter().rev())
+    }
+}
+
+impl Eq for Ranges {}
+
+impl fmt::Debug for Ranges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+/// As pairs of a start and an end.
+impl Serialize for Ranges {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let pairs: Vec<_> = self.iter().map(|range| (range.start, range.end)).collect();
+        pairs.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Ranges {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let pairs = Vec::<(u64, u64)>::deserialize(deserializer)?;
+        Ok(pairs.into_iter().map(|(start, end)| start..end).collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
-    #[test]
-    fn touching_ranges_are_joined_and_the_shortest_are_dropped() {
-        let mut ranges = Ranges::default();
-        for range in [10..20, 0..5, 30..40, 20..30, 7..7] {
-            ranges.add(range);
-        }
-        assert_eq!(ranges.iter().collect::<Vec<_>>(), [0..5, 10..40]);
-        assert_eq!([4, 5, 39].map(|at| ranges.around(at)), [Some(0..5), None, Some(10..40)]);
+    const POSITIONS: usize = 12_000;
 
-        for start in (100..2_098).step_by(2) {
-            ranges.add(start..start + 1);
+    /// A change of `count` ranges of one length, each at a distance from the one before.
+    fn comb() -> impl Strategy<Value = (bool, Vec<Range<u64>>)> {
+        let fine = (1..3_u64, 0..3_u64, 0..3_000_u64);
+        let coarse = (0..3_000_u64, 0..3_000_u64, 1..3_u64);
+        let shape = (
+            any::<[bool; 2]>(),
+            0..POSITIONS as u64,
+            prop_oneof![3 => fine, 1 => coarse],
+        );
+        shape.prop_map(|([is_added, is_reversed], first, (length, distance, count))| {
+            let starts = (0..count).map(|index| first + index * (length + distance));
+            let ranges = starts.map(|start| start..start + length);
+            let mut ranges: Vec<_> = ranges.filter(|range| range.end <= POSITIONS as u64).collect();
+            if is_reversed {
+                ranges.reverse();
+            }
+            (is_added, ranges)
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(60) })]
+
+        #[test]
+        fn ranges_are_those_of_a_list_of_flags(changes in prop::collection::vec(comb(), 1..10), end in 0..POSITIONS) {
+            let (mut ranges, mut flags) = (Ranges::default(), vec![false; POSITIONS]);
+            for (is_added, changed) in changes {
+                for position in changed.iter().cloned().flatten() {
+                    flags[usize::try_from(position).unwrap()] = is_added;
+                }
+                if is_added { ranges.extend(changed) } else { ranges.remove(changed) }
+                assert_same(&ranges, &flags);
+            }
+            ranges.truncate(end as u64);
+            assert_same(&ranges, &flags[..end]);
+            prop_assert_eq!(&serde_json::from_value::<Ranges>(serde_json::to_value(&ranges).unwrap()).unwrap(), &ranges);
         }
-        assert_eq!(ranges.iter().count(), MOST);
-        let kept = [0, 100, 102, 2_096].map(|at| ranges.around(at).is_some());
-        assert_eq!(kept, [true, false, true, true]);
+    }
+
+    fn assert_same(ranges: &Ranges, flags: &[bool]) {
+        let (mut expected, mut start) = (Vec::new(), 0);
+        for run in flags.chunk_by(|a, b| a == b) {
+            let end = start + run.len() as u64;
+            expected.extend(run[0].then_some(start..end));
+            start = end;
+        }
+        assert_eq!(ranges.iter().collect::<Vec<_>>(), expected);
+        assert!(ranges.pages.iter().all(|page| page.unpack().len() <= PAGE));
+        for page in &ranges.pages {
+            for position in [page.span.start, page.span.end - 1, page.span.end] {
+                let around = expected.iter().find(|range| range.contains(&position));
+                assert_eq!(ranges.around(position).as_ref(), around);
+            }
+        }
     }
 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
+use super::parts::{self, CheckpointParts, PartId};
 use super::{Checkpoint, GroupNotes};
 use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, MessageId, Result};
 
@@ -17,6 +18,9 @@ const CHECKPOINT: &str = "state/log/";
 const NOTES: &str = "state/notes";
 const RESET: &str = "state/reset/";
 const FORGOTTEN: &str = "forgotten/";
+
+/// How often the rows are read beside consumers that replace their parts.
+const ATTEMPTS: usize = 20;
 
 const SEAL: Uuid = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a4);
 
@@ -28,6 +32,7 @@ pub struct CheckpointTable<'s> {
     store: &'s dyn Checkpoints,
     group: &'s ConsumerGroup,
     read: CheckpointRows,
+    parts: CheckpointParts,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "`read` describes the errors of all methods")]
@@ -38,8 +43,68 @@ impl<'s> CheckpointTable<'s> {
     ///
     /// All methods return the errors of [`Checkpoints`], and [`ErrorKind::Schema`] for a row that cannot be parsed.
     pub async fn read(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
-        let read = store.read_checkpoints(group, STATE).await?;
-        Ok(Self { store, group, read })
+        Self::read_again(store, group, CheckpointParts::default()).await
+    }
+
+    /// Like [`read`](Self::read), but does not read the [`parts`](Self::parts) of an earlier table again.
+    pub async fn read_again(
+        store: &'s dyn Checkpoints,
+        group: &'s ConsumerGroup,
+        parts: CheckpointParts,
+    ) -> Result<Self> {
+        let mut table = Self::read_without_parts(store, group).await?;
+        table.parts = parts;
+        for _ in 0..ATTEMPTS {
+            if table.read_parts().await? {
+                return Ok(table);
+            }
+            let read = store.read_checkpoints(group, STATE).await?;
+            // Then the part was not replaced, and its checkpoint is damaged.
+            if read.rows == table.read.rows {
+                return Ok(table);
+            }
+            table.read = read;
+        }
+        Err(Error::new(
+            ErrorKind::Conflict,
+            "the checkpoints change faster than they can be read; try again",
+        ))
+    }
+
+    /// For callers that need no ranges.
+    pub(crate) async fn read_without_parts(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
+        let (read, parts) = (store.read_checkpoints(group, STATE).await?, CheckpointParts::default());
+        Ok(Self {
+            store,
+            group,
+            read,
+            parts,
+        })
+    }
+
+    /// Reads the parts that the checkpoints name, and drops the others. Returns whether none is missing.
+    async fn read_parts(&mut self) -> Result<bool> {
+        loop {
+            let rows = self.checkpoint_rows();
+            let named: HashSet<_> = rows.flat_map(|(_, row)| self.parts.named_by(Some(row))).collect();
+            let unread: Vec<_> = named.iter().filter(|id| !self.parts.0.contains_key(id)).collect();
+            if unread.is_empty() {
+                self.parts.0.retain(|id, _| named.contains(id));
+                return Ok(true);
+            }
+            for &id in unread {
+                let read = self.store.read_checkpoints(self.group, &id.row_name()).await?;
+                let Some(text) = read.rows.into_values().next() else {
+                    return Ok(false);
+                };
+                self.parts.0.insert(id, text.into());
+            }
+        }
+    }
+
+    /// Returns the further rows of checkpoints that are too large for one.
+    pub const fn parts(&self) -> &CheckpointParts {
+        &self.parts
     }
 
     /// Returns the id of each group's [seal](Checkpoint::sealed_at).
@@ -59,8 +124,9 @@ impl<'s> CheckpointTable<'s> {
 
     /// Returns all checkpoints, by subscription and partition.
     pub fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
-        let names = self.read.rows.keys().filter(|name| name.starts_with(CHECKPOINT));
-        let parsed = names.filter_map(|name| self.parse(name).transpose());
+        let parsed = self
+            .checkpoint_rows()
+            .filter_map(|(name, _)| self.whole(name).transpose());
         let mut all: Vec<Checkpoint> = parsed.collect::<Result<_>>()?;
         all.sort_by(|a, b| (&a.subscription, &a.partition).cmp(&(&b.subscription, &b.partition)));
         Ok(all)
@@ -68,13 +134,32 @@ impl<'s> CheckpointTable<'s> {
 
     /// Returns one checkpoint.
     pub fn checkpoint(&self, subscription: &str, partition: &str) -> Result<Option<Checkpoint>> {
-        self.parse(&name_of(subscription, partition))
+        self.whole(&name_of(subscription, partition))
     }
 
     /// Creates or replaces a checkpoint.
     pub async fn write(&mut self, checkpoint: &Checkpoint) -> Result<bool> {
         let name = name_of(&checkpoint.subscription, &checkpoint.partition);
-        self.swap(name, Some(to_json(checkpoint)?)).await
+        let before = self.parts_of(&name);
+        let parts::Split { row, new } = self.parts.split(checkpoint, &before)?;
+        let (mut touched, mut is_written) = (before, true);
+        for (id, text) in new {
+            is_written = self.swap_part(id, None, Some(&text)).await?;
+            if !is_written {
+                break;
+            }
+            self.parts.0.insert(id, text);
+            touched.insert(id);
+        }
+        is_written = is_written && self.swap(name.clone(), Some(row)).await?;
+        for id in touched.difference(&self.parts_of(&name)) {
+            // A part that stays behind does no harm, and a reset deletes it.
+            let Some(text) = self.parts.0.remove(id) else { continue };
+            if self.swap_part(*id, Some(&text), None).await.is_err() {
+                break;
+            }
+        }
+        Ok(is_written)
     }
 
     /// Returns the notes, which are empty if there is no row.
@@ -129,9 +214,55 @@ impl<'s> CheckpointTable<'s> {
         self.swap(name, None).await
     }
 
+    /// Returns all parts, also those that a crash has left behind.
+    pub(crate) async fn all_parts(&self) -> Result<CheckpointRows> {
+        self.store.read_checkpoints(self.group, parts::PREFIX).await
+    }
+
+    /// Deletes [parts](Self::all_parts) that no checkpoint names any more.
+    pub(crate) async fn delete_parts(&self, parts: &CheckpointRows) -> Result<()> {
+        for name in parts.rows.keys() {
+            self.store.swap_checkpoint(self.group, parts.swap(name, None)).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn checkpoint_names(&self) -> Vec<String> {
-        let names = self.read.rows.keys().filter(|name| name.starts_with(CHECKPOINT));
-        names.cloned().collect()
+        self.checkpoint_rows().map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the times from which purges count back, unless a checkpoint was abandoned before `since`. Consumers cannot
+    /// use rows that cannot be parsed.
+    pub(crate) fn purge_limits(&self, since: SystemTime) -> impl Iterator<Item = SystemTime> {
+        let parsed = self
+            .checkpoint_rows()
+            .filter_map(|(name, _)| self.parse::<Checkpoint>(name).ok()?);
+        parsed.flat_map(move |checkpoint| checkpoint.purge_limits(since))
+    }
+
+    fn checkpoint_rows(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.read.rows.iter().filter(|(name, _)| name.starts_with(CHECKPOINT))
+    }
+
+    fn whole(&self, name: &str) -> Result<Option<Checkpoint>> {
+        let Some((checkpoint, row)) = self.parse(name)?.zip(self.read.rows.get(name)) else {
+            return Ok(None);
+        };
+        self.parts
+            .complete(checkpoint, row)
+            .map(Some)
+            .ok_or_else(|| self.damaged(name))
+    }
+
+    fn parts_of(&self, name: &str) -> HashSet<PartId> {
+        self.parts.named_by(self.read.rows.get(name).map(String::as_str))
+    }
+
+    async fn swap_part(&self, id: PartId, expected: Option<&str>, new: Option<&str>) -> Result<bool> {
+        let name = id.row_name();
+        let mut swap = self.read.swap(&name, new);
+        swap.expected = expected;
+        self.store.swap_checkpoint(self.group, swap).await
     }
 
     async fn swap(&mut self, name: String, new: Option<String>) -> Result<bool> {
@@ -148,11 +279,15 @@ impl<'s> CheckpointTable<'s> {
 
     fn parse<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         let parsed = self.read.rows.get(name).map(|text| serde_json::from_str(text));
-        parsed.transpose().map_err(|error| {
-            let group = self.group;
-            let text = format!("cannot read the row {name} of the checkpoints of {group}; delete it, or reset them");
-            Error::new(ErrorKind::Schema, text).with_source(error)
-        })
+        parsed
+            .transpose()
+            .map_err(|error| self.damaged(name).with_source(error))
+    }
+
+    fn damaged(&self, name: &str) -> Error {
+        let group = self.group;
+        let text = format!("cannot read the row {name} of the checkpoints of {group}; delete it, or reset them");
+        Error::new(ErrorKind::Schema, text)
     }
 }
 

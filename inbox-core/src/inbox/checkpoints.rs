@@ -1,11 +1,12 @@
 //! Shows and resets checkpoints, and makes purges, `forget` and `check` respect them.
 
-use std::time::Duration;
+use std::mem;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::checkpoint::CheckpointTable;
 use crate::{Checkpoint, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, MessageId, Result};
 
-/// A purge stops waiting for a checkpoint that has not been complete for this long.
+/// A purge stops waiting for a checkpoint that nobody has written for this long.
 const PATIENCE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// How often a change is tried beside consumers that write the same rows.
@@ -19,7 +20,10 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// Returns the errors of [`Checkpoints::read_checkpoints`](crate::Checkpoints::read_checkpoints).
     pub async fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
-        let table = self.checkpoint_table(&self.group).await?;
+        let Some(store) = self.store.checkpoints() else {
+            return Ok(Vec::new());
+        };
+        let table = unless_missing(CheckpointTable::read(store, &self.group).await)?;
         table.map_or(Ok(Vec::new()), |table| table.checkpoints())
     }
 
@@ -39,8 +43,8 @@ impl<S: InboxStore> Inbox<S> {
     /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
     ///
     /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records, and also the
-    /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, for up to seven days.
-    /// Without unsurveyed positions, this is a few seconds while consumers run, and zero after they have stopped cleanly.
+    /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until nobody has
+    /// continued it for seven days. Without unsurveyed positions, this is a few seconds while consumers run, and zero after they have stopped cleanly.
     ///
     /// # Errors
     ///
@@ -56,32 +60,30 @@ impl<S: InboxStore> Inbox<S> {
             table => table?,
         };
         let Some(table) = table else { return Ok(Duration::ZERO) };
-        // Consumers cannot use rows that cannot be parsed.
-        let checkpoints = table.checkpoints().unwrap_or_default();
-        let limits = checkpoints.iter().flat_map(Checkpoint::purge_limits);
+        let limits = table.purge_limits(table.now().checked_sub(PATIENCE).unwrap_or(UNIX_EPOCH));
         let ages = limits.filter_map(|limit| table.now().duration_since(limit).ok());
-        Ok(ages.filter(|age| *age < PATIENCE).max().unwrap_or_default())
+        Ok(ages.max().unwrap_or_default())
     }
 
     pub(super) async fn reset_checkpoints_of(&self, group: &ConsumerGroup) -> Result<usize> {
-        let mut left: Option<Vec<String>> = None;
-        let mut deleted = 0;
+        let Some(first) = self.checkpoint_table(group).await? else {
+            return Ok(0);
+        };
+        // Later parts may be those of new checkpoints.
+        let (parts, mut left) = (first.all_parts().await?, first.checkpoint_names());
+        let count = left.len();
         for _ in 0..ATTEMPTS {
             let Some(mut table) = self.checkpoint_table(group).await? else {
                 return Ok(0);
             };
-            let mut changed = Vec::new();
-            for name in left.unwrap_or_else(|| table.checkpoint_names()) {
-                if table.reset(name.clone()).await? {
-                    deleted += 1;
-                } else {
-                    changed.push(name);
+            for name in mem::take(&mut left) {
+                if !table.reset(name.clone()).await? {
+                    left.push(name);
                 }
             }
-            if changed.is_empty() {
-                return Ok(deleted);
+            if left.is_empty() {
+                return table.delete_parts(&parts).await.map(|()| count);
             }
-            left = Some(changed);
         }
         Err(keeps_changing())
     }
@@ -135,6 +137,7 @@ impl<S: InboxStore> Inbox<S> {
         Ok(())
     }
 
+    /// The table lacks the parts of large checkpoints.
     pub(super) async fn checkpoint_table<'s>(
         &'s self,
         group: &'s ConsumerGroup,
@@ -142,10 +145,15 @@ impl<S: InboxStore> Inbox<S> {
         let Some(store) = self.store.checkpoints() else {
             return Ok(None);
         };
-        match CheckpointTable::read(store, group).await {
-            Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => Ok(None),
-            table => table.map(Some),
-        }
+        unless_missing(CheckpointTable::read_without_parts(store, group).await)
+    }
+}
+
+/// Returns `None` if the database keeps no checkpoints.
+fn unless_missing(table: Result<CheckpointTable<'_>>) -> Result<Option<CheckpointTable<'_>>> {
+    match table {
+        Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => Ok(None),
+        table => table.map(Some),
     }
 }
 

@@ -13,7 +13,7 @@ use super::process::attempts::Deadline;
 pub use super::purging::purge_from_start;
 pub use super::relatives::Reading;
 pub use super::wakeups::Wakeup;
-pub use crate::checkpoint::{Canary, CheckpointTable, GroupNotes};
+pub use crate::checkpoint::{Canary, CheckpointParts, CheckpointTable, GroupNotes};
 pub use crate::early_end::{HandlerProgress, Remains, is_early_end};
 pub use crate::telemetry::meter;
 use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};

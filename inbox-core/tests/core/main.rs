@@ -4,6 +4,7 @@
 
 mod answer;
 mod batch;
+mod checkpoints;
 mod claim;
 mod deprecated;
 mod errors;

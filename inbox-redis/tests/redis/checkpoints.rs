@@ -90,13 +90,18 @@ async fn operators_list_override_and_reset_the_checkpoints_of_all_shards() {
     };
     let write_all = async || {
         for (next, index) in (0..).zip(0..3) {
-            let checkpoint = Checkpoint::new("billing", "orders/0", next, SystemTime::now());
+            let mut checkpoint = Checkpoint::new("billing", "orders/0", next, SystemTime::now());
+            // That takes several rows.
+            checkpoint
+                .finished
+                .extend((0..2_000 + next).map(|index| 2 * index..2 * index + 1));
             assert!(table_of(index).await.write(&checkpoint).await.unwrap());
         }
     };
     write_all().await;
     let listed = all.checkpoints().await.unwrap();
     assert!(listed.iter().map(|checkpoint| checkpoint.next).eq(0..3), "{listed:?}");
+    assert!(listed.iter().map(|one| one.finished.iter().count()).eq(2_000..2_003));
 
     assert!(!all.forget(id("a")).await.unwrap());
     for index in 0..3 {
@@ -104,6 +109,14 @@ async fn operators_list_override_and_reset_the_checkpoints_of_all_shards() {
     }
     assert_eq!(all.reset_checkpoints().await.unwrap(), 3);
     assert_eq!(all.checkpoints().await.unwrap(), []);
+    assert!(
+        shards
+            .read_checkpoints(all.group(), "part/")
+            .await
+            .unwrap()
+            .rows
+            .is_empty()
+    );
     write_all().await;
     all.purge_with(Purge::everything(), |_| ()).await.unwrap();
     assert_eq!(all.checkpoints().await.unwrap(), []);

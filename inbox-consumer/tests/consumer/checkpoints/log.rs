@@ -46,8 +46,6 @@ pub(super) struct Server {
     pub(super) drops_acks: bool,
     pub(super) is_work_queue: bool,
     pub(super) read_refusal: Option<ErrorKind>,
-    /// The number of positions in all excerpts.
-    pub(super) positions_read: u64,
 }
 
 impl Server {
@@ -236,10 +234,9 @@ impl Log for Client {
         // Small, so that gaps take several steps.
         const MOST: u64 = 16;
         self.ask().await?;
-        let mut server = self.server.lock();
+        let server = self.server.lock();
         let start = server.first.clamp(positions.start, positions.end);
         let end = positions.end.min(start + MOST);
-        server.positions_read += end - start;
         let mut excerpt = Excerpt::new((start..end).filter_map(|at| server.message(at, at)).collect(), end);
         excerpt.deleted = start - positions.start;
         Ok(excerpt)

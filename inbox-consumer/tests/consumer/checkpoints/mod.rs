@@ -11,11 +11,12 @@ mod shards;
 mod survey;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Checkpointing, Consumer, ConsumerCounts};
-use inbox_core::{Error, Inbox, Message, Purge, Result, Upkeep};
+use inbox_core::{Checkpoint, Error, Inbox, Message, Purge, Result, Upkeep};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -27,6 +28,13 @@ use self::log::{Client, Kind, Server};
 const SECOND: Duration = Duration::from_secs(1);
 const RETENTION: Duration = Duration::from_secs(20);
 const KINDS: [Kind; 2] = [Kind::Shared, Kind::Owned];
+
+/// The seeds of the random tests.
+fn seeds() -> Range<u64> {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = number("INBOX_TEST_SEED", 6);
+    first..first + number("INBOX_TEST_SEEDS", 8)
+}
 
 struct World {
     broker: Arc<Mutex<Server>>,
@@ -122,6 +130,20 @@ impl World {
     async fn run(&self) -> ConsumerCounts {
         let process = self.start();
         self.settled().await;
+        process.stop().await
+    }
+
+    /// Runs a consumer until no shard has unsurveyed positions.
+    async fn surveyed(&self) -> ConsumerCounts {
+        let (process, deadline) = (self.start(), Instant::now() + 600 * SECOND);
+        self.drained().await;
+        sleep(SECOND / 2).await;
+        for inbox in &self.inboxes {
+            let is_done = |one: &Checkpoint| one.unsurveyed.is_none() && one.next == self.published as u64;
+            while !inbox.checkpoints().await.unwrap().iter().all(is_done) {
+                assert!(Instant::now() < deadline, "the survey is stuck");
+            }
+        }
         process.stop().await
     }
 

@@ -10,7 +10,7 @@ use tracing::Level;
 use super::database::Data;
 use super::doubts::UNACCOUNTED;
 use super::seal::IN_DOUBT;
-use super::{KINDS, Kind, Process, RETENTION, SECOND, World};
+use super::{KINDS, Kind, Process, RETENTION, SECOND, World, seeds};
 use crate::chaos::Random;
 use crate::logs::{Fields, all_events, warnings};
 
@@ -231,9 +231,7 @@ async fn run(kind: Kind, seed: u64) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn each_message_has_one_effect_or_its_gap_is_reported() {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let first = number("INBOX_TEST_SEED", 6);
-    let seeds = first..first + number("INBOX_TEST_SEEDS", 8);
+    let seeds = seeds();
     let mut repaired = 0;
     for (kind, seed) in seeds.clone().flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
         repaired += u64::from(run(kind, seed).await);

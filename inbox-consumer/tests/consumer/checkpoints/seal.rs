@@ -125,6 +125,26 @@ async fn running_consumer_notices_a_restore_before_it_skips_or_changes_the_seal(
     }
 }
 
+/// The replay has begun, but has not reached the messages that the restore loses.
+#[tokio::test(start_paused = true)]
+async fn restore_in_the_middle_of_a_replay_skips_no_lost_message() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill(15_000).await;
+        let backup = world.database().backup();
+        world.bill(20).await;
+        world.broker.lock().move_to(0);
+        let process = world.start();
+        while world.broker.lock().floor() == 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+        world.database().restore_records(&backup);
+        assert!(world.broker.lock().deliveries < 15_000);
+        world.settled().await;
+        assert_eq!((process.stop().await.unchecked, world.tally()), (1, [0, 15_020, 0]));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn restore_stays_noticed_if_the_backup_is_purged_meanwhile() {
     let mut world = World::new(Kind::Owned);

@@ -1,10 +1,13 @@
 //! A checkpoint also speaks of the messages of other shards, which matters once these move to its own.
 
-use tracing::Level;
+use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::{ErrorKind, Inbox};
+use tokio::time::sleep;
 
-use super::{KINDS, Kind, World};
+use super::database::{Data, Database};
+use super::{KINDS, Kind, SECOND, World, seeds};
 use crate::chaos::Random;
-use crate::logs::events;
+use crate::logs::warnings;
 
 /// Purges all records, moves each message to the next shard, and replays the log. Returns how many were skipped.
 async fn replay_in_other_shards(world: &mut World) -> u64 {
@@ -12,6 +15,29 @@ async fn replay_in_other_shards(world: &mut World) -> u64 {
     world.shard_shift += 1;
     world.broker.lock().move_to(0);
     world.run().await.skipped
+}
+
+/// Processes messages, purges all records, and restores a shard so that it cannot read its gap again.
+async fn lose_for_good(world: &mut World, shard: usize, count: usize) {
+    world.run().await;
+    let mut backup = world.inboxes[shard].store().backup();
+    world.bill(count).await;
+    world.purge().await;
+    backup.records.clear();
+    world.inboxes[shard].store().restore(&backup);
+}
+
+fn new_shard() -> Inbox<Database> {
+    Inbox::new(Database::new(), "billing").unwrap()
+}
+
+/// Each message that has no effect must get one, and each other one must be skipped.
+async fn assert_repaired_in_other_shards(world: &mut World) {
+    let finished = world.tally()[1] as u64;
+    assert_eq!(
+        (replay_in_other_shards(world).await, world.tally()),
+        (finished, [0, world.published, 0])
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,26 +56,14 @@ async fn only_finished_messages_are_skipped_after_they_have_moved_to_another_sha
 
 #[tokio::test(start_paused = true)]
 async fn each_message_has_one_effect_after_any_history_and_a_move_to_another_shard() {
-    for (kind, seed) in (0..6).flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
-        let (mut world, random) = (World::with_shards(kind, 3), Random::new(seed));
+    for (kind, seed) in seeds().flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
+        let (mut world, random) = (World::with_shards(kind, 2), Random::new(seed));
         let mut story = Vec::new();
         for _ in 0..10 {
-            let (action, count) = (random.below(5), 1 + random.below(6) as usize);
-            story.push((action, count));
-            match action {
-                0 => world.leave_out(count),
-                1 => world.bill_without_checkpoints(count).await,
-                2 => world.bill_and_crash(count).await,
-                3 => drop(world.bill(count).await),
-                _ => {
-                    world.run().await;
-                    let backup = world.database().backup();
-                    world.bill(count).await;
-                    world.database().restore(&backup);
-                    world.run().await;
-                    world.purge().await;
-                }
-            }
+            let (action, count) = (random.below(9), 1 + random.below(6) as usize);
+            let shard = random.below(u32::try_from(world.inboxes.len()).unwrap()) as usize;
+            story.push((action, count, shard));
+            act(&mut world, action, count, shard).await;
         }
         world.run().await;
         replay_in_other_shards(&mut world).await;
@@ -61,16 +75,175 @@ async fn each_message_has_one_effect_after_any_history_and_a_move_to_another_sha
     }
 }
 
+async fn act(world: &mut World, action: u32, count: usize, shard: usize) {
+    match action {
+        0 => return world.leave_out(count),
+        1 => return world.bill_without_checkpoints(count).await,
+        2 => return world.bill_and_crash(count).await,
+        3 => world.publish(count),
+        4 => lose_for_good(world, shard, count).await,
+        5 => {
+            world.run().await;
+            let backup = world.inboxes[shard].store().backup();
+            world.bill(count).await;
+            world.inboxes[shard].store().restore(&backup);
+        }
+        _ => {
+            // The records of messages that move would have to be copied.
+            world.run().await;
+            world.purge().await;
+            match action {
+                6 => world.shard_shift += 1,
+                7 => world.inboxes.push(new_shard()),
+                _ => world.broker.lock().move_to(0),
+            }
+        }
+    }
+    world.run().await;
+}
+
 #[tokio::test(start_paused = true)]
-async fn unreadable_gap_of_one_shard_comes_with_a_warning_of_the_others() {
+async fn messages_that_a_shard_has_lost_for_good_run_in_another_one_and_no_others_do() {
+    for (kind, count) in KINDS.into_iter().zip([40, 6_000]) {
+        let mut world = World::with_shards(kind, 3);
+        lose_for_good(&mut world, 0, count).await;
+        assert!(world.tally()[0] > count / 5);
+        let said = warnings("move no messages out of this shard", async {
+            world.surveyed().await;
+        })
+        .await;
+        assert_eq!(said.len(), 1);
+        assert_repaired_in_other_shards(&mut world).await;
+        assert!(world.inbox().checkpoints().await.unwrap()[0].left_out.is_empty());
+        assert_repaired_in_other_shards(&mut world).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_messages_run_although_their_shard_is_removed() {
     let mut world = World::with_shards(Kind::Owned, 2);
-    world.bill(10).await;
-    let backup = world.database().backup();
-    world.bill(40).await;
-    world.broker.lock().first = 35;
-    world.database().restore(&backup);
-    let test = async { assert_eq!(world.run().await.unchecked, 25) };
-    let warnings = events(Level::WARN, "other shards may count these positions", test).await;
-    let places: Vec<_> = warnings.iter().map(|one| [&one["shard"], &one["position"]]).collect();
-    assert_eq!(places, [["0", "10"]]);
+    lose_for_good(&mut world, 0, 40).await;
+    world.surveyed().await;
+    world.inboxes.remove(0);
+    assert_repaired_in_other_shards(&mut world).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_a_restore_without_checkpoints_has_lost_run_in_another_shard() {
+    for kind in KINDS {
+        let mut world = World::with_shards(kind, 3);
+        world.bill(10).await;
+        let backup = world.database().backup();
+        world.bill(40).await;
+        world.database().restore_records(&backup);
+        assert_eq!(world.run().await.unchecked, 1);
+        assert_repaired_in_other_shards(&mut world).await;
+    }
+}
+
+/// The other backup is from before the lost messages, or from after them.
+#[tokio::test(start_paused = true)]
+async fn later_restore_of_another_shard_does_not_hide_the_lost_messages() {
+    for (kind, is_earlier) in KINDS.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
+        let mut world = World::with_shards(kind, 2);
+        world.run().await;
+        let other = world.inboxes[1].store().clone();
+        let earlier = other.backup();
+        lose_for_good(&mut world, 0, 40).await;
+        let backup = if is_earlier { earlier } else { other.backup() };
+        world.run().await;
+        other.restore(&backup);
+        world.run().await;
+        assert_repaired_in_other_shards(&mut world).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn survey_waits_for_a_shard_that_is_down() {
+    let mut world = World::with_shards(Kind::Owned, 2);
+    lose_for_good(&mut world, 0, 40).await;
+    world.inboxes[1].store().server.lock().refusal = Some(ErrorKind::Unavailable);
+    let process = world.start();
+    assert!(!warnings("cannot survey", sleep(10 * SECOND)).await.is_empty());
+    assert!(world.inbox().checkpoints().await.unwrap()[0].unsurveyed.is_some());
+    process.crash().await;
+
+    world.inboxes[1].store().server.lock().refusal = None;
+    world.surveyed().await;
+    assert_repaired_in_other_shards(&mut world).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn survey_does_not_wait_for_a_shard_without_checkpoints() {
+    let mut world = World::with_shards(Kind::Owned, 2);
+    lose_for_good(&mut world, 0, 40).await;
+    world.inboxes[1].store().server.lock().refusal = Some(ErrorKind::Denied);
+    world.run().await;
+    assert_eq!(world.inbox().checkpoints().await.unwrap()[0].unsurveyed, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn survey_ends_although_another_process_has_its_own_name_for_the_run() {
+    let mut world = World::with_shards(Kind::Shared, 2);
+    lose_for_good(&mut world, 0, 1_000).await;
+    let rename = async {
+        sleep(SECOND / 10).await;
+        let other = &world.inboxes[1];
+        let mut table = CheckpointTable::read(other.store(), other.group()).await.unwrap();
+        let mut checkpoint = table.checkpoints().unwrap().remove(0);
+        checkpoint.tenure = "after a reset".into();
+        assert!(checkpoint.is_open && table.write(&checkpoint).await.unwrap());
+        sleep(10 * SECOND).await;
+        assert!(world.inbox().checkpoints().await.unwrap()[0].unsurveyed.is_some());
+    };
+    tokio::join!(world.surveyed(), rename);
+    assert_repaired_in_other_shards(&mut world).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_shard_skips_what_the_others_have_finished_before_it() {
+    for (kind, shards) in KINDS.into_iter().zip([1, 2]) {
+        let mut world = World::with_shards(kind, shards);
+        world.bill(30).await;
+        world.leave_out(5);
+        world.bill(30).await;
+        world.purge().await;
+        sleep(3_600 * SECOND).await;
+        world.inboxes.push(new_shard());
+        world.bill(10).await;
+        assert_repaired_in_other_shards(&mut world).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_that_has_lost_everything_does_not_pass_for_a_new_one() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(30).await;
+    world.purge().await;
+    world.inboxes.push(new_shard());
+    world.bill(30).await;
+    world.inboxes[1].store().restore(&Data::default());
+    assert!(world.tally()[0] > 0);
+    world.run().await;
+    world.broker.lock().move_to(0);
+    world.run().await;
+    assert_eq!(world.tally(), [0, 60, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_shard_at_the_place_of_a_new_one_does_not_pass_for_that() {
+    let mut world = World::with_shards(Kind::Owned, 2);
+    lose_for_good(&mut world, 1, 40).await;
+    world.inboxes.insert(0, new_shard());
+    world.run().await;
+    let covered = world.inboxes[2].checkpoints().await.unwrap().remove(0).finished;
+    assert!(covered.iter().flatten().count() < 40, "{covered:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_message_of_another_shard_is_recognized_far_before_the_end_of_the_log() {
+    let mut world = World::with_shards(Kind::Owned, 2);
+    world.broker.lock().filter = "m0";
+    world.bill(12_000).await;
+    assert_eq!((replay_in_other_shards(&mut world).await, world.tally()[2]), (1, 0));
 }

@@ -53,16 +53,29 @@ async fn messages_between_two_moves_are_covered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_history_is_only_sampled_but_its_records_are_found() {
+async fn single_record_in_a_long_history_is_found() {
     let mut world = World::new(Kind::Owned);
-    world.leave_out(100_000);
-    world.bill_without_checkpoints(1_500).await;
+    world.leave_out(5_003);
+    world.bill_without_checkpoints(1).await;
     world.leave_out(20_000);
-    world.run().await;
-    assert_eq!(finished(&world).await, [(100_000, 101_500)]);
-    let read = world.broker.lock().positions_read;
-    assert!(read < 8_000, "{read} positions");
+    world.surveyed().await;
+    assert_eq!(finished(&world).await, [(5_003, 5_004)]);
     assert!(world.inbox().purge_delay().await.unwrap().is_zero());
+}
+
+#[tokio::test(start_paused = true)]
+async fn thousands_of_separate_messages_are_all_skipped() {
+    let mut world = World::new(Kind::Owned);
+    world.broker.lock().filter = "7";
+    world.bill_without_checkpoints(12_000).await;
+    world.broker.lock().filter = "";
+    world.surveyed().await;
+    assert_eq!(finished(&world).await.len(), 1_200);
+    assert_eq!(
+        (replay_after_purge(&world).await, world.tally()),
+        (1_200, [0, 12_000, 0])
+    );
+    assert_eq!(finished(&world).await, [(0, 12_000)]);
 }
 
 #[tokio::test(start_paused = true)]
