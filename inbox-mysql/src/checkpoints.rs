@@ -60,7 +60,7 @@ impl Checkpoints for MySqlInbox {
     }
 
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
-        let ids: Vec<_> = ids.iter().map(|id| id.as_uuid()).collect();
+        let ids: Vec<_> = ids.iter().map(MessageId::as_uuid).collect();
         let mut tx = self.begin().await?;
         let found = find_records(&mut tx.conn, &self.sql.records, group, &ids, ReadLock::None).await?;
         self.rollback(tx).await?;

@@ -111,7 +111,7 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
     }
 
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
-        let (mut tx, ids) = (self.begin_read_committed().await?, ids.iter().map(|id| id.as_uuid()));
+        let (mut tx, ids) = (self.begin_read_committed().await?, ids.iter().map(MessageId::as_uuid));
         let found = self.find_records(tx.conn(), group, ids.collect()).await?;
         self.rollback(tx).await?;
         found.into_iter().map(|found| MessageId::from_uuid(found.id)).collect()

@@ -15,7 +15,7 @@ use futures_util::future::try_join_all;
 use inbox_core::store::{UnfinishedEnqueues, change_one};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
-    Health, Inbox, InboxStore, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
+    Health, Inbox, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
     PendingState, Purge, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion,
     SetupProgress, Severity, Take, Transactions, Upkeep, async_trait,
 };
@@ -128,6 +128,10 @@ impl Checkpoints for Shards {
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         self.only()?.redate_record(key, expected, new).await
+    }
+
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        self.only()?.may_have_records(group, ids).await
     }
 }
 

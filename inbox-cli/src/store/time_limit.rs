@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 use inbox::store::UnfinishedEnqueues;
 use inbox::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
-    Health, InboxStore, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
-    Purge, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress,
-    Take, Transactions, Upkeep, async_trait,
+    Health, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
+    PendingState, Purge, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion,
+    SetupProgress, Take, Transactions, Upkeep, async_trait,
 };
 use tokio::time::{sleep, timeout};
 
@@ -118,6 +118,10 @@ impl<S: Store> Checkpoints for TimeLimited<S> {
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         self.change(self.inner_checkpoints()?.redate_record(key, expected, new))
             .await
+    }
+
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        self.call(self.inner_checkpoints()?.may_have_records(group, ids)).await
     }
 }
 
