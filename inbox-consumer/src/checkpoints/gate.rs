@@ -8,6 +8,7 @@ use inbox_core::{Checkpoint, Message};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use super::hidden_gap::end_of_lead;
 use super::replay::Past;
 use super::{Answers, News, Question};
 use crate::broker::{Log, LogPosition};
@@ -31,7 +32,9 @@ pub(super) struct Lanes {
 
 impl Lanes {
     fn allows(&self, LogPosition { partition, position }: &LogPosition, message: &Message) -> bool {
-        let is_new = |(checkpoint, log)| Past::of(checkpoint, log, *position, &message.subject) == Past::New;
+        let is_new = |(checkpoint, log)| {
+            *position < end_of_lead(checkpoint) && Past::of(checkpoint, log, *position, &message.subject) == Past::New
+        };
         self.is_off || self.open.get(partition).zip(self.log.as_deref()).is_some_and(is_new)
     }
 

@@ -8,9 +8,14 @@ use inbox_core::Checkpoint;
 
 use super::look::Look;
 
-/// No consumer processes more positions than this beyond its last checkpoint. Without a bound, frequent restarts of a lagging
+/// The gate lets no more positions than this pass beyond the last checkpoint. Without a bound, frequent restarts of a lagging
 /// group would keep purges waiting for good.
 const LONGEST_LEAD: u64 = 1_000_000;
+
+/// Returns the position from which a delivery has to wait for the next checkpoint.
+pub(super) fn end_of_lead(checkpoint: &Checkpoint) -> u64 {
+    checkpoint.next.max(checkpoint.reached).saturating_add(LONGEST_LEAD)
+}
 
 pub(super) fn is_possible(look: &Look<'_>, checkpoint: &Checkpoint) -> bool {
     checkpoint.is_open || look.has_moved(checkpoint) || has_later_deliveries(look, checkpoint)
@@ -34,12 +39,12 @@ pub(super) fn spare(look: &Look<'_>, checkpoint: &mut Checkpoint, rest: Range<u6
             checkpoint.passed.end = checkpoint.passed.end.max(look.progress.shared_until);
         }
         // A move may also have been a program without checkpoints, which can have got anywhere.
-        let lead = if look.has_moved(checkpoint) {
-            u64::MAX
+        let end = if look.has_moved(checkpoint) {
+            rest.end
         } else {
-            LONGEST_LEAD
+            let ahead = look.reach().saturating_add(LONGEST_LEAD);
+            end_of_lead(checkpoint).max(ahead).min(rest.end)
         };
-        let end = checkpoint.next.max(look.reach()).saturating_add(lead).min(rest.end);
         checkpoint.add_unsurveyed(checkpoint.next.min(rest.start)..end, since);
     }
     if let Some(unsurveyed) = &mut checkpoint.unsurveyed {

@@ -139,6 +139,7 @@ impl Track {
             finish(checkpoint, floor, None);
         }
         checkpoint.passed.end = checkpoint.passed.end.max(floor);
+        checkpoint.reached = look.reach().max(look.asked_until);
         // Other deliveries may be from the log before this one.
         let recent = self.trusted_from..look.progress.delivered_until;
         raise_anchor(

@@ -34,6 +34,9 @@ pub struct Checkpoint {
     pub partition: String,
     /// The position from which the broker's acknowledgements are not accounted for yet.
     pub next: u64,
+    /// No delivery at or above this position had arrived at the last write. One slow message can keep `next` far behind it.
+    #[serde(default)]
+    pub reached: u64,
     /// Below this position, a message without a record may have been left out on purpose. It is not processed again.
     pub reread_from: u64,
     /// The positions whose messages have a record, or had one. With shards, that is in the message's own shard.
@@ -91,6 +94,7 @@ impl Checkpoint {
             subscription: subscription.into(),
             partition: partition.into(),
             next,
+            reached: next,
             reread_from: next,
             since: None,
             finished: Ranges::default(),

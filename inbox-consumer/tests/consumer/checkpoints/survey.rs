@@ -147,6 +147,28 @@ async fn purges_spare_records_whose_acks_a_crash_has_lost_while_the_group_is_pau
 }
 
 #[tokio::test(start_paused = true)]
+async fn purges_spare_a_record_that_is_over_a_million_positions_ahead_of_the_acks() {
+    const FAR: usize = 1_200_000;
+    let mut world = World::new(Kind::Owned);
+    (world.broker.lock().filter, world.broker.lock().drops_acks) = ("m0", true);
+    let process = world.start();
+    sleep(SECOND / 10).await;
+    world.publish(1);
+    world.broker.lock().log.resize(FAR, String::from("other"));
+    world.broker.lock().log.push("far m0".into());
+    sleep(SECOND / 2).await;
+    process.crash().await;
+    assert_eq!(world.database().backup().effects.len(), 2);
+
+    world.inbox().pause().await.unwrap();
+    let process = world.start();
+    sleep(SECOND).await;
+    process.crash().await;
+    let unsurveyed = world.inbox().checkpoints().await.unwrap().remove(0).unsurveyed.unwrap();
+    assert!(unsurveyed.positions.contains(&(FAR as u64)), "{unsurveyed:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn purges_spare_a_gap_that_a_rewind_has_hidden_through_a_pause_and_a_clean_stop() {
     for kind in KINDS {
         let mut world = World::new(kind);
