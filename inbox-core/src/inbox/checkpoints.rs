@@ -44,7 +44,8 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records, and also the
     /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until nobody has
-    /// continued it for seven days. Without unsurveyed positions, this is a few seconds while consumers run, and zero after they have stopped cleanly.
+    /// continued it for seven days. Without unsurveyed positions, this is a few seconds while consumers run, and zero
+    /// after they have stopped cleanly.
     ///
     /// # Errors
     ///

@@ -97,7 +97,7 @@ async fn timeline_changes_with_a_restored_dump_and_with_a_crash() {
 
 #[tokio::test]
 async fn old_messages_without_a_record_need_no_claim() {
-    let database = Database::new().await;
+    let database = Database::new(1).await;
     let inbox = database.inbox().await;
     assert!(process(&inbox, "b").await.unwrap().may_acknowledge());
     let ids = ["a", "b", "c"].map(id);

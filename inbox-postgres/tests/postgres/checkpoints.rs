@@ -198,7 +198,7 @@ async fn checkpoints_wait_for_no_standby_and_notice_a_failover_behind_a_pooler()
 
 #[tokio::test]
 async fn old_messages_without_a_record_need_no_claim() {
-    let database = Database::new().await;
+    let database = Database::new(1).await;
     let inbox = database.inbox().await;
     assert!(process(&inbox, "b").await.unwrap().may_acknowledge());
     let ids = ["a", "b", "c"].map(id);
