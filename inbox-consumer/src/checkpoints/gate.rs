@@ -8,7 +8,7 @@ use inbox_core::{Checkpoint, Message};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::hidden_gap::end_of_lead;
+use super::hidden_gap::is_spared;
 use super::replay::Past;
 use super::{Answers, News, Question};
 use crate::broker::{Log, LogPosition};
@@ -33,7 +33,7 @@ pub(super) struct Lanes {
 impl Lanes {
     fn allows(&self, LogPosition { partition, position }: &LogPosition, message: &Message) -> bool {
         let is_new = |(checkpoint, log)| {
-            *position < end_of_lead(checkpoint) && Past::of(checkpoint, log, *position, &message.subject) == Past::New
+            is_spared(checkpoint, *position) && Past::of(checkpoint, log, *position, &message.subject) == Past::New
         };
         self.is_off || self.open.get(partition).zip(self.log.as_deref()).is_some_and(is_new)
     }

@@ -12,8 +12,13 @@ use super::look::Look;
 /// group would keep purges waiting for good.
 const LONGEST_LEAD: u64 = 1_000_000;
 
-/// Returns the position from which a delivery has to wait for the next checkpoint.
-pub(super) fn end_of_lead(checkpoint: &Checkpoint) -> u64 {
+/// Returns whether a stored checkpoint makes purges spare the record of a delivery after a crash. Otherwise, the delivery has to
+/// wait for the next one.
+pub(super) fn is_spared(checkpoint: &Checkpoint, position: u64) -> bool {
+    checkpoint.is_open && position < end_of_lead(checkpoint)
+}
+
+fn end_of_lead(checkpoint: &Checkpoint) -> u64 {
     checkpoint.next.max(checkpoint.reached).saturating_add(LONGEST_LEAD)
 }
 

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::hidden_gap::is_spared;
 use super::partition::{Outcome, Partition};
 use super::replay::{Past, Replays};
 use super::seal::Seal;
@@ -39,7 +40,7 @@ const NOTE_ATTEMPTS: usize = 5;
 /// A failed write is repeated at once this often, because it may have been the one that makes purges wait.
 const WRITE_ATTEMPTS: u32 = 4;
 
-/// Other consumers are not faster this many times in a row.
+/// Other consumers are not faster this many times in a row. So the database refuses the writes, and waiting would not help.
 const LONG_CONTENTION: u32 = 60;
 
 pub(super) struct Keeper {
@@ -84,6 +85,19 @@ impl Round {
         self.is_contended |= matches!(outcome, Outcome::Contended(_));
         if let (Outcome::Settled(checkpoint) | Outcome::Contended(checkpoint), false) = (outcome, progress.is_over) {
             self.settled.insert(Arc::clone(&progress.partition), *checkpoint);
+        }
+    }
+
+    /// Returns whether a delivery has to wait until its checkpoint is written.
+    fn holds_back(&self, Question { position, .. }: &Question) -> bool {
+        let checkpoint = self.settled.get(&position.partition);
+        checkpoint.is_some_and(|checkpoint| !is_spared(checkpoint, position.position))
+    }
+
+    /// Lets deliveries pass as if their checkpoints had been written.
+    fn stop_waiting(&mut self) {
+        for checkpoint in self.settled.values_mut() {
+            (checkpoint.is_open, checkpoint.reached) = (true, u64::MAX);
         }
     }
 }
@@ -225,6 +239,12 @@ impl Keeper {
         if round.is_behind || (1..WRITE_ATTEMPTS).contains(&self.contention) {
             return Ok(Next::AtOnce);
         }
+        if self.contention >= LONG_CONTENTION {
+            round.stop_waiting();
+        }
+        if self.questions.iter().any(|question| round.holds_back(question)) {
+            return Ok(Next::AfterPause);
+        }
         let answers = (self.replays).decide(&setup, &*log.log, &table, &mut round.settled, &self.questions);
         let answers = answers.await?;
         setup.lanes.lock().open = round.settled;
@@ -262,7 +282,8 @@ impl Keeper {
         if self.contention == LONG_CONTENTION {
             tracing::warn!(
                 group = %self.setup.store.group(),
-                "no checkpoint can be written, because the database changes each time; connect to one primary"
+                "no checkpoint can be written, because the database changes each time; connect to one primary. Until then, \
+                 lost commits go unnoticed, and a redelivery repeats the messages whose records are purged"
             );
         }
     }

@@ -25,7 +25,7 @@ const HEARTBEAT: Duration = Duration::from_secs(10);
 const IDENTIFICATION: Duration = Duration::from_secs(10 * 60);
 
 pub(super) enum Outcome {
-    /// Deliveries may pass, unless this checkpoint covers them.
+    /// Deliveries may pass, if this checkpoint [spares](hidden_gap::is_spared) their records and does not cover them.
     Settled(Box<Checkpoint>),
     /// The same, but somebody else has changed the stored checkpoint first.
     Contended(Box<Checkpoint>),
@@ -208,6 +208,8 @@ impl Partition {
         };
         track.advance(look, &mut checkpoint);
         if !table.write(&checkpoint).await? {
+            // Purges know nothing of it.
+            checkpoint.is_open = false;
             return Ok(Outcome::Contended(Box::new(checkpoint)));
         }
         (self.track, self.has_had_checkpoint) = (Some(track), true);

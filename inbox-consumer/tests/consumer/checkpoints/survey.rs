@@ -252,3 +252,32 @@ async fn survey_does_not_undo_a_reset_after_a_crash() {
     world.run().await;
     assert_eq!((replay_after_purge(&world).await, world.tally()), (0, [0, 0, 20]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn deliveries_wait_for_a_checkpoint_that_keeps_failing_its_comparison() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill(10).await;
+        world.database().server.lock().failing_swaps = 30;
+        world.broker.lock().drops_acks = true;
+        world.publish(5);
+        let process = world.start();
+        sleep(5 * SECOND).await;
+        process.crash().await;
+
+        world.purge().await;
+        world.broker.lock().drops_acks = false;
+        world.run().await;
+        assert_eq!(world.tally(), [0, 15, 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_warns_before_it_works_with_a_database_that_takes_no_checkpoint() {
+    let mut world = World::new(Kind::Owned);
+    world.database().server.lock().failing_swaps = u32::MAX;
+    world.publish(5);
+    let process = world.start();
+    let said = warnings("no checkpoint can be written", world.drained()).await;
+    assert_eq!((said.len(), process.stop().await.processed), (1, 5));
+}
