@@ -377,6 +377,7 @@ impl Keeper {
             if checkpoint.subscription == log.subscription {
                 for position in asked.iter().map(|question| question.position.position) {
                     checkpoint.add_unsurveyed(position..position + 1, table.now());
+                    checkpoint.written_at = table.now();
                 }
                 if !table.write(&checkpoint).await? {
                     return Ok(false);

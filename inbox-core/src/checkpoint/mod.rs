@@ -9,7 +9,7 @@ mod table;
 
 use std::mem;
 use std::ops::Range;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -19,6 +19,10 @@ pub use self::parts::CheckpointParts;
 pub use self::ranges::Ranges;
 pub use self::table::CheckpointTable;
 use crate::{Message, MessageId};
+
+/// A purge stops waiting for a checkpoint when its group has worked without it for this long. Otherwise, the table would grow
+/// for good.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// How far a consumer group has got in one partition of a broker's log, as its database knows it.
 ///
@@ -230,10 +234,15 @@ impl Checkpoint {
         self.unsurveyed.take_if(|left| left.positions.is_empty());
     }
 
-    fn purge_limits(self, since: SystemTime) -> impl Iterator<Item = SystemTime> {
-        let unsurveyed = self.unsurveyed.map(|unsurveyed| unsurveyed.since);
-        let limits = self.is_open.then_some(self.complete_at).into_iter().chain(unsurveyed);
-        limits.filter(move |limit| since < self.written_at.max(*limit))
+    /// Returns the time from which purges count back, if they wait for this checkpoint.
+    pub(crate) fn purge_limit(&self) -> Option<SystemTime> {
+        let unsurveyed = self.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
+        unsurveyed.chain(self.is_open.then_some(self.complete_at)).min()
+    }
+
+    /// Returns the last sign of a consumer.
+    pub(crate) fn continued_at(&self) -> SystemTime {
+        self.written_at.max(self.complete_at)
     }
 
     /// Makes all consumers check again what they have concluded from this checkpoint.
@@ -292,7 +301,7 @@ impl Anchor {
 
     /// Describes a message by its id and the time at which it was published.
     pub fn new(position: u64, message: &Message) -> Self {
-        let nanos = |time| crate::to_ticks(time, std::time::Duration::from_nanos(1));
+        let nanos = |time| crate::to_ticks(time, Duration::from_nanos(1));
         Self {
             position,
             id: *message.id.as_bytes(),

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::fmt::{self, Write};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -231,13 +231,17 @@ impl<'s> CheckpointTable<'s> {
         self.checkpoint_rows().map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the times from which purges count back, unless a checkpoint was abandoned before `since`. Consumers cannot
-    /// use rows that cannot be parsed.
-    pub(crate) fn purge_limits(&self, since: SystemTime) -> impl Iterator<Item = SystemTime> {
+    /// Returns the checkpoints that purges wait for, without their parts. Consumers cannot use rows that cannot be parsed.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = Checkpoint> {
         let parsed = self
             .checkpoint_rows()
             .filter_map(|(name, _)| self.parse::<Checkpoint>(name).ok()?);
-        parsed.flat_map(move |checkpoint| checkpoint.purge_limits(since))
+        parsed.filter(|checkpoint| checkpoint.purge_limit().is_some())
+    }
+
+    /// Returns how long before the read a time was.
+    pub(crate) fn age_of(&self, time: SystemTime) -> Duration {
+        self.now().duration_since(time).unwrap_or_default()
     }
 
     fn checkpoint_rows(&self) -> impl Iterator<Item = (&String, &String)> {

@@ -1,13 +1,13 @@
-//! Shows and resets checkpoints, and makes purges, `forget` and `check` respect them.
+//! Shows and resets checkpoints, and makes `forget` and `check` respect them.
 
 use std::mem;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use crate::checkpoint::CheckpointTable;
 use crate::{Checkpoint, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, MessageId, Result};
 
-/// A purge stops waiting for a checkpoint that nobody has written for this long.
-const PATIENCE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// `check` reports an unfinished checkpoint of this age, well before purges stop waiting for it.
+const NEGLECTED: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How often a change is tried beside consumers that write the same rows.
 const ATTEMPTS: usize = 20;
@@ -38,32 +38,6 @@ impl<S: InboxStore> Inbox<S> {
     /// checkpoint faster than it can be deleted.
     pub async fn reset_checkpoints(&self) -> Result<usize> {
         self.reset_checkpoints_of(&self.group).await
-    }
-
-    /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
-    ///
-    /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records, and also the
-    /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until nobody has
-    /// continued it for seven days. Without unsurveyed positions, this is a few seconds while consumers run, and zero
-    /// after they have stopped cleanly.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`checkpoints`](Self::checkpoints), except [`ErrorKind::Denied`].
-    pub async fn purge_delay(&self) -> Result<Duration> {
-        self.purge_delay_of(&self.group).await
-    }
-
-    pub(super) async fn purge_delay_of(&self, group: &ConsumerGroup) -> Result<Duration> {
-        let table = match self.checkpoint_table(group).await {
-            // Consumers notice such a purge by their canaries.
-            Err(error) if error.kind() == ErrorKind::Denied => None,
-            table => table?,
-        };
-        let Some(table) = table else { return Ok(Duration::ZERO) };
-        let limits = table.purge_limits(table.now().checked_sub(PATIENCE).unwrap_or(UNIX_EPOCH));
-        let ages = limits.filter_map(|limit| table.now().duration_since(limit).ok());
-        Ok(ages.max().unwrap_or_default())
     }
 
     pub(super) async fn reset_checkpoints_of(&self, group: &ConsumerGroup) -> Result<usize> {
@@ -120,6 +94,18 @@ impl<S: InboxStore> Inbox<S> {
             health.warning(
                 format!("the group {} is paused since {since}, so its messages wait", self.group),
                 "when the reason is gone, run `inbox resume` with this `--group`",
+            );
+        }
+        let oldest = table.awaited().min_by_key(Checkpoint::continued_at);
+        if let Some(oldest) = oldest.filter(|oldest| table.age_of(oldest.continued_at()) > NEGLECTED) {
+            let since = humantime::format_rfc3339_seconds(oldest.continued_at());
+            health.warning(
+                format!(
+                    "no consumer of the group {} has continued the unfinished checkpoint of {} in {} since {since}; purges \
+                     wait until the group has worked without it for seven days, and then its last messages can be repeated",
+                    self.group, oldest.subscription, oldest.partition
+                ),
+                "if you will read this partition again, start its consumer, and let it catch up",
             );
         }
         let notes = table.notes().unwrap_or_default();

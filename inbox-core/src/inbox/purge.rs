@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::checkpoints::warn_if_denied;
-use crate::{Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
+use crate::checkpoint::PATIENCE;
+use crate::{Checkpoint, ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
 
 impl<S: Upkeep> Inbox<S> {
     /// Deletes this group's records that are older than `older_than`, and returns the number of deleted records. To do
@@ -61,6 +62,42 @@ impl<S: Upkeep> Inbox<S> {
                 return Ok(removed);
             }
         }
+    }
+
+    /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
+    ///
+    /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records, and also the
+    /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until the group has
+    /// worked without it for seven days. Without unsurveyed positions, this is a few seconds while consumers run, and zero
+    /// after they have stopped cleanly.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`checkpoints`](Self::checkpoints), except [`ErrorKind::Denied`], and driver errors of
+    /// [`Upkeep::record_ages`].
+    pub async fn purge_delay(&self) -> Result<Duration> {
+        self.purge_delay_of(&self.group).await
+    }
+
+    async fn purge_delay_of(&self, group: &ConsumerGroup) -> Result<Duration> {
+        let table = match self.checkpoint_table(group).await {
+            // Consumers notice such a purge by their canaries.
+            Err(error) if error.kind() == ErrorKind::Denied => None,
+            table => table?,
+        };
+        let Some(table) = table else { return Ok(Duration::ZERO) };
+        let mut awaited: Vec<Checkpoint> = table.awaited().collect();
+        if awaited.iter().any(|one| table.age_of(one.continued_at()) >= PATIENCE) {
+            // Waiting costs nothing while the group writes no records. Once it is back, it needs time for all partitions.
+            let idle = match self.store.record_ages(group).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => Duration::ZERO,
+                ages => ages?.newest,
+            };
+            let rest = idle.max(table.notes().unwrap_or_default().recent_absence(table.now()));
+            awaited.retain(|one| table.age_of(one.continued_at()).saturating_sub(rest) < PATIENCE);
+        }
+        let oldest = awaited.iter().filter_map(Checkpoint::purge_limit).min();
+        Ok(oldest.map_or(Duration::ZERO, |limit| table.age_of(limit)))
     }
 
     /// Runs one step, which keeps records for at least `delay` longer than `purge` says, and moves its cursor.

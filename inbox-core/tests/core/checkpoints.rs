@@ -199,3 +199,22 @@ async fn purges_wait_for_a_long_survey_until_nobody_has_continued_it_for_a_week(
     }
     assert_eq!(delays, [5, 10, 15, 0]);
 }
+
+#[tokio::test]
+async fn check_names_an_unfinished_checkpoint_before_a_working_group_stops_waiting_for_it() {
+    let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
+    let now = inbox.store().read_checkpoints(inbox.group(), "").await.unwrap().now;
+    write(&inbox, &Checkpoint::new("billing", "old-orders", 10, now)).await;
+    let mut seen = Vec::new();
+    for number in 0..3 {
+        let id = inbox_core::MessageId::new(format!("m{number}")).unwrap();
+        let _ = inbox
+            .process(id, async |_| Ok::<_, inbox_core::Error>(()))
+            .await
+            .unwrap();
+        let is_named = format!("{:?}", inbox.check().await.unwrap()).contains("old-orders");
+        seen.push((is_named, inbox.purge_delay().await.unwrap().as_secs() / DAY.as_secs()));
+        inbox.store().advance_clock(4 * DAY);
+    }
+    assert_eq!(seen, [(false, 0), (true, 4), (true, 0)]);
+}

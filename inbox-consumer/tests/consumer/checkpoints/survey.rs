@@ -281,3 +281,26 @@ async fn consumer_warns_before_it_works_with_a_database_that_takes_no_checkpoint
     let said = warnings("no checkpoint can be written", world.drained()).await;
     assert_eq!((said.len(), process.stop().await.processed), (1, 5));
 }
+
+#[tokio::test(start_paused = true)]
+async fn purges_spare_the_records_of_lost_acks_however_long_the_group_rests() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.broker.lock().drops_acks = true;
+        world.publish(5);
+        let process = world.start();
+        sleep(SECOND / 2).await;
+        process.crash().await;
+        sleep(30 * 24 * 3_600 * SECOND).await;
+        world.purge().await;
+
+        // Another purge comes between the consumer's first record and its first checkpoint.
+        world.broker.lock().drops_acks = false;
+        let process = world.start();
+        for _ in 0..100 {
+            world.inbox().purge(RETENTION).await.unwrap();
+        }
+        world.settled().await;
+        assert_eq!((process.stop().await.duplicates, world.tally()), (5, [0, 5, 0]));
+    }
+}
