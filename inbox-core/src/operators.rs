@@ -2,7 +2,7 @@
 //!
 //! Start with [`PendingFilter`], [`Selection`] and [`Inbox::apply`](crate::Inbox::apply).
 
-pub use crate::checkpoint::{Anchor, Checkpoint, FormerFilter, Ranges, Unsurveyed};
+pub use crate::checkpoint::{Anchor, Checkpoint, FormerFilter, Ranges, Sharding, Unsurveyed};
 pub use crate::inbox::operators::{
     BlockedKey, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Scan, Selection, Snapshot,
 };

@@ -25,8 +25,8 @@ const LIVE: Duration = Duration::from_secs(3);
 const TRUSTED_REREADS: u32 = 2;
 
 const PURGED: &str = "records were deleted since, so messages without one may have been processed";
-const MOVED: &str = "the subscription was moved, or its log or filter has changed, so they may be left out on purpose; to \
-                     process them, rewind it to this position";
+const MOVED: &str = "the subscription was moved, or its log, filter or shards have changed, so they may be left out on \
+                     purpose or processed elsewhere; to process them, rewind it to this position";
 
 /// What the earlier steps in a partition have found.
 #[derive(Default)]
@@ -134,8 +134,8 @@ impl Gap<'_, '_> {
             if self.setup.shards.are_several() {
                 tracing::warn!(
                     group = %self.setup.store.group(), partition = self.checkpoint.partition, shard = self.setup.shard,
-                    "move no messages out of this shard while `inbox checkpoints` shows unsurveyed positions; until then, \
-                     other shards may count the missing ones as finished"
+                    "move no messages out of this shard without raising `Consumer::shard_version`; other shards may count \
+                     the missing ones as finished"
                 );
             }
         }

@@ -5,7 +5,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::for_consumers::meter;
+use inbox_core::for_consumers::{CheckpointTable, meter};
 use inbox_core::{Checkpoint, Error, Result};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::hidden_gap::is_spared;
 use super::partition::{Outcome, Partition};
 use super::replay::{Past, Replays};
+use super::resharding::{self, AllShards};
 use super::seal::Seal;
 use super::servers::Failure;
 use super::setup::Setup;
@@ -45,6 +46,8 @@ const LONG_CONTENTION: u32 = 60;
 
 pub(super) struct Keeper {
     setup: Arc<Setup>,
+    /// Those of all shards, with this one.
+    setups: Vec<Arc<Setup>>,
     partitions: HashMap<Arc<str>, Partition>,
     /// The gate waits for the answers to these.
     questions: Vec<Question>,
@@ -103,9 +106,10 @@ impl Round {
 }
 
 impl Keeper {
-    pub(super) fn new(setup: Setup) -> Self {
+    pub(super) fn new(setup: Arc<Setup>, setups: Vec<Arc<Setup>>) -> Self {
         Self {
-            setup: Arc::new(setup),
+            setup,
+            setups,
             partitions: HashMap::new(),
             questions: Vec::new(),
             notes_due: Instant::now(),
@@ -212,6 +216,16 @@ impl Keeper {
             self.partitions.entry(name).or_default().note_passed(passed);
         }
         let all = log.progress().await?;
+        let unknown = self.without_sharding(&table, &all)?;
+        if !unknown.is_empty() {
+            let (mut shards, mut is_contended) = (AllShards::read(&self.setups).await?, false);
+            for name in unknown {
+                let sharding = shards.agree(&setup, log, &name).await?;
+                is_contended |= sharding.is_none();
+                self.partitions.entry(name).or_default().sharding = sharding;
+            }
+            return Ok(if is_contended { Next::AfterPause } else { Next::AtOnce });
+        }
 
         let mut round = Round::default();
         for progress in &all {
@@ -255,6 +269,26 @@ impl Keeper {
         round
             .failure
             .map_or(Ok(Next::AfterPause), |error| Err(Failure::Log(error)))
+    }
+
+    /// Returns the new partitions whose sharding this shard cannot tell alone.
+    fn without_sharding(&mut self, table: &CheckpointTable<'_>, all: &[LogProgress]) -> Result<Vec<Arc<str>>> {
+        let current = all.iter().filter(|progress| !progress.is_over);
+        let mut new: Vec<_> = current.map(|progress| Arc::clone(&progress.partition)).collect();
+        new.retain(|name| !self.knows_sharding(name));
+        if !new.is_empty() {
+            let stored = table.checkpoints()?;
+            for name in &new {
+                self.partitions.entry(Arc::clone(name)).or_default().sharding =
+                    resharding::unchanged(&self.setup, &stored, name);
+            }
+            new.retain(|name| !self.knows_sharding(name));
+        }
+        Ok(new)
+    }
+
+    fn knows_sharding(&self, partition: &str) -> bool {
+        self.partitions.get(partition).is_some_and(|one| one.sharding.is_some())
     }
 
     async fn update_notes(&mut self) -> Result<(), Failure> {
@@ -365,6 +399,11 @@ impl Keeper {
         let (mut table, Some(log)) = (self.setup.table().await?, &self.setup.log) else {
             return Ok(true);
         };
+        // Another shard's checkpoint may have passed it.
+        let is_unknown = |question: &Question| !self.knows_sharding(&question.position.partition);
+        if self.setup.shards.are_several() && self.questions.iter().any(is_unknown) {
+            return Ok(false);
+        }
         for mut checkpoint in table.checkpoints()? {
             let is_its = |question: &&Question| *question.position.partition == *checkpoint.partition;
             let asked: Vec<&Question> = self.questions.iter().filter(is_its).collect();

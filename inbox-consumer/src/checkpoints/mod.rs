@@ -6,21 +6,25 @@
 //! - Its message was read again, and has a record. If it has none, it is processed again first ([`gap`]).
 //!
 //! A [`survey`] adds other positions whose messages have a record, such as those from before the first checkpoint. What
-//! it finds without one, it takes out of the checkpoints of [`other_shards`].
+//! it finds without one, it takes out of the checkpoints of [`other_shards`]. After a [`resharding`], checkpoints
+//! cover only what all shards had covered.
 //!
 //! One [`keeper`] per shard does that, in a task of its own. The [`gate`] holds a delivery back if it may be a [`replay`],
 //! until the keeper has looked at the log and the database **after** that delivery. In doubt, nothing is skipped and
 //! nothing is read again, and a warning says so. A [`seal`] among the records shows that the checkpoints belong to them.
 
+mod agreement;
 mod gap;
 mod gate;
 mod hidden_gap;
+mod identity;
 mod keeper;
 mod look;
 mod notes;
 mod other_shards;
 mod partition;
 mod replay;
+mod resharding;
 mod seal;
 mod servers;
 mod setup;
@@ -114,13 +118,15 @@ impl Keepers {
         };
         let stores: Vec<_> = parts.shards.iter().map(store).collect();
         let shards = Arc::new(Shards::new(&stores, options));
+        let (mut setups, mut receivers) = (Vec::new(), Vec::new());
         for (index, shard) in parts.shards.iter().enumerate() {
             if shard.inbox.store().checkpoints().is_none() || (log.is_none() && source.is_none()) {
                 gate.add_open_shard();
                 continue;
             }
             let (lanes, questions) = gate.add_shard(log.clone());
-            let keeper = Keeper::new(Setup {
+            receivers.push(questions);
+            setups.push(Arc::new(Setup {
                 store: Arc::clone(&stores[index]),
                 log: log.clone().map(Reader::new),
                 source: source.clone(),
@@ -137,8 +143,11 @@ impl Keepers {
                 counts: parts.counts.clone(),
                 lanes,
                 news: news.clone(),
-            });
-            let (started, role, closing) = (shard.started(), role.clone(), self.closing.clone());
+            }));
+        }
+        for (setup, questions) in setups.iter().zip(receivers) {
+            let keeper = Keeper::new(Arc::clone(setup), setups.clone());
+            let (started, role, closing) = (parts.shards[setup.shard].started(), role.clone(), self.closing.clone());
             self.tasks.spawn(async move {
                 if closing.run_until_cancelled(started).await.is_some() {
                     keeper.run(questions, role, closing).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::Ranges;
-use inbox_core::{Checkpoint, ErrorKind, Result};
+use inbox_core::{Checkpoint, Error, ErrorKind, Result};
 use tokio::time::Instant;
 
 use super::replay::is_finished;
@@ -46,18 +46,10 @@ impl Other {
         }
     }
 
-    /// Returns whether it knows that a message is finished: because that is its own, or because it is older than the shard
-    /// `asking`.
-    pub(super) fn vouches_for(&self, message: &Placed, log: &dyn Log, asking: usize, own: &Checkpoint) -> bool {
-        let position = message.position();
-        let knows = if position < own.accountable_from {
-            self.checkpoint
-                .shards_since
-                .get(asking)
-                .is_some_and(|since| position < *since)
-        } else {
-            message.shard == self.shard
-        };
+    /// Returns whether it knows that a message is finished: because that is its own, or older than the shard that it belongs to.
+    pub(super) fn vouches_for(&self, message: &Placed, log: &dyn Log) -> bool {
+        let since = self.checkpoint.shards_since.get(message.shard);
+        let knows = message.shard == self.shard || since.is_some_and(|since| message.position() < *since);
         knows && self.state == State::InStep && is_finished(&self.checkpoint, log, &message.fetched)
     }
 
@@ -118,7 +110,7 @@ impl OtherShards {
         let Some(checkpoint) = table.checkpoint(&own.subscription, &own.partition)? else {
             return Ok(None);
         };
-        if checkpoint.tenure == own.tenure && checkpoint.shards_since.len() == own.shards_since.len() {
+        if checkpoint.tenure == own.tenure && checkpoint.sharding == own.sharding {
             self.differs_since.remove(&index);
         } else {
             self.differs_since.entry(index).or_insert_with(Instant::now);
@@ -139,14 +131,14 @@ impl OtherShards {
 /// Returns `None` for a shard whose own keeper gives up, and so skips nothing.
 fn unless_without_checkpoints<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::Schema | ErrorKind::Unsupported | ErrorKind::Denied
-            ) =>
-        {
-            Ok(None)
-        }
+        Err(error) if means_no_checkpoints(&error) => Ok(None),
         result => result.map(Some),
     }
+}
+
+pub(super) const fn means_no_checkpoints(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Schema | ErrorKind::Unsupported | ErrorKind::Denied
+    )
 }

@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::operators::Anchor;
+use inbox_core::operators::{Anchor, Sharding};
 use tokio::time::Instant;
 
 use super::gap::{Findings, Gap, Step};
+use super::identity::{Found, identify};
 use super::look::Look;
 use super::replay::Past;
 use super::seal::Seal;
 use super::servers::{Failure, Reader};
 use super::setup::Setup;
 use super::survey::Survey;
-use super::track::{Change, Found, Start, Track};
-use super::{Question, hidden_gap, notes};
+use super::track::{Change, Start, Track};
+use super::{Question, hidden_gap, notes, resharding};
 use crate::broker::LogProgress;
 
 /// How often the checkpoint of an idle partition is written, so that purges do not wait for it.
@@ -37,6 +38,8 @@ pub(super) enum Outcome {
 
 #[derive(Default)]
 pub(super) struct Partition {
+    /// Known before the first track begins.
+    pub(super) sharding: Option<Sharding>,
     track: Option<Track>,
     /// No delivery at or above this position has passed the gate.
     passed_until: u64,
@@ -193,13 +196,7 @@ impl Partition {
             start.log_end = Some(log.end(&checkpoint.partition).await?);
             start.kept_since = notes::kept_since(setup, &notes::current(setup, table).await?, look.now);
         }
-        // A new checkpoint cannot tell which shards are new.
-        let added_at = if checkpoint.shards_since.is_empty() {
-            0
-        } else {
-            checkpoint.next
-        };
-        checkpoint.shards_since.resize(setup.shards.count(), added_at);
+        resharding::adopt(setup, self.sharding.unwrap_or_default(), look, &mut checkpoint);
         let (mut track, change) = Track::begin(look, &mut checkpoint, &start);
         self.findings.has_counted = false;
         self.findings.moved_until = match change {
@@ -232,6 +229,7 @@ impl Partition {
         look: &Look<'_>,
     ) -> Result<Checkpoint, Failure> {
         let mut first = look.first_checkpoint(&log.subscription);
+        first.sharding = self.sharding.unwrap_or_default();
         let (floor, reset_at) = (look.progress.floor, table.reset_at(&first.partition));
         if self.has_had_checkpoint && reset_at.is_some() {
             return Ok(first);
@@ -259,43 +257,6 @@ impl Partition {
         }
         Ok(first)
     }
-}
-
-/// Finds out whether the log is the one that the checkpoint speaks of.
-async fn identify(log: &Reader, checkpoint: &mut Checkpoint) -> Result<Found, Failure> {
-    let Some(anchor) = checkpoint.anchor else {
-        return Ok(Found::Same);
-    };
-    let earlier = checkpoint
-        .checked_anchor
-        .replace(anchor)
-        .filter(|earlier| *earlier != anchor);
-    if let Some(earlier) = earlier {
-        if find(log, &checkpoint.partition, earlier).await? == Found::Another {
-            return Ok(Found::Another);
-        }
-    }
-    let found = find(log, &checkpoint.partition, anchor).await?;
-    let first = checkpoint
-        .finished
-        .iter()
-        .next()
-        .map_or(anchor.position, |first| first.start);
-    if found == Found::Nothing && first < anchor.position {
-        let older = log.read(&checkpoint.partition, first..anchor.position).await?;
-        if !older.messages.is_empty() {
-            return Ok(Found::Hole);
-        }
-    }
-    Ok(found)
-}
-
-async fn find(log: &Reader, partition: &str, anchor: Anchor) -> Result<Found, Failure> {
-    Ok(match log.message_at(partition, anchor.position).await? {
-        Some(found) if Anchor::new(anchor.position, &found) == anchor => Found::Same,
-        Some(_) => Found::Another,
-        None => Found::Nothing,
-    })
 }
 
 fn is_worth_writing(stored: &Checkpoint, new: &Checkpoint) -> bool {

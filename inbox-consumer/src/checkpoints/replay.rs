@@ -106,8 +106,8 @@ impl Replays {
                 tracing::warn!(
                     group = %setup.store.group(), %partition, position,
                     "the broker replays finished messages; skipping them. To process them again, on purpose or because \
-                     their effects were restored without the checkpoints or moved here from a shard that was just \
-                     restored, run `inbox checkpoints reset` for this group; those that have a record are still duplicates"
+                     their effects were restored without the checkpoints or moved between shards without a new \
+                     `shard_version`, run `inbox checkpoints reset` for this group; those that have a record are still duplicates"
                 );
             }
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use inbox_core::operators::Sharding;
 use inbox_core::{Delivery, MessageId, Result};
 use tokio::sync::Mutex;
 
@@ -43,6 +44,7 @@ pub(super) struct Shard {
 pub(super) struct Shards {
     all: Vec<Shard>,
     select: Option<Selector<usize>>,
+    version: u32,
     compares_payloads: bool,
 }
 
@@ -56,16 +58,18 @@ impl Shards {
         Self {
             all: stores.iter().cloned().map(shard).collect(),
             select: options.shard.clone(),
+            version: options.shard_version,
             compares_payloads: options.compares_payloads,
         }
     }
 
-    pub(super) fn count(&self) -> usize {
-        self.all.len()
+    /// Returns this consumer's sharding in a partition that has had `last`.
+    pub(super) fn sharding_after(&self, last: Sharding) -> Sharding {
+        last.continued_with(self.all.len(), self.version)
     }
 
     pub(super) fn are_several(&self) -> bool {
-        self.count() > 1
+        self.all.len() > 1
     }
 
     pub(super) fn except(&self, shard: usize) -> impl Iterator<Item = (usize, &Shard)> {
@@ -75,6 +79,10 @@ impl Shards {
     /// Notes that a shard's keeper has ended, so that no other one waits for it.
     pub(super) fn give_up(&self, shard: usize) {
         self.all[shard].has_given_up.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_keeper(&self, shard: usize) -> bool {
+        self.all[shard].has_keeper()
     }
 
     pub(super) fn place(&self, messages: Vec<Fetched<u64>>) -> Vec<Placed> {

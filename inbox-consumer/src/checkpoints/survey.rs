@@ -122,11 +122,8 @@ impl Survey {
         };
         (excerpt.messages).retain(|fetched| !is_finished(checkpoint, &*log.log, fetched));
         let placed = setup.shards.place(excerpt.messages).into_iter();
-        let (mut finished, unknown): (Vec<_>, Vec<_>) = placed.partition(|message| {
-            others
-                .iter()
-                .any(|other| other.vouches_for(message, &*log.log, setup.shard, checkpoint))
-        });
+        let (mut finished, unknown): (Vec<_>, Vec<_>) =
+            placed.partition(|message| others.iter().any(|other| other.vouches_for(message, &*log.log)));
         let Sorted { recorded, missing } = setup.shards.sort_by_records(unknown).await?;
         finished.extend(recorded);
 

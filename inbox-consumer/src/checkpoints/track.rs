@@ -8,18 +8,8 @@ use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
 
 use super::hidden_gap;
+use super::identity::Found;
 use super::look::Look;
-
-/// What the log has at the position of a checkpoint's anchor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Found {
-    /// The same message, or the checkpoint has no anchor.
-    Same,
-    Another,
-    /// Nothing, although it has older messages.
-    Hole,
-    Nothing,
-}
 
 /// Something that an operator should know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -256,7 +256,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// `shard` returns the position of a message's inbox. It must return **the same position for every delivery** of a
     /// message, because the other inboxes do not have its record, and for all messages of an ordering key. If it panics
-    /// or there is no such inbox, the message becomes a dead letter in the first inbox.
+    /// or there is no such inbox, the message becomes a dead letter in the first inbox. When you move messages to
+    /// another inbox, copy their records, and raise the [`shard_version`](Self::shard_version).
     ///
     /// [Enqueue](Inbox::enqueue) messages for a group of their own. Its consumer [without a broker](Self::from_store)
     /// processes them in the shard where they are, and does not call `shard`.
@@ -270,6 +271,16 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ) -> Self {
         self.inboxes = inboxes;
         self.options.shard = Some(Selector(Arc::new(shard)));
+        self
+    }
+
+    /// Names the version of the function that was passed to [`sharded`](Self::sharded). The default is zero. **Raise it whenever
+    /// a message gets another inbox.** The consumer notices by itself only that the number of inboxes has changed.
+    ///
+    /// After either change, a [checkpoint](Self::checkpoints) skips only what all shards had finished. So a message that a
+    /// restored shard has lost is not skipped in its new one. All shards must be available for that first start.
+    pub fn shard_version(mut self, version: u32) -> Self {
+        self.options.shard_version = version;
         self
     }
 

@@ -53,7 +53,10 @@ pub struct Checkpoint {
     /// one may have been finished in another shard, or before the checkpoint began again.
     #[serde(default)]
     pub accountable_from: u64,
-    /// For each shard, the position below which it has had no messages, because it was added later.
+    /// How its consumers divide the messages among shards.
+    #[serde(default)]
+    pub sharding: Sharding,
+    /// For each shard, the position below which it has had no messages. Empty unless the last change has added shards.
     #[serde(default)]
     pub shards_since: Vec<u64>,
     /// What was `finished` under the subscription's earlier filters, oldest first.
@@ -104,6 +107,7 @@ impl Checkpoint {
             finished: Ranges::default(),
             left_out: Ranges::default(),
             accountable_from: next,
+            sharding: Sharding::default(),
             shards_since: Vec::new(),
             former: Vec::new(),
             passed: next..next,
@@ -248,6 +252,38 @@ impl Checkpoint {
     /// Makes all consumers check again what they have concluded from this checkpoint.
     pub fn renew_generation(&mut self) {
         self.generation = Uuid::new_v4().simple().to_string();
+    }
+}
+
+/// One way to divide a group's messages among shards. While it holds, each message stays in its shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Sharding {
+    /// The number of shards, at least one.
+    pub shards: usize,
+    /// The application's version of the function that chooses a message's shard.
+    pub version: u32,
+    /// How many shardings the partition has had before this one.
+    pub epoch: u64,
+}
+
+impl Sharding {
+    /// Returns the sharding of a consumer with these settings: this one, or else the next.
+    #[must_use]
+    pub fn continued_with(self, shards: usize, version: u32) -> Self {
+        let has_changed = (self.shards, self.version) != (shards, version);
+        let epoch = self.epoch.saturating_add(has_changed.into());
+        Self { shards, version, epoch }
+    }
+}
+
+impl Default for Sharding {
+    fn default() -> Self {
+        Self {
+            shards: 1,
+            version: 0,
+            epoch: 0,
+        }
     }
 }
 

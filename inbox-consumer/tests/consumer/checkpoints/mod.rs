@@ -6,6 +6,7 @@ mod log;
 mod losses;
 mod model;
 mod replays;
+mod resharding;
 mod seal;
 mod shards;
 mod survey;
@@ -42,6 +43,7 @@ struct World {
     inboxes: Vec<Inbox<Database>>,
     /// Each message belongs this many shards further than at first.
     shard_shift: usize,
+    shard_version: u32,
     checkpointing: Checkpointing,
     retention: Option<Duration>,
     published: usize,
@@ -64,6 +66,7 @@ impl World {
                 .map(|_| Inbox::new(Database::new(), "billing").unwrap())
                 .collect(),
             shard_shift: 0,
+            shard_version: 0,
             checkpointing: Checkpointing::On,
             retention: None,
             published: 0,
@@ -98,6 +101,7 @@ impl World {
             .sharded(self.inboxes.clone(), move |message| {
                 (usize::from(message.id.as_bytes()[0]) + shift) % shards
             })
+            .shard_version(self.shard_version)
             .checkpoints(self.checkpointing)
             .batch(4)
             .concurrency(2)

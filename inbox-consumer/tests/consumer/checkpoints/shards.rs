@@ -18,7 +18,7 @@ async fn replay_in_other_shards(world: &mut World) -> u64 {
 }
 
 /// Processes messages, purges all records, and restores a shard so that it cannot read its gap again.
-async fn lose_for_good(world: &mut World, shard: usize, count: usize) {
+pub(super) async fn lose_for_good(world: &mut World, shard: usize, count: usize) {
     world.run().await;
     let mut backup = world.inboxes[shard].store().backup();
     world.bill(count).await;
@@ -27,7 +27,7 @@ async fn lose_for_good(world: &mut World, shard: usize, count: usize) {
     world.inboxes[shard].store().restore(&backup);
 }
 
-fn new_shard() -> Inbox<Database> {
+pub(super) fn new_shard() -> Inbox<Database> {
     Inbox::new(Database::new(), "billing").unwrap()
 }
 
@@ -75,7 +75,7 @@ async fn each_message_has_one_effect_after_any_history_and_a_move_to_another_sha
     }
 }
 
-async fn act(world: &mut World, action: u32, count: usize, shard: usize) {
+pub(super) async fn act(world: &mut World, action: u32, count: usize, shard: usize) {
     match action {
         0 => return world.leave_out(count),
         1 => return world.bill_without_checkpoints(count).await,

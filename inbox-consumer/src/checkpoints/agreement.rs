@@ -1,0 +1,121 @@
+//! [`Agreement`]: what the checkpoints of all shards say of a partition, whichever shard a message has belonged to. No I/O.
+
+use std::ops::Range;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use inbox_core::Checkpoint;
+use inbox_core::operators::Ranges;
+
+/// A shard's checkpoint, whose anchor the log still has.
+pub(super) struct Vote {
+    pub(super) checkpoint: Checkpoint,
+    /// Each shard has its own clock.
+    pub(super) now: SystemTime,
+}
+
+impl Vote {
+    /// Returns the age of the oldest record that its gap or its survey needs.
+    fn age(&self) -> Duration {
+        let surveyed_since = self.checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
+        let oldest = surveyed_since.fold(self.checkpoint.complete_at, SystemTime::min);
+        self.now.duration_since(oldest).unwrap_or_default()
+    }
+}
+
+pub(super) struct Agreement<'v> {
+    /// The checkpoint that has got furthest.
+    leader: &'v Checkpoint,
+    /// Some shards count these positions as finished, but not all. Only a record can cover them again.
+    disputed: Ranges,
+    /// Where the earliest gap begins.
+    next: u64,
+    passed: Option<Range<u64>>,
+    unsurveyed: Option<Range<u64>>,
+    age: Duration,
+    is_open: bool,
+    /// For each shard, whether it is new. Empty unless there are more than before.
+    added: Vec<bool>,
+}
+
+impl<'v> Agreement<'v> {
+    /// Returns `None` without votes. Unless they are complete, the missing shard may have lost anything.
+    pub(super) fn of(votes: &'v [Vote], is_complete: bool, added: Vec<bool>) -> Option<Self> {
+        let all = || votes.iter().map(|vote| &vote.checkpoint);
+        let recognized_until = all().map(Checkpoint::recognized_until).max()?;
+        let mut disputed = Ranges::default();
+        for (filter, finished) in all().flat_map(finished_by_filter) {
+            for other in all() {
+                let mut unconfirmed = finished.clone();
+                for (_, mut confirmed) in finished_by_filter(other).filter(|(its, _)| is_complete && *its == filter) {
+                    // After its own anchor, it may speak of messages that a truncation has replaced.
+                    confirmed.remove(Some(other.recognized_until()..recognized_until));
+                    unconfirmed.remove(confirmed.iter());
+                }
+                disputed.extend(unconfirmed.iter());
+            }
+        }
+        let unsurveyed = all().filter_map(|one| Some(one.unsurveyed.as_ref()?.positions.clone()));
+        Some(Self {
+            leader: all().max_by_key(|one| one.next)?,
+            next: all().map(|one| one.next).min()?,
+            passed: span(all().map(|one| one.passed.clone()).chain(disputed.iter())),
+            unsurveyed: span(unsurveyed.chain(disputed.iter())),
+            age: votes.iter().map(Vote::age).max()?,
+            is_open: all().any(|one| one.is_open),
+            disputed,
+            added: if is_complete { added } else { Vec::new() },
+        })
+    }
+
+    /// Takes a checkpoint back to the agreement. Doing that again changes nothing, so keepers that race come to an end.
+    pub(super) fn limit(&self, mut checkpoint: Checkpoint, now: SystemTime) -> Checkpoint {
+        checkpoint.uncover(&self.disputed);
+        checkpoint.is_open = self.is_open;
+        checkpoint.passed = self.passed.clone().unwrap_or(checkpoint.passed);
+        if self.next < checkpoint.next {
+            (checkpoint.next, checkpoint.complete_at) = (self.next, self.since(now));
+        }
+        // A later keeper cannot tell the new shards from the others.
+        if checkpoint.shards_since.len() != self.added.len() {
+            checkpoint.shards_since = self
+                .added
+                .iter()
+                .map(|is_new| if *is_new { self.next } else { 0 })
+                .collect();
+        }
+        let own = checkpoint.unsurveyed.as_ref().map(|unsurveyed| &unsurveyed.positions);
+        if let Some(unsurveyed) = self.unsurveyed.clone().filter(|all| Some(all) != own) {
+            checkpoint.add_unsurveyed(unsurveyed, self.since(now));
+        }
+        checkpoint
+    }
+
+    /// Returns the checkpoint of a new shard, which still needs a seal.
+    pub(super) fn first_checkpoint(&self, now: SystemTime) -> Checkpoint {
+        let mut first = self.leader.clone();
+        (first.complete_at, first.written_at) = (self.since(now), now);
+        (first.unsurveyed, first.left_out) = (None, Ranges::default());
+        self.limit(first, now)
+    }
+
+    fn since(&self, now: SystemTime) -> SystemTime {
+        now.checked_sub(self.age)
+            .map_or(UNIX_EPOCH, |since| since.max(UNIX_EPOCH))
+    }
+}
+
+fn finished_by_filter(checkpoint: &Checkpoint) -> impl Iterator<Item = (&str, Ranges)> {
+    let former = checkpoint.former.iter().map(|former| {
+        let mut finished = former.finished.clone();
+        finished.truncate(former.recognized_until);
+        (&*former.filter, finished)
+    });
+    former.chain([(&*checkpoint.filter, checkpoint.finished.clone())])
+}
+
+/// Returns the smallest range that contains all these positions, if there are any.
+fn span(ranges: impl Iterator<Item = Range<u64>>) -> Option<Range<u64>> {
+    ranges
+        .filter(|range| !range.is_empty())
+        .reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
+}

@@ -1,0 +1,217 @@
+//! Messages move to other shards, although these have not caught up.
+
+use std::collections::HashMap;
+
+use inbox_consumer::Checkpointing;
+use inbox_core::ErrorKind;
+use tokio::time::sleep;
+
+use super::database::Data;
+use super::shards::{act, lose_for_good, new_shard};
+use super::{KINDS, Kind, SECOND, World, seeds};
+use crate::chaos::Random;
+use crate::logs::warnings;
+
+#[derive(Debug, Clone, Copy)]
+enum Change {
+    Function,
+    NewLastShard,
+    NewFirstShard,
+}
+
+const CHANGES: [Change; 3] = [Change::Function, Change::NewLastShard, Change::NewFirstShard];
+
+fn cases() -> impl Iterator<Item = (Kind, Change)> {
+    KINDS.into_iter().flat_map(|kind| CHANGES.map(|change| (kind, change)))
+}
+
+/// Changes the shards, and copies the records of messages, as the guide asks.
+fn reshard(world: &mut World, change: Change) {
+    let records: HashMap<_, _> = world
+        .inboxes
+        .iter()
+        .flat_map(|inbox| inbox.store().backup().records)
+        .collect();
+    match change {
+        Change::Function => (world.shard_shift, world.shard_version) = (world.shard_shift + 1, world.shard_version + 1),
+        Change::NewLastShard => world.inboxes.push(new_shard()),
+        Change::NewFirstShard => world.inboxes.insert(0, new_shard()),
+    }
+    for name in world.effects().keys() {
+        let record = records.get_key_value(&inbox_core::MessageId::new(name).unwrap());
+        for inbox in &world.inboxes {
+            inbox.store().server.lock().data.records.extend(record);
+        }
+    }
+}
+
+async fn replay(world: &World) {
+    world.broker.lock().move_to(0);
+    world.run().await;
+}
+
+/// The records of 20 messages are purged, and the first shard has lost its part of 40 more.
+async fn just_restored(kind: Kind) -> World {
+    let mut world = World::with_shards(kind, 2);
+    world.bill(20).await;
+    world.purge().await;
+    world.run().await;
+    let backup = world.database().backup();
+    world.bill(40).await;
+    world.database().restore(&backup);
+    assert!(world.tally()[0] > 10);
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_processes_what_a_shard_has_lost_just_before_the_move() {
+    for (kind, change) in cases() {
+        let mut world = just_restored(kind).await;
+        reshard(&mut world, change);
+        replay(&world).await;
+        assert_eq!(world.tally(), [0, 60, 0], "{kind:?}, {change:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_before_the_move_is_reported_and_a_replay_after_the_next_purge_repairs_it() {
+    for (kind, change) in cases() {
+        let mut world = just_restored(kind).await;
+        reshard(&mut world, change);
+        let counts = world.surveyed().await;
+        assert!(counts.reread == 0 && counts.unchecked > 0, "{counts:?}");
+        world.purge().await;
+        replay(&world).await;
+        assert_eq!(world.tally(), [0, 60, 0], "{kind:?}, {change:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_at_any_time_of_the_first_start_changes_nothing() {
+    for (kind, change) in cases() {
+        for milliseconds in seeds().map(|seed| 3 * Random::new(seed).below(60)) {
+            let mut world = just_restored(kind).await;
+            reshard(&mut world, change);
+            let process = world.start();
+            sleep(milliseconds * SECOND / 1_000).await;
+            process.crash().await;
+            replay(&world).await;
+            assert_eq!(world.tally(), [0, 60, 0], "{kind:?}, {change:?}, {milliseconds} ms");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_without_its_checkpoints_or_with_newer_ones_confirms_nothing() {
+    for ((kind, change), keeps_checkpoints) in cases().flat_map(|case| [(case, true), (case, false)]) {
+        let mut world = World::with_shards(kind, 2);
+        world.bill(10).await;
+        let backup = world.database().backup();
+        world.bill(30).await;
+        if keeps_checkpoints {
+            world.database().restore_records(&backup);
+        } else {
+            world.database().restore(&Data::default());
+        }
+        reshard(&mut world, change);
+        replay(&world).await;
+        assert_eq!(world.tally(), [0, 40, 0], "{kind:?}, {change:?}, {keeps_checkpoints}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_at_the_first_start_is_skipped_without_a_doubt() {
+    for (kind, change) in cases() {
+        let mut world = World::with_shards(kind, 2);
+        world.checkpointing = Checkpointing::StopAtLoss;
+        world.bill(30).await;
+        world.purge().await;
+        reshard(&mut world, change);
+        world.broker.lock().move_to(0);
+        assert_eq!((world.bill(10).await.skipped, world.tally()), (30, [0, 40, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_shard_waits_until_it_knows_what_the_others_have_finished() {
+    for is_log in [false, true] {
+        let mut world = World::new(Kind::Owned);
+        world.bill(30).await;
+        world.purge().await;
+        reshard(&mut world, Change::NewLastShard);
+        world.broker.lock().move_to(0);
+        world.broker.lock().read_refusal = is_log.then_some(ErrorKind::Unavailable);
+        world.database().server.lock().refusal = (!is_log).then_some(ErrorKind::Unavailable);
+        let process = world.start();
+        assert!(
+            !warnings("cannot update the checkpoints", sleep(10 * SECOND))
+                .await
+                .is_empty()
+        );
+        world.broker.lock().read_refusal = None;
+        world.database().server.lock().refusal = None;
+        world.settled().await;
+        assert_eq!((process.stop().await.skipped, world.tally()), (30, [0, 30, 0]));
+    }
+}
+
+/// Nothing tells the lost messages from those that the other shard has finished and purged.
+#[tokio::test(start_paused = true)]
+async fn without_records_neither_a_skip_nor_a_rerun_is_guessed() {
+    for (kind, change) in cases() {
+        let mut world = World::with_shards(kind, 2);
+        lose_for_good(&mut world, 0, 40).await;
+        let before = world.tally();
+        reshard(&mut world, change);
+        assert!(world.run().await.unchecked > 0);
+        world.checkpointing = Checkpointing::StopAtLoss;
+        world.broker.lock().move_to(0);
+        let error = world.start().task.await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("may have processed"), "{error}");
+        assert_eq!(world.tally(), before);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn processes_with_two_versions_work_side_by_side() {
+    let mut world = World::with_shards(Kind::Shared, 2);
+    let old = world.start();
+    world.publish(20);
+    world.settled().await;
+    world.shard_version += 1;
+    let new = world.start();
+    world.publish(200);
+    world.settled().await;
+    assert_eq!(old.stop().await.unchecked + new.stop().await.unchecked, 0);
+    world.purge().await;
+    replay(&world).await;
+    assert_eq!(world.tally(), [0, 220, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_message_has_one_effect_after_any_history_a_restore_and_a_move() {
+    for (kind, seed) in seeds().flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
+        let (mut world, random) = (World::with_shards(kind, 2), Random::new(seed));
+        let mut story = Vec::new();
+        for _ in 0..3 {
+            for _ in 0..3 {
+                let (action, count) = (random.below(9), 1 + random.below(6) as usize);
+                story.push(format!("action {action} with {count}"));
+                act(&mut world, action, count, random.below(2) as usize).await;
+            }
+            world.run().await;
+            let (backup, change) = (world.database().backup(), CHANGES[random.below(3) as usize]);
+            story.push(format!("{change:?}"));
+            world.bill_and_crash(random.below(5) as usize).await;
+            world.bill(random.below(10) as usize).await;
+            world.database().restore(&backup);
+            reshard(&mut world, change);
+        }
+        replay(&world).await;
+        assert_eq!(
+            world.tally(),
+            [0, world.published, 0],
+            "{kind:?}, seed {seed}: {story:?}"
+        );
+    }
+}
