@@ -83,7 +83,12 @@ impl StoreHealth {
     }
 
     pub(crate) fn is_available(&self) -> bool {
-        self.has_started.load(Ordering::Relaxed) && self.waiting.load(Ordering::Relaxed) == 0
+        self.has_started.load(Ordering::Relaxed) && !self.is_awaited()
+    }
+
+    /// Returns whether a request waits for the end of an outage.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
     }
 
     /// Returns whether it is unavailable, or answers some requests but refuses others.

@@ -93,7 +93,9 @@ impl<'v> Agreement<'v> {
     /// Returns the checkpoint of a new shard, which still needs a seal.
     pub(super) fn first_checkpoint(&self, now: SystemTime) -> Checkpoint {
         let mut first = self.leader.clone();
-        (first.complete_at, first.written_at) = (self.since(now), now);
+        // A closed checkpoint needs no records, and this shard's canaries are new.
+        first.complete_at = if self.is_open { self.since(now) } else { now };
+        first.written_at = now;
         (first.unsurveyed, first.left_out) = (None, Ranges::default());
         self.limit(first, now)
     }

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{CheckpointTable, meter};
-use inbox_core::{Checkpoint, Error, Result};
+use inbox_core::{Error, Result};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::hidden_gap::is_spared;
 use super::partition::{Outcome, Partition};
 use super::replay::{Past, Replays};
-use super::resharding::{self, AllShards};
+use super::resharding::Resharding;
+use super::round::Round;
 use super::seal::Seal;
 use super::servers::Failure;
 use super::setup::Setup;
 use super::{Answers, News, Question, notes, survey};
-use crate::broker::LogProgress;
+use crate::broker::Log;
 use crate::outage::ends_run;
 use crate::standby::Role;
 
@@ -46,8 +46,7 @@ const LONG_CONTENTION: u32 = 60;
 
 pub(super) struct Keeper {
     setup: Arc<Setup>,
-    /// Those of all shards, with this one.
-    setups: Vec<Arc<Setup>>,
+    resharding: Arc<Resharding>,
     partitions: HashMap<Arc<str>, Partition>,
     /// The gate waits for the answers to these.
     questions: Vec<Question>,
@@ -72,44 +71,11 @@ enum Next {
     Never,
 }
 
-/// What a round has found in all partitions.
-#[derive(Default)]
-struct Round {
-    /// The checkpoints of those whose deliveries can be decided.
-    settled: HashMap<Arc<str>, Checkpoint>,
-    is_behind: bool,
-    is_contended: bool,
-    failure: Option<Error>,
-}
-
-impl Round {
-    fn add(&mut self, progress: &LogProgress, outcome: Outcome) {
-        self.is_behind |= matches!(outcome, Outcome::Behind);
-        self.is_contended |= matches!(outcome, Outcome::Contended(_));
-        if let (Outcome::Settled(checkpoint) | Outcome::Contended(checkpoint), false) = (outcome, progress.is_over) {
-            self.settled.insert(Arc::clone(&progress.partition), *checkpoint);
-        }
-    }
-
-    /// Returns whether a delivery has to wait until its checkpoint is written.
-    fn holds_back(&self, Question { position, .. }: &Question) -> bool {
-        let checkpoint = self.settled.get(&position.partition);
-        checkpoint.is_some_and(|checkpoint| !is_spared(checkpoint, position.position))
-    }
-
-    /// Lets deliveries pass as if their checkpoints had been written.
-    fn stop_waiting(&mut self) {
-        for checkpoint in self.settled.values_mut() {
-            (checkpoint.is_open, checkpoint.reached) = (true, u64::MAX);
-        }
-    }
-}
-
 impl Keeper {
-    pub(super) fn new(setup: Arc<Setup>, setups: Vec<Arc<Setup>>) -> Self {
+    pub(super) fn new(setup: Arc<Setup>, resharding: Arc<Resharding>) -> Self {
         Self {
             setup,
-            setups,
+            resharding,
             partitions: HashMap::new(),
             questions: Vec::new(),
             notes_due: Instant::now(),
@@ -216,18 +182,8 @@ impl Keeper {
             self.partitions.entry(name).or_default().note_passed(passed);
         }
         let all = log.progress().await?;
-        let unknown = self.without_sharding(&table, &all)?;
-        if !unknown.is_empty() {
-            let (mut shards, mut is_contended) = (AllShards::read(&self.setups).await?, false);
-            for name in unknown {
-                let sharding = shards.agree(&setup, log, &name).await?;
-                is_contended |= sharding.is_none();
-                self.partitions.entry(name).or_default().sharding = sharding;
-            }
-            return Ok(if is_contended { Next::AfterPause } else { Next::AtOnce });
-        }
 
-        let mut round = Round::default();
+        let (mut round, stored) = (Round::default(), table.checkpoints()?);
         for progress in &all {
             let name = &progress.partition;
             let asked = self
@@ -236,6 +192,13 @@ impl Keeper {
                 .filter(|question| question.position.partition == *name);
             let asked: Vec<&Question> = asked.collect();
             let partition = self.partitions.entry(Arc::clone(name)).or_default();
+            if let Some(sharding) = self.resharding.ready(&setup, &stored, name) {
+                partition.sharding = sharding;
+            } else {
+                partition.look_away();
+                round.unprepared.extend((!progress.is_over).then(|| Arc::clone(name)));
+                continue;
+            }
             let outcome = partition.update(&setup, log, &mut table, &mut self.seal, progress, &asked);
             match outcome.await {
                 Ok(outcome) => {
@@ -245,10 +208,26 @@ impl Keeper {
                     round.add(progress, outcome);
                 }
                 // A partition without a leader must not hold the others up.
-                Err(Failure::Log(error)) if asked.is_empty() => round.failure = Some(error),
+                Err(failure @ Failure::Log(_)) if asked.is_empty() => round.failure = Some(failure),
                 Err(failure) => return Err(failure),
             }
         }
+        if !round.unprepared.is_empty() {
+            match self.resharding.prepare(&setup, log, &round.unprepared).await {
+                Ok(()) => round.is_behind = true,
+                Err(failure) => round.failure = Some(failure),
+            }
+        }
+        self.conclude(round, &*log.log, &table).await
+    }
+
+    /// Answers the gate, unless the round has left something that its deliveries have to wait for.
+    async fn conclude(
+        &mut self,
+        mut round: Round,
+        log: &dyn Log,
+        table: &CheckpointTable<'_>,
+    ) -> Result<Next, Failure> {
         self.note_contention(round.is_contended);
         if round.is_behind || (1..WRITE_ATTEMPTS).contains(&self.contention) {
             return Ok(Next::AtOnce);
@@ -256,39 +235,16 @@ impl Keeper {
         if self.contention >= LONG_CONTENTION {
             round.stop_waiting();
         }
-        if self.questions.iter().any(|question| round.holds_back(question)) {
-            return Ok(Next::AfterPause);
-        }
-        let answers = (self.replays).decide(&setup, &*log.log, &table, &mut round.settled, &self.questions);
-        let answers = answers.await?;
-        setup.lanes.lock().open = round.settled;
-        if !self.questions.is_empty() {
-            self.answer(answers);
+        if !self.questions.iter().any(|question| round.holds_back(question)) {
+            let answers = (self.replays).decide(&self.setup, log, table, &mut round.settled, &self.questions);
+            let answers = answers.await?;
+            self.setup.lanes.lock().open = round.settled;
+            if !self.questions.is_empty() {
+                self.answer(answers);
+            }
         }
         self.has_warned &= round.failure.is_some();
-        round
-            .failure
-            .map_or(Ok(Next::AfterPause), |error| Err(Failure::Log(error)))
-    }
-
-    /// Returns the new partitions whose sharding this shard cannot tell alone.
-    fn without_sharding(&mut self, table: &CheckpointTable<'_>, all: &[LogProgress]) -> Result<Vec<Arc<str>>> {
-        let current = all.iter().filter(|progress| !progress.is_over);
-        let mut new: Vec<_> = current.map(|progress| Arc::clone(&progress.partition)).collect();
-        new.retain(|name| !self.knows_sharding(name));
-        if !new.is_empty() {
-            let stored = table.checkpoints()?;
-            for name in &new {
-                self.partitions.entry(Arc::clone(name)).or_default().sharding =
-                    resharding::unchanged(&self.setup, &stored, name);
-            }
-            new.retain(|name| !self.knows_sharding(name));
-        }
-        Ok(new)
-    }
-
-    fn knows_sharding(&self, partition: &str) -> bool {
-        self.partitions.get(partition).is_some_and(|one| one.sharding.is_some())
+        round.failure.map_or(Ok(Next::AfterPause), Err)
     }
 
     async fn update_notes(&mut self) -> Result<(), Failure> {
@@ -399,12 +355,17 @@ impl Keeper {
         let (mut table, Some(log)) = (self.setup.table().await?, &self.setup.log) else {
             return Ok(true);
         };
-        // Another shard's checkpoint may have passed it.
-        let is_unknown = |question: &Question| !self.knows_sharding(&question.position.partition);
-        if self.setup.shards.are_several() && self.questions.iter().any(is_unknown) {
+        let stored = table.checkpoints()?;
+        // Otherwise, another shard's checkpoint may have passed it.
+        let is_ready = |one: &Question| {
+            self.resharding
+                .ready(&self.setup, &stored, &one.position.partition)
+                .is_some()
+        };
+        if !self.questions.iter().all(is_ready) {
             return Ok(false);
         }
-        for mut checkpoint in table.checkpoints()? {
+        for mut checkpoint in stored {
             let is_its = |question: &&Question| *question.position.partition == *checkpoint.partition;
             let asked: Vec<&Question> = self.questions.iter().filter(is_its).collect();
             if asked

@@ -25,6 +25,7 @@ mod other_shards;
 mod partition;
 mod replay;
 mod resharding;
+mod round;
 mod seal;
 mod servers;
 mod setup;
@@ -41,6 +42,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::gate::Gate;
 use self::keeper::Keeper;
+use self::resharding::Resharding;
 use self::servers::{Reader, Records, Store};
 use self::setup::Setup;
 use self::shards::Shards;
@@ -145,8 +147,9 @@ impl Keepers {
                 news: news.clone(),
             }));
         }
+        let resharding = Arc::new(Resharding::new(setups.clone()));
         for (setup, questions) in setups.iter().zip(receivers) {
-            let keeper = Keeper::new(Arc::clone(setup), setups.clone());
+            let keeper = Keeper::new(Arc::clone(setup), Arc::clone(&resharding));
             let (started, role, closing) = (parts.shards[setup.shard].started(), role.clone(), self.closing.clone());
             self.tasks.spawn(async move {
                 if closing.run_until_cancelled(started).await.is_some() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::Ranges;
-use inbox_core::{Checkpoint, Error, ErrorKind, Result};
+use inbox_core::{Checkpoint, ErrorKind, Result};
 use tokio::time::Instant;
 
 use super::replay::is_finished;
@@ -131,14 +131,14 @@ impl OtherShards {
 /// Returns `None` for a shard whose own keeper gives up, and so skips nothing.
 fn unless_without_checkpoints<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(error) if means_no_checkpoints(&error) => Ok(None),
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::Schema | ErrorKind::Unsupported | ErrorKind::Denied
+            ) =>
+        {
+            Ok(None)
+        }
         result => result.map(Some),
     }
-}
-
-pub(super) const fn means_no_checkpoints(error: &Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::Schema | ErrorKind::Unsupported | ErrorKind::Denied
-    )
 }

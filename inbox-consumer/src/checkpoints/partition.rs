@@ -16,7 +16,7 @@ use super::servers::{Failure, Reader};
 use super::setup::Setup;
 use super::survey::Survey;
 use super::track::{Change, Start, Track};
-use super::{Question, hidden_gap, notes, resharding};
+use super::{Question, hidden_gap, notes};
 use crate::broker::LogProgress;
 
 /// How often the checkpoint of an idle partition is written, so that purges do not wait for it.
@@ -38,8 +38,8 @@ pub(super) enum Outcome {
 
 #[derive(Default)]
 pub(super) struct Partition {
-    /// Known before the first track begins.
-    pub(super) sharding: Option<Sharding>,
+    /// For a first checkpoint.
+    pub(super) sharding: Sharding,
     track: Option<Track>,
     /// No delivery at or above this position has passed the gate.
     passed_until: u64,
@@ -196,7 +196,6 @@ impl Partition {
             start.log_end = Some(log.end(&checkpoint.partition).await?);
             start.kept_since = notes::kept_since(setup, &notes::current(setup, table).await?, look.now);
         }
-        resharding::adopt(setup, self.sharding.unwrap_or_default(), look, &mut checkpoint);
         let (mut track, change) = Track::begin(look, &mut checkpoint, &start);
         self.findings.has_counted = false;
         self.findings.moved_until = match change {
@@ -229,7 +228,7 @@ impl Partition {
         look: &Look<'_>,
     ) -> Result<Checkpoint, Failure> {
         let mut first = look.first_checkpoint(&log.subscription);
-        first.sharding = self.sharding.unwrap_or_default();
+        first.sharding = self.sharding;
         let (floor, reset_at) = (look.progress.floor, table.reset_at(&first.partition));
         if self.has_had_checkpoint && reset_at.is_some() {
             return Ok(first);
@@ -282,6 +281,11 @@ fn warn_of(change: Change, setup: &Setup, checkpoint: &Checkpoint) {
             %group, partition,
             "the subscription's filter has changed; messages that the earlier filter has left out are processed only after \
              a rewind"
+        ),
+        Change::OtherShards => tracing::warn!(
+            %group, partition, shard = setup.shard, position = checkpoint.next,
+            "the shards have changed before all had caught up; if one was restored, its lost messages are processed only \
+             after a rewind to this position"
         ),
         Change::MovedForward(positions) => tracing::warn!(
             %group, partition, positions,

@@ -1,113 +1,175 @@
-//! Carries checkpoints over to another [`Sharding`].
+//! [`Resharding`]: carries checkpoints over to another [`Sharding`].
 //!
 //! A checkpoint covers the messages of other shards on trust, and does not say which were its own. So before a message can get
 //! another shard, all checkpoints of its partition go back to their [`Agreement`], and new shards begin with that.
 //!
-//! Only then does a shard [`adopt`] the new sharding. So one checkpoint that has it shows that the agreement is complete, and
-//! after a crash before that, any keeper reaches it again.
+//! Only then do they get the new sharding. One that turns up with an earlier sharding, after a crash or a restore, goes the
+//! same way by itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::Sharding;
 use inbox_core::{Checkpoint, Error, ErrorKind};
+use parking_lot::Mutex;
 
 use super::agreement::{Agreement, Vote};
 use super::identity::{Found, identify};
-use super::look::Look;
-use super::other_shards::means_no_checkpoints;
+use super::notes;
 use super::seal::Seal;
 use super::servers::{Failure, Reader};
 use super::setup::Setup;
 
-/// Returns a partition's sharding if a shard's own checkpoints show that nothing has to be carried over.
-pub(super) fn unchanged(setup: &Setup, stored: &[Checkpoint], partition: &str) -> Option<Sharding> {
-    let last = latest(stored, partition);
-    let own = setup.shards.sharding_after(last.unwrap_or_default());
-    last.map_or(own.shards == 1, |last| last == own).then_some(own)
+/// [`Checkpoint::reread_from`] from a change of shards until the next track begins. A message of the gap may have its effect in
+/// its former shard.
+pub(super) const REREAD_NOTHING: u64 = u64::MAX;
+
+/// How often the checkpoints are read beside keepers that change them.
+const ATTEMPTS: usize = 20;
+
+/// The keepers of a consumer share this.
+pub(super) struct Resharding {
+    setups: Vec<Arc<Setup>>,
+    /// By partition. It stays, so that processes with different shardings do not undo each other's work.
+    agreed: Mutex<HashMap<Arc<str>, Sharding>>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Resharding {
+    pub(super) fn new(setups: Vec<Arc<Setup>>) -> Self {
+        Self {
+            setups,
+            agreed: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns a partition's sharding, if a shard with these checkpoints is ready for it.
+    pub(super) fn ready(&self, setup: &Setup, stored: &[Checkpoint], partition: &Arc<str>) -> Option<Sharding> {
+        let mut agreed = self.agreed.lock();
+        if !agreed.contains_key(partition) {
+            let last = latest(stored, partition);
+            let own = setup.shards.sharding_after(last.unwrap_or_default());
+            // Without a checkpoint, this may be a new shard.
+            let is_unchanged = last.map_or(own.shards == 1, |last| last == own);
+            agreed.extend(is_unchanged.then(|| (Arc::clone(partition), own)));
+        }
+        let sharding = *agreed.get(partition)?;
+        of_partition(stored, partition)
+            .all(|one| one.sharding.epoch >= sharding.epoch)
+            .then_some(sharding)
+    }
+
+    /// Makes all shards [ready](Self::ready) for these partitions. One that fails does not hold the others up. Cancel safe.
+    pub(super) async fn prepare(&self, setup: &Setup, log: &Reader, partitions: &[Arc<str>]) -> Result<(), Failure> {
+        let _turn = self.turn.lock().await;
+        for _ in 0..ATTEMPTS {
+            let stored = setup.table().await?.checkpoints()?;
+            let is_ready = |partition: &Arc<str>| self.ready(setup, &stored, partition).is_some();
+            if partitions.iter().all(is_ready) {
+                return Ok(());
+            }
+            let (mut shards, mut result) = (AllShards::read(&self.setups).await?, Ok(()));
+            for partition in partitions {
+                match shards.agree(setup, log, partition).await {
+                    Ok(sharding) => self
+                        .agreed
+                        .lock()
+                        .extend(sharding.map(|one| (Arc::clone(partition), one))),
+                    Err(failure @ Failure::Log(_)) => result = Err(failure),
+                    Err(failure) => return Err(failure),
+                }
+            }
+            result?;
+        }
+        let text = "the checkpoints cannot be carried over to other shards, because they keep changing; connect each shard to one \
+                    primary";
+        Err(Error::new(ErrorKind::Conflict, text).into())
+    }
+}
+
+fn of_partition<'c>(stored: &'c [Checkpoint], partition: &str) -> impl Iterator<Item = &'c Checkpoint> {
+    stored
+        .iter()
+        .filter(move |checkpoint| checkpoint.partition == partition)
 }
 
 fn latest(stored: &[Checkpoint], partition: &str) -> Option<Sharding> {
-    let its = stored.iter().filter(|checkpoint| checkpoint.partition == partition);
-    its.map(|checkpoint| checkpoint.sharding)
+    of_partition(stored, partition)
+        .map(|checkpoint| checkpoint.sharding)
         .max_by_key(|sharding| sharding.epoch)
 }
 
-/// Gives a checkpoint the agreed sharding, if it has an earlier one.
-pub(super) fn adopt(setup: &Setup, sharding: Sharding, look: &Look<'_>, checkpoint: &mut Checkpoint) {
-    if checkpoint.sharding.epoch >= sharding.epoch {
-        return;
-    }
-    // A message of the gap may have its effect in its former shard.
-    (checkpoint.sharding, checkpoint.reread_from) = (sharding, look.frontier());
-    if checkpoint.next < look.progress.floor {
-        tracing::warn!(
-            group = %setup.store.group(), partition = checkpoint.partition, shard = setup.shard, position = checkpoint.next,
-            "the shards have changed before all had caught up; if one was restored, its lost messages are processed only after \
-             a rewind to this position"
-        );
-    }
+/// What is carried over.
+struct Move<'m> {
+    subscription: &'m str,
+    partition: &'m str,
+    /// The latest that any shard has. It is the same as `to` if only some are late.
+    from: Sharding,
+    to: Sharding,
 }
 
-/// The checkpoints of all shards that can have some.
-pub(super) struct AllShards<'s> {
+/// The checkpoints of all shards that have a keeper.
+struct AllShards<'s> {
     tables: Vec<(&'s Setup, CheckpointTable<'s>)>,
     /// As they were read.
     stored: Vec<Checkpoint>,
 }
 
 impl<'s> AllShards<'s> {
-    pub(super) async fn read(setups: &'s [Arc<Setup>]) -> Result<Self, Failure> {
+    async fn read(setups: &'s [Arc<Setup>]) -> Result<Self, Failure> {
         let (mut tables, mut stored) = (Vec::new(), Vec::new());
-        for setup in setups {
-            if let Some(table) = of_shard(setup, Seal::default().verified_table(setup).await)? {
-                stored.extend(table.checkpoints()?);
-                tables.push((&**setup, table));
+        for setup in setups.iter().filter(|setup| setup.shards.has_keeper(setup.shard)) {
+            // Its time limit would slow down the rounds of the others.
+            if setup.health.is_awaited() {
+                return Err(is_needed(setup).into());
             }
+            let table = of_shard(setup, Seal::default().verified_table(setup).await)?;
+            stored.extend(table.checkpoints()?);
+            tables.push((&**setup, table));
         }
         Ok(Self { tables, stored })
     }
 
-    /// Returns this consumer's sharding for a partition, once all shards are ready for it. Returns `None` if another keeper has
-    /// changed a checkpoint meanwhile. Cancel safe.
-    pub(super) async fn agree(
-        &mut self,
-        setup: &Setup,
-        log: &Reader,
-        partition: &str,
-    ) -> Result<Option<Sharding>, Failure> {
-        let last = latest(&self.stored, partition);
-        let own = setup.shards.sharding_after(last.unwrap_or_default());
-        let Some(last) = last.filter(|last| *last != own) else {
-            return Ok(Some(own));
-        };
-        // A subscription with a new name inherits from the others.
-        let its = self
-            .stored
+    /// Returns this consumer's sharding for a partition, or `None` if a write has failed its comparison.
+    async fn agree(&mut self, setup: &Setup, log: &Reader, partition: &str) -> Result<Option<Sharding>, Failure> {
+        let from = latest(&self.stored, partition).unwrap_or_default();
+        let to = setup.shards.sharding_after(from);
+        // All of them, because a subscription with a new name inherits from the others.
+        let earlier = of_partition(&self.stored, partition).filter(|one| one.sharding.epoch < to.epoch);
+        let subscriptions: BTreeSet<_> = earlier.map(|one| one.subscription.clone()).collect();
+        let moves: Vec<_> = subscriptions
             .iter()
-            .filter(|checkpoint| checkpoint.partition == partition);
-        let subscriptions: BTreeSet<_> = its.map(|checkpoint| checkpoint.subscription.clone()).collect();
-        for subscription in subscriptions {
-            if !self.carry_over(log, &subscription, partition, [last, own]).await? {
-                return Ok(None);
-            }
+            .map(|subscription| Move {
+                subscription,
+                partition,
+                from,
+                to,
+            })
+            .collect();
+        let mut has_worked = true;
+        for one in &moves {
+            has_worked = has_worked && self.limit(log, one).await?;
         }
-        Ok(Some(own))
+        for one in &moves {
+            has_worked = has_worked && self.adopt(one).await?;
+        }
+        Ok(has_worked.then_some(to))
     }
 
-    /// Returns whether all writes have worked.
-    async fn carry_over(
-        &mut self,
-        log: &Reader,
-        subscription: &str,
-        partition: &str,
-        [last, own]: [Sharding; 2],
-    ) -> Result<bool, Failure> {
+    /// Takes the checkpoints with an earlier sharding back to the agreement of all.
+    async fn limit(&mut self, log: &Reader, one: &Move<'_>) -> Result<bool, Failure> {
+        let &Move {
+            subscription,
+            partition,
+            from,
+            to,
+        } = one;
         let (mut votes, mut members, mut newcomers, mut is_complete) = (Vec::new(), Vec::new(), Vec::new(), true);
         for (setup, table) in &mut self.tables {
             match table.checkpoint(subscription, partition)? {
-                None => newcomers.push((*setup, table)),
+                None if from != to => newcomers.push((*setup, table)),
                 Some(checkpoint) if identify(log, &mut checkpoint.clone()).await? == Found::Same => {
                     votes.push(Vote {
                         checkpoint,
@@ -115,50 +177,70 @@ impl<'s> AllShards<'s> {
                     });
                     members.push((*setup, table));
                 }
-                Some(_) => is_complete = false,
+                None | Some(_) => is_complete = false,
             }
         }
-        let is_complete = is_complete && votes.len() >= last.shards.min(own.shards);
+        let is_complete = is_complete && votes.len() >= from.shards.min(to.shards);
         let is_new = |shard| newcomers.iter().any(|(setup, _)| setup.shard == shard);
-        let added = (0..own.shards)
-            .filter(|_| last.shards < own.shards)
-            .map(is_new)
-            .collect();
+        let added = (0..to.shards).filter(|_| from.shards < to.shards).map(is_new).collect();
         let Some(agreement) = Agreement::of(&votes, is_complete, added) else {
             return Ok(true);
         };
-        for ((setup, table), vote) in members.into_iter().zip(&votes) {
-            let written = table.write(&agreement.limit(vote.checkpoint.clone(), vote.now)).await;
-            if of_shard(setup, written.map_err(Failure::Store))? == Some(false) {
+        for ((setup, table), Vote { checkpoint, now }) in members.into_iter().zip(&votes) {
+            let is_earlier = checkpoint.sharding.epoch < to.epoch;
+            if is_earlier && !of_shard(setup, table.write(&agreement.limit(checkpoint.clone(), *now)).await)? {
                 return Ok(false);
             }
         }
         // Last, because after a crash, they would hide that a vote is missing.
         for (setup, table) in newcomers {
-            let write = async {
-                let mut first = agreement.first_checkpoint(table.now());
-                first.sealed_at = Some(Seal::default().after_commits(setup, table).await?);
-                Ok(table.write(&first).await?)
-            };
-            if of_shard(setup, write.await)? == Some(false) {
+            if !of_shard(setup, write_first(setup, table, &agreement).await)? {
                 return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn adopt(&mut self, one: &Move<'_>) -> Result<bool, Failure> {
+        for (setup, table) in &mut self.tables {
+            let stored = table.checkpoint(one.subscription, one.partition)?;
+            if let Some(mut checkpoint) = stored.filter(|stored| stored.sharding.epoch < one.to.epoch) {
+                (checkpoint.sharding, checkpoint.reread_from) = (one.to, REREAD_NOTHING);
+                if !of_shard(setup, table.write(&checkpoint).await)? {
+                    return Ok(false);
+                }
             }
         }
         Ok(true)
     }
 }
 
-/// Returns `None` for a shard whose own keeper gives up. Any other failure of its store is worth waiting for.
-fn of_shard<T>(setup: &Setup, result: Result<T, Failure>) -> Result<Option<T>, Failure> {
-    match result {
-        Err(Failure::Store(error)) if means_no_checkpoints(&error) || !setup.shards.has_keeper(setup.shard) => Ok(None),
-        Err(Failure::Store(error)) => {
-            let text = format!(
-                "a new partition or a change of shards needs all shards, but number {} has failed",
-                setup.shard
-            );
-            Err(Error::new(ErrorKind::Unavailable, text).with_source(error).into())
-        }
-        result => result.map(Some),
+/// Gives a new shard its checkpoint, after a canary and a seal.
+async fn write_first(
+    setup: &Setup,
+    table: &mut CheckpointTable<'_>,
+    agreement: &Agreement<'_>,
+) -> Result<bool, Failure> {
+    if table.notes()?.canaries.is_empty() && !notes::update(setup, table).await? {
+        return Ok(false);
     }
+    let mut first = agreement.first_checkpoint(table.now());
+    first.sealed_at = Some(Seal::default().after_commits(setup, table).await?);
+    Ok(table.write(&first).await?)
+}
+
+/// Makes each failure of a store worth waiting for. Only its own keeper decides to give up.
+fn of_shard<T>(setup: &Setup, result: Result<T, impl Into<Failure>>) -> Result<T, Failure> {
+    result.map_err(|failure| match failure.into() {
+        Failure::Store(error) => is_needed(setup).with_source(error).into(),
+        failure => failure,
+    })
+}
+
+fn is_needed(setup: &Setup) -> Error {
+    let text = format!(
+        "a new partition or a change of shards needs all shards, but number {} has failed",
+        setup.shard
+    );
+    Error::new(ErrorKind::Unavailable, text)
 }

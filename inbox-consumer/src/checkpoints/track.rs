@@ -10,6 +10,7 @@ use inbox_core::operators::Anchor;
 use super::hidden_gap;
 use super::identity::Found;
 use super::look::Look;
+use super::resharding::REREAD_NOTHING;
 
 /// Something that an operator should know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub(super) enum Change {
     OtherLog,
     OtherFilter,
     NoAnchor,
+    /// The shards have changed, and there is a gap from before that.
+    OtherShards,
     /// The subscription has passed this many positions without a consumer that keeps checkpoints.
     MovedForward(u64),
 }
@@ -67,6 +70,9 @@ impl Track {
             hidden_gap::spare(look, checkpoint, cut..end, start.kept_since);
         }
 
+        if checkpoint.reread_from == REREAD_NOTHING && checkpoint.next < progress.floor {
+            change = change.or(Some(Change::OtherShards));
+        }
         let stopped_at = checkpoint.next.min(frontier);
         let has_moved = look.has_moved(checkpoint);
         checkpoint.reread_from = match progress.since {

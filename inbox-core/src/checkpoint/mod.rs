@@ -20,7 +20,7 @@ pub use self::ranges::Ranges;
 pub use self::table::CheckpointTable;
 use crate::{Message, MessageId};
 
-/// A purge stops waiting for a checkpoint when its group has worked without it for this long. Otherwise, the table would grow
+/// A purge stops waiting for a checkpoint if its group still writes records after this time. Otherwise, the table would grow
 /// for good.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 

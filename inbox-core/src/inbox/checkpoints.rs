@@ -102,7 +102,7 @@ impl<S: InboxStore> Inbox<S> {
             health.warning(
                 format!(
                     "no consumer of the group {} has continued the unfinished checkpoint of {} in {} since {since}; purges \
-                     wait until the group has worked without it for seven days, and then its last messages can be repeated",
+                     may stop waiting for it after seven days, and then its last messages can be repeated",
                     self.group, oldest.subscription, oldest.partition
                 ),
                 "if you will read this partition again, start its consumer, and let it catch up",

@@ -68,7 +68,7 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records, and also the
     /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until the group has
-    /// worked without it for seven days. Without unsurveyed positions, this is a few seconds while consumers run, and zero
+    /// a record from seven days after its last change. Without unsurveyed positions, this is a few seconds while consumers run, and zero
     /// after they have stopped cleanly.
     ///
     /// # Errors

@@ -215,3 +215,54 @@ async fn each_message_has_one_effect_after_any_history_a_restore_and_a_move() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn shard_that_goes_back_to_before_the_change_is_carried_over_again() {
+    for (kind, is_running) in KINDS.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
+        let mut world = just_restored(kind).await;
+        reshard(&mut world, Change::Function);
+        let backup = world.inboxes[1].store().backup();
+        let mut process = world.start();
+        world.settled().await;
+        world.inboxes[1].store().fail_over(&backup);
+        if is_running {
+            world.settled().await;
+        } else {
+            process.crash().await;
+            process = world.start();
+        }
+        process.stop().await;
+        replay(&world).await;
+        assert_eq!(world.tally(), [0, 60, 0], "{kind:?}, {is_running}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_is_not_in_doubt_in_a_new_shard() {
+    for (kind, change) in cases() {
+        let mut world = World::with_shards(kind, 2);
+        world.checkpointing = Checkpointing::StopAtLoss;
+        world.bill(10).await;
+        reshard(&mut world, change);
+        sleep(600 * SECOND).await;
+        assert_eq!(world.bill(50).await.processed, 50);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_says_why_it_waits_if_a_shard_takes_no_checkpoint() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(10).await;
+    reshard(&mut world, Change::NewLastShard);
+    world.inboxes[1].store().server.lock().failing_swaps = u32::MAX;
+    world.publish(10);
+    let process = world.start();
+    assert!(
+        !warnings("cannot update the checkpoints", sleep(10 * SECOND))
+            .await
+            .is_empty()
+    );
+    world.inboxes[1].store().server.lock().failing_swaps = 0;
+    world.settled().await;
+    assert_eq!((process.stop().await.processed, world.tally()), (10, [0, 20, 0]));
+}
