@@ -413,3 +413,16 @@ async fn user_who_may_not_get_messages_works_without_checkpoints() {
         assert_eq!((warnings, checkpoints), if user == "old" { (1, 0) } else { (0, 1) });
     }
 }
+
+#[tokio::test]
+async fn replay_at_the_first_start_with_another_shard_is_skipped() {
+    let (server, shards) = (Server::with_durable(json!({})).await, vec![inbox(), inbox()]);
+    server.publish_both(0..20).await;
+    server.consume(&shards[0]).await;
+    purge(&shards[0]).await;
+    server.create_again(json!({})).await;
+    server.publish_both(20..30).await;
+    let consumer = server.until_caught_up(server.broker().await, &shards[1]);
+    let counts = run(consumer.sharded(shards, |message| usize::from(message.subject == "orders.odd"))).await;
+    assert_eq!((counts.skipped, counts.processed, counts.unchecked), (20, 10, 0));
+}
