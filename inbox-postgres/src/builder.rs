@@ -36,6 +36,7 @@ impl<P: Pool> PostgresInbox<P> {
             strictness: Strictness::Off,
             partitions: 1,
             has_wakeups: true,
+            is_optimistic: true,
         }
     }
 }
@@ -54,6 +55,7 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     strictness: Strictness,
     partitions: u16,
     has_wakeups: bool,
+    is_optimistic: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -151,6 +153,16 @@ impl<P> Builder<P> {
         self
     }
 
+    /// Sets whether batches of 50 or more messages are claimed with a plain `INSERT` while duplicates are rare. The default is
+    /// `true`, which saves the server about a third of a claim's work. The answers are the same either way.
+    ///
+    /// After an unexpected duplicate, the server logs a violation of the primary key. The store then claims that batch again,
+    /// and uses `ON CONFLICT` for the next ten minutes. Set this to `false` if such an entry would raise an alarm.
+    pub const fn optimistic_batches(mut self, is_optimistic: bool) -> Self {
+        self.is_optimistic = is_optimistic;
+        self
+    }
+
     /// Creates the store, without connecting to the database.
     ///
     /// # Errors
@@ -192,6 +204,7 @@ impl<P> Builder<P> {
                 spares: self.spares,
                 has_wakeups: self.has_wakeups,
                 backlog: Backlog::default(),
+                forecast: self.is_optimistic.then(Default::default),
                 row_security_warning: Once::new(),
             }),
             pool: self.pool,

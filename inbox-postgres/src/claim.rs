@@ -8,10 +8,11 @@ use inbox_core::{
 };
 
 use crate::connection::{one, rows};
-use crate::driver::{Connection, Pool, Transaction};
+use crate::driver::{Connection, Pool, Query, Transaction};
 use crate::error;
 use crate::identity::Identity;
-use crate::sql::fingerprint;
+use crate::optimistic::Guess;
+use crate::sql::{Inserts, fingerprint};
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -135,17 +136,9 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
 
     /// Inserts the records that do not exist yet.
     async fn insert_batch(&mut self, deliveries: &[Delivery]) -> Result<Inserted> {
-        let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
-        let sql = &self.store.sql.claim;
-        let query = |sql| self.store.query(sql).bind(self.group.as_str()).bind(ids);
-        let insert = if deliveries.iter().all(|delivery| delivery.fingerprint().is_none()) {
-            query(&sql.plain.batch)
-        } else {
-            let fingerprints = deliveries
-                .iter()
-                .map(|delivery| fingerprint(*delivery).unwrap_or_default());
-            query(&sql.with_fingerprint.batch).bind(fingerprints.collect::<Vec<Uuid>>())
-        };
+        let insert = self
+            .store
+            .insert_query(self.group, deliveries, |inserts| &inserts.batch);
         let mut row = one(rows(self.conn, insert).await?)?;
         if let Owner::Store(identity) = &mut self.owner {
             Identity::remember(identity, &mut row)?;
@@ -221,6 +214,46 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
     }
 }
 
+impl<P: Pool> PostgresInbox<P> {
+    /// Binds a batch to one of the statements that insert records.
+    pub(crate) fn insert_query<'g>(
+        &self,
+        group: &'g ConsumerGroup,
+        deliveries: &[Delivery],
+        choose: fn(&Inserts) -> &str,
+    ) -> Query<'g> {
+        let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
+        let query = |inserts| self.query(choose(inserts)).bind(group.as_str()).bind(ids);
+        if deliveries.iter().all(|delivery| delivery.fingerprint().is_none()) {
+            return query(&self.sql.claim.plain);
+        }
+        let fingerprints = deliveries
+            .iter()
+            .map(|delivery| fingerprint(*delivery).unwrap_or_default());
+        query(&self.sql.claim.with_fingerprint).bind(fingerprints.collect::<Vec<Uuid>>())
+    }
+
+    async fn claim_batch_in_own(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        let (Some(forecast), None) = (&self.shared.forecast, self.in_flight_after) else {
+            return Claimer::of_store(self, tx, group)
+                .claim_batch_by_policy(deliveries)
+                .await;
+        };
+        let guess = Guess::new(forecast, group, deliveries);
+        let claims = match guess.claim(self, tx).await? {
+            Some(claims) => claims,
+            None => Claimer::of_store(self, tx, group).claim_batch(deliveries).await?,
+        };
+        guess.compare_with(&claims);
+        Ok(claims)
+    }
+}
+
 #[async_trait]
 impl<P: Pool> InboxStore for PostgresInbox<P> {
     type Tx = PostgresTx<P>;
@@ -241,9 +274,7 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let claims = Claimer::of_store(self, tx, group)
-            .claim_batch_by_policy(deliveries)
-            .await;
+        let claims = self.claim_batch_in_own(tx, group, deliveries).await;
         let claims = tx.close_if_broken(claims)?;
         tx.add_messages(claims.iter().filter(|claim| claim.is_new()).count())
             .await?;

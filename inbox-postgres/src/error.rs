@@ -325,9 +325,14 @@ pub(crate) fn is_lock_timeout<C: Connection>(error: &Error) -> bool {
     error.source().and_then(code_of::<C>).as_deref() == Some("55P03")
 }
 
+const UNIQUE_VIOLATION: &str = "23505";
+
+pub(crate) fn is_unique_violation<C: Connection>(error: &Error) -> bool {
+    error.source().and_then(code_of::<C>).as_deref() == Some(UNIQUE_VIOLATION)
+}
+
 /// Explains the error of an enqueue whose message somebody has leased after the statement had looked at it.
 pub(crate) fn of_enqueue<C: Connection>(error: Error) -> Error {
-    const UNIQUE_VIOLATION: &str = "23505";
     let code = error.source().and_then(code_of::<C>);
     if !matches!(code.as_deref(), Some(crate::sql::REFUSAL_CODE | UNIQUE_VIOLATION)) {
         return error;

@@ -142,12 +142,14 @@ mod claim;
 mod connection;
 pub mod driver;
 mod error;
+mod forecast;
 mod guard;
 #[cfg(feature = "http")]
 mod http;
 mod identity;
 mod interrupt;
 mod locate;
+mod optimistic;
 mod pending;
 mod positions;
 mod purge;

@@ -2,7 +2,7 @@
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::time::Duration;
 
 use inbox_core::{
@@ -16,6 +16,7 @@ use crate::backlog::Backlog;
 use crate::connection::one;
 use crate::driver::{Cause, Connection, Pool, Query, Row};
 use crate::error;
+use crate::forecast::Forecast;
 use crate::guard::Guard;
 use crate::identity::HAS_STANDBYS;
 use crate::interrupt::Interrupter;
@@ -89,6 +90,8 @@ pub(crate) struct Shared {
     pub(crate) spares: Arc<Spares>,
     pub(crate) has_wakeups: bool,
     pub(crate) backlog: Backlog,
+    /// `None` without optimistic batches.
+    pub(crate) forecast: Option<Mutex<Forecast>>,
     pub(crate) row_security_warning: Once,
 }
 

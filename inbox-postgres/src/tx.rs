@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use inbox_core::{BoxError, ErrorKind, Result};
 #[cfg(feature = "sqlx")]
@@ -45,13 +46,15 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     interrupter: AssertUnwindSafe<Box<Interrupter<P>>>,
     /// Whether to close the connection after the transaction.
     broken: bool,
+    /// Whether anybody has had the connection since the beginning. Some drivers write through a shared reference.
+    is_used: AtomicBool,
 }
 
 impl<P: Pool> PostgresTx<P> {
     /// Begins a transaction, and runs `setup` in it, which must also set the savepoint `inbox` and `guard`.
     pub(crate) async fn begin(interrupter: Interrupter<P>, setup: &str, guard: Guard) -> Result<Self, BoxError> {
         let mut tx = Self::acquire(interrupter, guard).await?;
-        P::begin(tx.conn(), setup).await?;
+        P::begin(tx.conn.get_mut(), setup).await?;
         Ok(tx)
     }
 
@@ -79,6 +82,7 @@ impl<P: Pool> PostgresTx<P> {
             guard,
             interrupter: AssertUnwindSafe(Box::new(interrupter)),
             broken: false,
+            is_used: AtomicBool::new(false),
         })
     }
 
@@ -169,11 +173,22 @@ impl<P: Pool> PostgresTx<P> {
         Ok(one(self.rows(status).await?)?.take(0)?)
     }
 
+    pub(crate) fn is_used(&self) -> bool {
+        self.is_used.load(Ordering::Relaxed)
+    }
+
+    /// Undoes all statements, also a failed one. Only for a caller that has found the transaction [unused](Self::is_used).
+    pub(crate) async fn start_over(&mut self) -> Result<()> {
+        let undone = self.conn().run("ROLLBACK TO SAVEPOINT inbox").await;
+        undone.map_err(error::of_statement::<P::Connection>)
+    }
+
     pub(crate) fn conn(&mut self) -> &mut P::Connection {
-        self.conn.get_mut()
+        self.parts().0
     }
 
     pub(crate) fn parts(&mut self) -> (&mut P::Connection, &mut Option<Identity>) {
+        *self.is_used.get_mut() = true;
         (self.conn.get_mut(), &mut self.identity)
     }
 
@@ -210,6 +225,7 @@ impl<P: Pool<Connection: Deref>> Deref for PostgresTx<P> {
     type Target = <P::Connection as Deref>::Target;
 
     fn deref(&self) -> &Self::Target {
+        self.is_used.store(true, Ordering::Relaxed);
         self.conn.get()
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct Inserts {
     pub(crate) one_with_identity: String,
     /// Returns one row: the transaction's identity, the number of new ids, and their bytes unless all are new.
     pub(crate) batch: String,
+    /// Fails unless all are new. Returns the transaction's identity, and the number of new records.
+    pub(crate) batch_of_new: String,
 }
 
 impl ClaimSql {
@@ -87,6 +89,12 @@ impl Inserts {
                 "WITH claimed AS (INSERT INTO {target} {many_rows} {UNLESS_IT_EXISTS} RETURNING event_id)
                  SELECT {IDENTITY}, count(*), CASE WHEN count(*) < cardinality($2::uuid[])
                      THEN (SELECT string_agg(uuid_send(event_id), '') FROM claimed) END FROM claimed"
+            ),
+            // The first part inserts nothing. It fails if the primary key is gone, without which each id would be new.
+            batch_of_new: format!(
+                "WITH has_key AS (INSERT INTO {target} {many_rows} WHERE false {UNLESS_IT_EXISTS}),
+                     claimed AS (INSERT INTO {target} {many_rows} RETURNING 1)
+                 SELECT {IDENTITY}, count(*) FROM claimed"
             ),
         }
     }

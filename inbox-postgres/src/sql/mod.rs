@@ -14,7 +14,7 @@ mod schema;
 mod take;
 mod upkeep;
 
-pub(crate) use claim::fingerprint;
+pub(crate) use claim::{Inserts, fingerprint};
 pub(crate) use enqueue::{Enqueues, REFUSAL_CODE};
 pub(crate) use names::Names;
 pub(crate) use pending::PARKED_TEXTS;

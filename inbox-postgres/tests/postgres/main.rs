@@ -14,6 +14,7 @@ mod gateway;
 mod handlers;
 mod migration;
 mod moved;
+mod optimistic;
 mod outages;
 mod pending;
 mod pooler;

@@ -1,0 +1,92 @@
+//! [`Forecast`]: guesses which messages of a batch have a record. No I/O.
+//!
+//! A plain `INSERT` costs the server a third less than one with `ON CONFLICT`, but a single duplicate makes it fail, and the
+//! server logs that. So the store only tries it while the forecast has been right. No answer depends on a guess.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::mem;
+use std::time::{Duration, Instant};
+
+use inbox_core::{ConsumerGroup, Delivery};
+
+/// At least this many of the last messages are remembered, because most second copies follow the first one closely. They take
+/// up to 150 kB.
+const MEMORY: usize = 7_000;
+
+/// The forecast counts as reliable after this many new messages without an unexpected duplicate.
+const PROBATION: usize = 10_000;
+
+/// The time after a failed attempt. It bounds the errors in the server's log.
+const PAUSE: Duration = Duration::from_mins(10);
+
+#[derive(Default)]
+pub(crate) struct Forecast {
+    hasher: RandomState,
+    newer: HashSet<u64>,
+    older: HashSet<u64>,
+    /// The number of new messages since the last unexpected duplicate.
+    streak: usize,
+    failed_at: Option<Instant>,
+}
+
+impl Forecast {
+    /// Returns for each message whether it was claimed a short while ago, and remembers it.
+    pub(crate) fn recognize(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<bool> {
+        let recognize = |delivery: &Delivery| {
+            if self.newer.len() >= MEMORY {
+                mem::swap(&mut self.newer, &mut self.older);
+                self.newer.clear();
+            }
+            let hash = self.hasher.hash_one((group, delivery.id()));
+            !self.newer.insert(hash) || self.older.contains(&hash)
+        };
+        deliveries.iter().map(recognize).collect()
+    }
+
+    pub(crate) fn is_reliable(&self, now: Instant) -> bool {
+        self.streak >= PROBATION && self.failed_at.is_none_or(|time| now >= time + PAUSE)
+    }
+
+    /// Learns whether a message that it has not recognized was new.
+    pub(crate) const fn learn(&mut self, was_new: bool) {
+        self.streak = if was_new { self.streak.saturating_add(1) } else { 0 };
+    }
+
+    pub(crate) const fn note_failure(&mut self, now: Instant) {
+        self.failed_at = Some(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use inbox_core::MessageId;
+
+    use super::*;
+
+    #[test]
+    fn recognizes_only_the_last_messages_of_the_same_group() {
+        let [billing, shipping] = ["billing", "shipping"].map(|name| ConsumerGroup::new(name).unwrap());
+        let all: Vec<Delivery> = (0..3 * MEMORY)
+            .map(|n| MessageId::new(n.to_string()).unwrap().into())
+            .collect();
+        let mut forecast = Forecast::default();
+        assert!(!forecast.recognize(&billing, &all).contains(&true));
+        assert_eq!(forecast.recognize(&billing, &[all[0], all[2 * MEMORY]]), [false, true]);
+        assert_eq!(forecast.recognize(&shipping, &[all[2 * MEMORY]]), [false]);
+    }
+
+    #[test]
+    fn is_reliable_after_a_streak_unless_it_has_just_failed() {
+        let (mut forecast, now) = (Forecast::default(), Instant::now());
+        for _ in 0..PROBATION {
+            assert!(!forecast.is_reliable(now));
+            forecast.learn(true);
+        }
+        assert!(forecast.is_reliable(now));
+        forecast.note_failure(now);
+        assert!(!forecast.is_reliable(now) && forecast.is_reliable(now + PAUSE));
+        forecast.learn(false);
+        assert!(!forecast.is_reliable(now + PAUSE));
+    }
+}
