@@ -59,7 +59,7 @@ impl QuorumQueues {
 impl Bench for QuorumQueues {
     type Broker = RabbitMq;
 
-    const MESSAGES: u32 = 20_000;
+    const MESSAGES: u32 = 60_000;
     const BACKLOGS: [u32; 2] = [20_000, 200_000];
     const IS_LOG: bool = false;
 

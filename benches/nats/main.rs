@@ -97,7 +97,7 @@ async fn main() {
     };
 
     if is_wanted("pipeline") {
-        compare(&setup, ROUNDS, 50_000, &pipelines).await;
+        compare(&setup, ROUNDS, 60_000, &pipelines).await;
     }
     if is_wanted("loop") {
         compare(&setup, ROUNDS, 10_000, &loops(100)).await;
@@ -133,7 +133,7 @@ async fn main() {
     if is_wanted("latency") {
         println!("with 1 ms of latency to the database\n");
         let remote = Setup::connect(&nats.url(), &latency::url_of(&postgres)).await;
-        compare(&remote, ROUNDS, 50_000, &pipelines).await;
+        compare(&remote, ROUNDS, 60_000, &pipelines).await;
         compare(&remote, FEW_ROUNDS, 500, &loops(100)).await;
         compare(&remote, FEW_ROUNDS, 100, &loops(1)).await;
     }

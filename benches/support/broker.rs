@@ -35,7 +35,7 @@ const MEMORY_CHILD: &str = "memory-child";
 pub(crate) trait Bench {
     type Broker: Broker;
 
-    /// The number of messages in a round of `pipeline`.
+    /// The number of messages in a round of `pipeline`. The rounds have the same ids, so it exceeds what the store remembers.
     const MESSAGES: u32;
     /// The sizes of the backlogs in `memory`.
     const BACKLOGS: [u32; 2];

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use inbox_core::{ConsumerGroup, Delivery};
 
-/// At least this many of the last messages are remembered, because most second copies follow the first one closely. They take
-/// up to 150 kB.
-const MEMORY: usize = 7_000;
+/// At least this many of the last messages are remembered, because most second copies follow the first one closely. Whole fetches
+/// of other partitions can come in between. The hashes take up to 600 kB.
+const MEMORY: usize = 28_000;
 
 /// The forecast counts as reliable after this many new messages without an unexpected duplicate.
 const PROBATION: usize = 10_000;
@@ -64,16 +64,31 @@ mod tests {
 
     use super::*;
 
+    fn deliveries(count: usize) -> Vec<Delivery> {
+        (0..count)
+            .map(|n| MessageId::new(n.to_string()).unwrap().into())
+            .collect()
+    }
+
     #[test]
     fn recognizes_only_the_last_messages_of_the_same_group() {
         let [billing, shipping] = ["billing", "shipping"].map(|name| ConsumerGroup::new(name).unwrap());
-        let all: Vec<Delivery> = (0..3 * MEMORY)
-            .map(|n| MessageId::new(n.to_string()).unwrap().into())
-            .collect();
+        let all = deliveries(3 * MEMORY);
         let mut forecast = Forecast::default();
         assert!(!forecast.recognize(&billing, &all).contains(&true));
         assert_eq!(forecast.recognize(&billing, &[all[0], all[2 * MEMORY]]), [false, true]);
         assert_eq!(forecast.recognize(&shipping, &[all[2 * MEMORY]]), [false]);
+    }
+
+    #[test]
+    fn recognizes_a_copy_behind_the_fetches_of_five_other_partitions() {
+        // Kafka's default of 1 MiB, in messages of about 250 bytes.
+        const FETCH: usize = 4_000;
+        let group = ConsumerGroup::new("billing").unwrap();
+        let all = deliveries(1 + 5 * FETCH);
+        let mut forecast = Forecast::default();
+        forecast.recognize(&group, &all);
+        assert_eq!(forecast.recognize(&group, &all[..1]), [true]);
     }
 
     #[test]
