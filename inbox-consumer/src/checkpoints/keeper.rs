@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{CheckpointTable, meter};
-use inbox_core::{Error, Result};
+use inbox_core::{Error, ErrorKind, Result};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -41,7 +41,7 @@ const NOTE_ATTEMPTS: usize = 5;
 /// A failed write is repeated at once this often, because it may have been the one that makes purges wait.
 const WRITE_ATTEMPTS: u32 = 4;
 
-/// Other consumers are not faster this many times in a row. So the database refuses the writes, and waiting would not help.
+/// Other consumers are not faster this many times in a row. So the database refuses the writes, which is an outage.
 const LONG_CONTENTION: u32 = 60;
 
 pub(super) struct Keeper {
@@ -228,12 +228,18 @@ impl Keeper {
         log: &dyn Log,
         table: &CheckpointTable<'_>,
     ) -> Result<Next, Failure> {
-        self.note_contention(round.is_contended);
+        self.contention = if round.is_contended {
+            self.contention.saturating_add(1)
+        } else {
+            0
+        };
         if round.is_behind || (1..WRITE_ATTEMPTS).contains(&self.contention) {
             return Ok(Next::AtOnce);
         }
         if self.contention >= LONG_CONTENTION {
-            round.stop_waiting();
+            let text = "no checkpoint can be written, because the database changes each time; connect to one primary, or set \
+                        `Checkpointing::Off`";
+            round.failure = Some(Error::new(ErrorKind::Conflict, text).into());
         }
         if !self.questions.iter().any(|question| round.holds_back(question)) {
             let answers = (self.replays).decide(&self.setup, log, table, &mut round.settled, &self.questions);
@@ -261,21 +267,6 @@ impl Keeper {
         }
         self.notes_due = Instant::now() + notes::interval(setup.retention);
         Ok(())
-    }
-
-    fn note_contention(&mut self, is_contended: bool) {
-        self.contention = if is_contended {
-            self.contention.saturating_add(1)
-        } else {
-            0
-        };
-        if self.contention == LONG_CONTENTION {
-            tracing::warn!(
-                group = %self.setup.store.group(),
-                "no checkpoint can be written, because the database changes each time; connect to one primary. Until then, \
-                 lost commits go unnoticed, and a redelivery repeats the messages whose records are purged"
-            );
-        }
     }
 
     /// Runs the surveys for a while, unless deliveries wait.

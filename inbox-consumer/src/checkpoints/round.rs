@@ -39,11 +39,4 @@ impl Round {
             None => self.unprepared.contains(&position.partition),
         }
     }
-
-    /// Lets deliveries pass as if their checkpoints had been written.
-    pub(super) fn stop_waiting(&mut self) {
-        for checkpoint in self.settled.values_mut() {
-            (checkpoint.is_open, checkpoint.reached) = (true, u64::MAX);
-        }
-    }
 }

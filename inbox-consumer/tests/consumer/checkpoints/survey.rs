@@ -273,13 +273,21 @@ async fn deliveries_wait_for_a_checkpoint_that_keeps_failing_its_comparison() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumer_warns_before_it_works_with_a_database_that_takes_no_checkpoint() {
+async fn consumer_waits_and_says_why_while_the_database_takes_no_checkpoint() {
     let mut world = World::new(Kind::Owned);
     world.database().server.lock().failing_swaps = u32::MAX;
     world.publish(5);
     let process = world.start();
-    let said = warnings("no checkpoint can be written", world.drained()).await;
-    assert_eq!((said.len(), process.stop().await.processed), (1, 5));
+    let said = warnings("cannot update the checkpoints", sleep(600 * SECOND)).await;
+    assert!(
+        said.len() == 1 && said[0].contains("connect to one primary"),
+        "{said:?}"
+    );
+    assert_eq!(world.tally(), [5, 0, 0]);
+
+    world.database().server.lock().failing_swaps = 0;
+    world.drained().await;
+    assert_eq!(process.stop().await.processed, 5);
 }
 
 #[tokio::test(start_paused = true)]
