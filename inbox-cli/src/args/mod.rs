@@ -239,6 +239,16 @@ pub(crate) enum Command {
 
 #[derive(Subcommand)]
 pub(crate) enum Checkpoints {
+    /// Let purges stop waiting for the checkpoints of one group that no consumer continues
+    #[command(after_help = RELEASE)]
+    Release {
+        /// Only those that have been without a consumer for this long
+        #[arg(long, value_name = "AGE", default_value = "1d", value_parser = age)]
+        older_than: Duration,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
     /// Delete the checkpoints of one group, so that a replay is processed again
     #[command(after_help = RESET)]
     Reset {
@@ -254,11 +264,19 @@ and notice if the database has lost commits. A group without records is found on
 
 NEXT      The first position that the checkpoint does not account for
 AGE       How long ago it last accounted for all that was delivered; normally some seconds
-STATE     open: a consumer runs, or has crashed. closed: it has finished its work and stopped
+STATE     open: a consumer runs, or has crashed. closed: it has finished its work and stopped.
+          released: purges do not wait for it
 FINISHED  The positions that a replay skips, and the unsurveyed ones, for which purges wait
 
 JSON: group, subscription, partition, next, finished (a list of first and last), unsurveyed,
 complete_at, age_seconds, state";
+
+const RELEASE: &str = "\
+Use this after you have stopped reading a topic, or renamed a subscription. A replay still skips
+what these checkpoints cover. Their other messages can be repeated once the records are purged.
+A consumer that continues a checkpoint makes purges wait again.
+
+JSON: group, result, count";
 
 const RESET: &str = "\
 After a reset, a replay repeats the effects of all messages whose records are purged, and commits

@@ -1,4 +1,4 @@
-//! `inbox checkpoints` and `inbox checkpoints reset`
+//! `inbox checkpoints`, with `release` and `reset`
 
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpo
     }
     match command {
         None => list(session).await,
+        Some(&Checkpoints::Release { older_than, yes }) => release(session, older_than, yes).await,
         Some(&Checkpoints::Reset { yes }) => reset(session, yes).await,
     }
 }
@@ -71,7 +72,7 @@ fn json(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Value 
         "unsurveyed": unsurveyed(checkpoint).map(|(first, last)| json!({"first": first, "last": last})),
         "complete_at": time(checkpoint.complete_at),
         "age_seconds": age.as_secs(),
-        "state": state(checkpoint),
+        "state": checkpoint.state(),
     })
 }
 
@@ -93,7 +94,7 @@ fn row(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Vec<Str
         clean(&checkpoint.partition),
         checkpoint.next.to_string(),
         duration(age),
-        state(checkpoint).into(),
+        checkpoint.state().into(),
         finished,
     ]
 }
@@ -104,10 +105,6 @@ fn unsurveyed(checkpoint: &Checkpoint) -> Option<(u64, u64)> {
     Some((positions.start, positions.end.saturating_sub(1)))
 }
 
-const fn state(checkpoint: &Checkpoint) -> &'static str {
-    if checkpoint.is_open { "open" } else { "closed" }
-}
-
 fn nothing<S>(session: &Session<S>) -> &'static str {
     match session.group {
         Some(_) => "No checkpoints. Consumers of Kafka and JetStream write them.\n",
@@ -115,27 +112,64 @@ fn nothing<S>(session: &Session<S>) -> &'static str {
     }
 }
 
-async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
+/// Returns the one group that has checkpoints, or says that there is none.
+async fn only_group<S: Store>(session: &Session<S>) -> Result<Option<Inbox<S>>> {
     let mut found = Vec::new();
     for inbox in session.inboxes().await? {
         if has_checkpoints(&inbox).await? {
             found.push(inbox);
         }
     }
-    let inbox = match &found[..] {
-        [inbox] => inbox,
-        [] if session.json => return Ok(()),
-        [] => return print(nothing(session)),
-        several => {
-            return Err(Failure::usage(format!(
-                "several groups have checkpoints: {}; choose one with --group",
-                names(several.iter().map(Inbox::group))
-            )));
-        }
+    match &found[..] {
+        [_] => Ok(found.pop()),
+        [] if session.json => Ok(None),
+        [] => print(nothing(session)).map(|()| None),
+        several => Err(Failure::usage(format!(
+            "several groups have checkpoints: {}; choose one with --group",
+            names(several.iter().map(Inbox::group))
+        ))),
+    }
+}
+
+async fn release<S: Store>(session: &Session<S>, older_than: Duration, yes: bool) -> Result<()> {
+    let Some(inbox) = only_group(session).await? else {
+        return Ok(());
+    };
+    let (group, age) = (clean(inbox.group().as_str()), duration(older_than));
+    if !yes {
+        let consequence = format!(
+            "purges will stop waiting for the checkpoints of {group} that no consumer has continued for {age}, so messages \
+             that these do not cover can be repeated if you read their partitions again"
+        );
+        confirm(&consequence, "Release the checkpoints?", "nothing was released")?;
+    }
+    tracing::info!(%group, change = "release", "an operator releases checkpoints");
+    let released = inbox.release_checkpoints(older_than).await? as u64;
+    let text = match released {
+        0 => format!("{group}: no unfinished checkpoint has been without a consumer for {age}. See --older-than."),
+        _ => format!("{group}: {} released.", count(released, "checkpoint")),
+    };
+    session.print(
+        &json!({"group": inbox.group().as_str(), "result": "released", "count": released}),
+        &text,
+    )
+}
+
+async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
+    let Some(inbox) = only_group(session).await? else {
+        return Ok(());
     };
     let group = clean(inbox.group().as_str());
     if !yes {
-        confirm(&group)?;
+        let consequence = format!(
+            "after a reset, a replay repeats the effects of all messages of {group} whose records are purged, and commits \
+             that the database has lost are not found"
+        );
+        confirm(
+            &consequence,
+            "Reset the checkpoints? You cannot undo this.",
+            "nothing was reset",
+        )?;
     }
     // Logged first, because a reset that fails may have deleted some checkpoints.
     tracing::info!(%group, change = "reset", "an operator resets the checkpoints");
@@ -149,16 +183,12 @@ async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
     )
 }
 
-fn confirm(group: &str) -> Result<()> {
-    let consequence = format!(
-        "after a reset, a replay repeats the effects of all messages of {group} whose records are purged, and commits that \
-         the database has lost are not found"
-    );
+fn confirm(consequence: &str, question: &str, otherwise: &str) -> Result<()> {
     if !can_ask() {
         return Err(Failure::usage(format!(
             "{consequence}; this needs --yes, because nobody can confirm it here"
         )));
     }
-    note(&consequence);
-    ask("Reset the checkpoints? You cannot undo this.", "nothing was reset")
+    note(consequence);
+    ask(question, otherwise)
 }

@@ -15,6 +15,7 @@ use crate::store::{Store, block_on};
 
 on_each_store! {
     checkpoints_are_listed_overridden_and_reset,
+    purge_stops_waiting_for_a_released_checkpoint,
 }
 
 /// Writes a checkpoint that was complete three hours ago.
@@ -95,6 +96,32 @@ fn checkpoints_are_listed_overridden_and_reset(store: &Store) {
     store
         .shell("checkpoints --group unknown")
         .fails(3, "there is no group unknown");
+}
+
+fn purge_stops_waiting_for_a_released_checkpoint(store: &Store) {
+    store.process("billing", &["a"]);
+    write(store, "billing", "orders/0", true);
+    let delay = || store.shell("purge --older-than 1h --json").json()[0]["delay_seconds"].as_u64();
+    store
+        .shell("checkpoints release --older-than 2h")
+        .fails(2, "needs --yes");
+    let text = store.shell("checkpoints release --yes").success();
+    assert!(
+        text.contains("no unfinished checkpoint") && delay() >= Some(3 * 3_600),
+        "{text}"
+    );
+
+    assert_eq!(
+        store.shell("checkpoints release --older-than 2h --yes --json").json(),
+        [json!({"group": "billing", "result": "released", "count": 1})]
+    );
+    assert_eq!(delay(), Some(0));
+    assert!(
+        store
+            .shell("checkpoints")
+            .success()
+            .ends_with("released  0-9, 100-295\n")
+    );
 }
 
 #[test]

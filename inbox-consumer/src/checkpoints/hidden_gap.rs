@@ -15,7 +15,7 @@ const LONGEST_LEAD: u64 = 1_000_000;
 /// Returns whether a stored checkpoint makes purges spare the record of a delivery after a crash. Otherwise, the delivery has to
 /// wait for the next one.
 pub(super) fn is_spared(checkpoint: &Checkpoint, position: u64) -> bool {
-    checkpoint.is_open && position < end_of_lead(checkpoint)
+    checkpoint.is_open && !checkpoint.is_released && position < end_of_lead(checkpoint)
 }
 
 fn end_of_lead(checkpoint: &Checkpoint) -> u64 {

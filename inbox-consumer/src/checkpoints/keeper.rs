@@ -359,10 +359,9 @@ impl Keeper {
         for mut checkpoint in stored {
             let is_its = |question: &&Question| *question.position.partition == *checkpoint.partition;
             let asked: Vec<&Question> = self.questions.iter().filter(is_its).collect();
-            if asked
-                .iter()
-                .any(|question| question.past(&checkpoint, &*log.log) != Past::New)
-            {
+            // Behind a released one, any message may have lost its record.
+            let is_new = |one: &&Question| !checkpoint.is_released && one.past(&checkpoint, &*log.log) == Past::New;
+            if !asked.iter().all(is_new) {
                 return Ok(false);
             }
             if checkpoint.subscription == log.subscription {

@@ -21,7 +21,6 @@ pub(super) fn interval(retention: Option<Duration>) -> Duration {
 /// Returns `false` if another consumer was faster.
 pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Result<bool> {
     let (now, mut notes) = (table.now(), table.notes()?);
-    notes.note_consumer(now);
     let current: HashSet<String> = notes.current_sources(now).map(Into::into).collect();
     notes.sources.retain(|source, _| current.contains(source));
     if let Some(source) = source(setup).filter(|source| current.len() < MOST_SOURCES || current.contains(source)) {

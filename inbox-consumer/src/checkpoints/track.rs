@@ -125,7 +125,7 @@ impl Track {
             && checkpoint.filter == look.progress.filter;
         let is_same_database =
             self.timeline == look.timeline && self.generation == checkpoint.generation && self.next <= checkpoint.next;
-        is_same_subscription && is_same_database
+        is_same_subscription && is_same_database && !checkpoint.is_released
     }
 
     /// Adds the acks that need no check to the checkpoint.
@@ -161,6 +161,7 @@ impl Track {
             checkpoint.tenure.clone_from(&look.progress.tenure);
         }
         checkpoint.is_open = !look.progress.is_over || checkpoint.next < look.reach();
+        checkpoint.is_released = false;
         self.frontier = look.frontier();
     }
 

@@ -20,10 +20,6 @@ pub use self::ranges::Ranges;
 pub use self::table::CheckpointTable;
 use crate::{Message, MessageId};
 
-/// A purge stops waiting for a checkpoint if its group still writes records after this time. Otherwise, the table would grow
-/// for good.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-
 /// How far a consumer group has got in one partition of a broker's log, as its database knows it.
 ///
 /// A record says that one message is finished. A checkpoint says that of whole ranges, and stays when their records are
@@ -92,6 +88,10 @@ pub struct Checkpoint {
     pub written_at: SystemTime,
     /// Whether a consumer is running, or has left deliveries unfinished. Purges then count back from `complete_at`.
     pub is_open: bool,
+    /// Whether an operator has [released](crate::Inbox::release_checkpoints) it since a consumer last continued it. Purges
+    /// then do not wait for it.
+    #[serde(default)]
+    pub is_released: bool,
 }
 
 impl Checkpoint {
@@ -122,6 +122,7 @@ impl Checkpoint {
             complete_at: now,
             written_at: now,
             is_open: true,
+            is_released: false,
         };
         checkpoint.renew_generation();
         checkpoint
@@ -238,10 +239,20 @@ impl Checkpoint {
         self.unsurveyed.take_if(|left| left.positions.is_empty());
     }
 
+    /// Returns a word for operators: `open`, `closed` or `released`.
+    pub const fn state(&self) -> &'static str {
+        match (self.is_released, self.is_open) {
+            (true, _) => "released",
+            (false, true) => "open",
+            (false, false) => "closed",
+        }
+    }
+
     /// Returns the time from which purges count back, if they wait for this checkpoint.
     pub(crate) fn purge_limit(&self) -> Option<SystemTime> {
         let unsurveyed = self.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
-        unsurveyed.chain(self.is_open.then_some(self.complete_at)).min()
+        let limit = unsurveyed.chain(self.is_open.then_some(self.complete_at)).min();
+        limit.filter(|_| !self.is_released)
     }
 
     /// Returns the last sign of a consumer.

@@ -1,13 +1,11 @@
 //! [`GroupNotes`]: what the consumers of a group tell each other.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::PATIENCE;
 use crate::{MessageId, to_ticks};
 
 /// What the consumers of a group tell each other, beside their checkpoints.
@@ -20,35 +18,11 @@ pub struct GroupNotes {
     pub canary_died_at: Option<SystemTime>,
     /// What the consumers read, and when one of them last said so.
     pub sources: BTreeMap<String, SystemTime>,
-    /// When a consumer has last written these notes.
-    #[serde(default)]
-    seen_at: Option<SystemTime>,
-    /// The longest recent time without a consumer.
-    #[serde(default)]
-    absence: Option<Range<SystemTime>>,
 }
 
 impl GroupNotes {
     /// The longest time between two notes of a running consumer.
     pub const INTERVAL: Duration = Duration::from_secs(60);
-
-    /// Notes that a consumer is running.
-    pub fn note_consumer(&mut self, now: SystemTime) {
-        let last = self.seen_at.replace(now).unwrap_or(now);
-        if now.duration_since(last).unwrap_or_default() > self.recent_absence(now) {
-            self.absence = Some(last..now);
-        }
-    }
-
-    /// Returns the longest time without a consumer that has ended within a purge's patience.
-    pub(crate) fn recent_absence(&self, now: SystemTime) -> Duration {
-        match self.absence {
-            Some(Range { start, end }) if now.duration_since(end).unwrap_or_default() < PATIENCE => {
-                end.duration_since(start).unwrap_or_default()
-            }
-            _ => Duration::ZERO,
-        }
-    }
 
     /// Returns the next canary. Its id follows from these notes, so consumers that race write the same record.
     pub fn next_canary(&self, at: SystemTime) -> Canary {

@@ -214,6 +214,15 @@ impl<'s> CheckpointTable<'s> {
         self.swap(name, None).await
     }
 
+    /// Sets [`Checkpoint::is_released`] in a row. A store that joins several shards has its own names for their rows.
+    pub(crate) async fn release(&mut self, name: String) -> Result<bool> {
+        let Some(mut row) = self.parse::<serde_json::Map<_, _>>(&name)? else {
+            return Ok(false);
+        };
+        row.insert("is_released".into(), true.into());
+        self.swap(name, Some(to_json(&row)?)).await
+    }
+
     /// Returns all parts, also those that a crash has left behind.
     pub(crate) async fn all_parts(&self) -> Result<CheckpointRows> {
         self.store.read_checkpoints(self.group, parts::PREFIX).await
@@ -231,12 +240,13 @@ impl<'s> CheckpointTable<'s> {
         self.checkpoint_rows().map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the checkpoints that purges wait for, without their parts. Consumers cannot use rows that cannot be parsed.
-    pub(crate) fn awaited(&self) -> impl Iterator<Item = Checkpoint> {
+    /// Returns the checkpoints that purges wait for, with their rows' names but without their parts. Consumers cannot use
+    /// rows that cannot be parsed.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = (&String, Checkpoint)> {
         let parsed = self
             .checkpoint_rows()
-            .filter_map(|(name, _)| self.parse::<Checkpoint>(name).ok()?);
-        parsed.filter(|checkpoint| checkpoint.purge_limit().is_some())
+            .filter_map(|(name, _)| Some((name, self.parse::<Checkpoint>(name).ok()??)));
+        parsed.filter(|(_, checkpoint)| checkpoint.purge_limit().is_some())
     }
 
     /// Returns how long before the read a time was.

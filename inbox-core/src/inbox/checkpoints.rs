@@ -1,4 +1,4 @@
-//! Shows and resets checkpoints, and makes `forget` and `check` respect them.
+//! Shows, releases and resets checkpoints, and makes `forget` and `check` respect them.
 
 use std::mem;
 use std::time::Duration;
@@ -6,8 +6,11 @@ use std::time::Duration;
 use crate::checkpoint::CheckpointTable;
 use crate::{Checkpoint, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, MessageId, Result};
 
-/// `check` reports an unfinished checkpoint of this age, well before purges stop waiting for it.
+/// `check` and purges report an unfinished checkpoint that nobody has continued for this long.
 const NEGLECTED: Duration = Duration::from_secs(24 * 60 * 60);
+
+const NEGLECT_REMEDY: &str = "start its consumer, and let it catch up. If you will not read this partition again, run \
+                              `inbox checkpoints release` with this `--group`";
 
 /// How often a change is tried beside consumers that write the same rows.
 const ATTEMPTS: usize = 20;
@@ -25,6 +28,36 @@ impl<S: InboxStore> Inbox<S> {
         };
         let table = unless_missing(CheckpointTable::read(store, &self.group).await)?;
         table.map_or(Ok(Vec::new()), |table| table.checkpoints())
+    }
+
+    /// Lets purges stop [waiting](Self::purge_delay) for the group's checkpoints that no consumer has continued for
+    /// `older_than`, and returns their number. Use it after you have stopped reading a topic, or renamed a subscription.
+    ///
+    /// A replay still skips what they cover. **Their other messages can be processed again** once the records are purged, and
+    /// the consumer warns of that. A consumer that continues a checkpoint makes purges wait again. If you drop the future,
+    /// only some may be released.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`reset_checkpoints`](Self::reset_checkpoints).
+    pub async fn release_checkpoints(&self, older_than: Duration) -> Result<usize> {
+        let mut released = 0;
+        for _ in 0..ATTEMPTS {
+            let Some(mut table) = self.checkpoint_table(&self.group).await? else {
+                return Ok(released);
+            };
+            let left = table
+                .awaited()
+                .filter(|(_, one)| table.age_of(one.continued_at()) >= older_than);
+            let left: Vec<String> = left.map(|(name, _)| name.clone()).collect();
+            if left.is_empty() {
+                return Ok(released);
+            }
+            for name in left {
+                released += usize::from(table.release(name).await?);
+            }
+        }
+        Err(keeps_changing())
     }
 
     /// Deletes the group's checkpoints, and returns their number. **A replay then processes every message again whose
@@ -96,17 +129,8 @@ impl<S: InboxStore> Inbox<S> {
                 "when the reason is gone, run `inbox resume` with this `--group`",
             );
         }
-        let oldest = table.awaited().min_by_key(Checkpoint::continued_at);
-        if let Some(oldest) = oldest.filter(|oldest| table.age_of(oldest.continued_at()) > NEGLECTED) {
-            let since = humantime::format_rfc3339_seconds(oldest.continued_at());
-            health.warning(
-                format!(
-                    "no consumer of the group {} has continued the unfinished checkpoint of {} in {} since {since}; purges \
-                     may stop waiting for it after seven days, and then its last messages can be repeated",
-                    self.group, oldest.subscription, oldest.partition
-                ),
-                "if you will read this partition again, start its consumer, and let it catch up",
-            );
+        if let Some(neglect) = neglect(&table, &self.group) {
+            health.warning(neglect, NEGLECT_REMEDY);
         }
         let notes = table.notes().unwrap_or_default();
         let sources: Vec<&str> = notes.current_sources(table.now()).collect();
@@ -124,6 +148,14 @@ impl<S: InboxStore> Inbox<S> {
         Ok(())
     }
 
+    /// Says why a group's records pile up. The purge itself reports a store that fails.
+    pub(super) async fn warn_of_neglect(&self, group: &ConsumerGroup) {
+        let table = self.checkpoint_table(group).await.ok().flatten();
+        if let Some(neglect) = table.and_then(|table| neglect(&table, group)) {
+            tracing::warn!(%group, "{neglect}; {NEGLECT_REMEDY}");
+        }
+    }
+
     /// The table lacks the parts of large checkpoints.
     pub(super) async fn checkpoint_table<'s>(
         &'s self,
@@ -134,6 +166,19 @@ impl<S: InboxStore> Inbox<S> {
         };
         unless_missing(CheckpointTable::read_without_parts(store, group).await)
     }
+}
+
+/// Describes the oldest checkpoint that purges wait for, if it is [`NEGLECTED`].
+fn neglect(table: &CheckpointTable<'_>, group: &ConsumerGroup) -> Option<String> {
+    let (_, oldest) = table.awaited().min_by_key(|(_, one)| one.continued_at())?;
+    let since = humantime::format_rfc3339_seconds(oldest.continued_at());
+    (table.age_of(oldest.continued_at()) > NEGLECTED).then(|| {
+        format!(
+            "purges keep all newer records of the group {group}, because no consumer has continued the unfinished checkpoint \
+             of {} in {} since {since}",
+            oldest.subscription, oldest.partition
+        )
+    })
 }
 
 /// Returns `None` if the database keeps no checkpoints.

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use super::checkpoints::warn_if_denied;
-use crate::checkpoint::PATIENCE;
-use crate::{Checkpoint, ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
+use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
 
 impl<S: Upkeep> Inbox<S> {
     /// Deletes this group's records that are older than `older_than`, and returns the number of deleted records. To do
@@ -53,6 +52,7 @@ impl<S: Upkeep> Inbox<S> {
                     .await,
             )?;
         }
+        self.warn_of_neglect(purge.group.as_ref().unwrap_or(&self.group)).await;
         let mut removed = 0;
         loop {
             let step = self.purge_step(&mut purge, Duration::ZERO).await?;
@@ -66,15 +66,14 @@ impl<S: Upkeep> Inbox<S> {
 
     /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
     ///
-    /// A consumer checks the messages after an [open](Checkpoint::is_open) checkpoint by their records, and also the
-    /// [unsurveyed](Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until the group has
-    /// a record from seven days after its last change. Without unsurveyed positions, this is a few seconds while consumers run, and zero
-    /// after they have stopped cleanly.
+    /// A consumer checks the messages after an [open](crate::Checkpoint::is_open) checkpoint by their records, and also the
+    /// [unsurveyed](crate::Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until you
+    /// [release](Self::release_checkpoints) it. Without unsurveyed positions, this is a few seconds while consumers run, and
+    /// zero after they have stopped cleanly.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`checkpoints`](Self::checkpoints), except [`ErrorKind::Denied`], and driver errors of
-    /// [`Upkeep::record_ages`].
+    /// Returns the errors of [`checkpoints`](Self::checkpoints), except [`ErrorKind::Denied`].
     pub async fn purge_delay(&self) -> Result<Duration> {
         self.purge_delay_of(&self.group).await
     }
@@ -86,17 +85,7 @@ impl<S: Upkeep> Inbox<S> {
             table => table?,
         };
         let Some(table) = table else { return Ok(Duration::ZERO) };
-        let mut awaited: Vec<Checkpoint> = table.awaited().collect();
-        if awaited.iter().any(|one| table.age_of(one.continued_at()) >= PATIENCE) {
-            // Waiting costs nothing while the group writes no records. Once it is back, it needs time for all partitions.
-            let idle = match self.store.record_ages(group).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => Duration::ZERO,
-                ages => ages?.newest,
-            };
-            let rest = idle.max(table.notes().unwrap_or_default().recent_absence(table.now()));
-            awaited.retain(|one| table.age_of(one.continued_at()).saturating_sub(rest) < PATIENCE);
-        }
-        let oldest = awaited.iter().filter_map(Checkpoint::purge_limit).min();
+        let oldest = table.awaited().filter_map(|(_, one)| one.purge_limit()).min();
         Ok(oldest.map_or(Duration::ZERO, |limit| table.age_of(limit)))
     }
 

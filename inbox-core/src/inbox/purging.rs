@@ -121,6 +121,7 @@ impl<S: Upkeep> Purging<S> {
             if let Err(error) = self.purge_once().await {
                 tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
             }
+            let _ = timeout(MINUTE, self.inbox.warn_of_neglect(group)).await;
             if cfg!(feature = "metrics") {
                 self.measure().await;
             }

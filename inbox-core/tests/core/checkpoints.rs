@@ -1,7 +1,6 @@
 //! Checkpoints that need several rows, and how long purges wait for one.
 
 use std::collections::BTreeMap;
-use std::iter;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
@@ -183,38 +182,32 @@ async fn missing_part_is_an_error_that_a_reset_repairs() {
 }
 
 #[tokio::test]
-async fn purges_wait_for_a_long_survey_until_nobody_has_continued_it_for_a_week() {
-    let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
-    let now = async || inbox.store().read_checkpoints(inbox.group(), "").await.unwrap().now;
-    let mut checkpoint = Checkpoint::new("billing", "orders", 10, now().await);
-    checkpoint.add_unsurveyed(0..10, now().await);
-    let mut delays = Vec::new();
-    for is_continued in iter::repeat_n(true, 3).chain([false]) {
-        if is_continued {
-            checkpoint.written_at = now().await;
-            write(&inbox, &checkpoint).await;
-        }
-        inbox.store().advance_clock(5 * DAY);
-        delays.push(inbox.purge_delay().await.unwrap().as_secs() / DAY.as_secs());
-    }
-    assert_eq!(delays, [5, 10, 15, 0]);
+async fn release_keeps_what_is_covered_and_spares_a_long_survey_that_is_continued() {
+    let mut old = with_ranges(0, 2_500);
+    let inbox = inbox_with(&old).await;
+    let now = inbox.store().read_checkpoints(inbox.group(), "").await.unwrap().now;
+    let mut continued = Checkpoint::new("billing", "refunds", 10, now);
+    continued.add_unsurveyed(0..10, now - 15 * DAY);
+    write(&inbox, &continued).await;
+
+    assert_eq!(inbox.release_checkpoints(DAY).await.unwrap(), 1);
+    old.is_released = true;
+    assert_eq!(inbox.checkpoints().await.unwrap(), [old, continued]);
+    assert_eq!(inbox.purge_delay().await.unwrap().as_secs() / DAY.as_secs(), 15);
 }
 
 #[tokio::test]
-async fn check_names_an_unfinished_checkpoint_before_a_working_group_stops_waiting_for_it() {
+async fn purges_wait_for_an_unfinished_checkpoint_and_check_names_it_until_it_is_released() {
     let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
     let now = inbox.store().read_checkpoints(inbox.group(), "").await.unwrap().now;
     write(&inbox, &Checkpoint::new("billing", "old-orders", 10, now)).await;
-    let mut seen = Vec::new();
+    let is_named = async || format!("{:?}", inbox.check().await.unwrap()).contains("old-orders");
     for number in 0..3 {
         let id = inbox_core::MessageId::new(format!("m{number}")).unwrap();
-        let _ = inbox
-            .process(id, async |_| Ok::<_, inbox_core::Error>(()))
-            .await
-            .unwrap();
-        let is_named = format!("{:?}", inbox.check().await.unwrap()).contains("old-orders");
-        seen.push((is_named, inbox.purge_delay().await.unwrap().as_secs() / DAY.as_secs()));
-        inbox.store().advance_clock(4 * DAY);
+        let _ = inbox.process(id, async |_| Ok::<_, Error>(())).await.unwrap();
+        assert_eq!((is_named().await, inbox.purge(DAY).await.unwrap()), (number > 0, 0));
+        inbox.store().advance_clock(400 * DAY);
     }
-    assert_eq!(seen, [(false, 0), (true, 4), (true, 0)]);
+    inbox.release_checkpoints(DAY).await.unwrap();
+    assert_eq!((is_named().await, inbox.purge(DAY).await.unwrap()), (false, 3));
 }

@@ -103,6 +103,12 @@ async fn operators_list_override_and_reset_the_checkpoints_of_all_shards() {
     assert!(listed.iter().map(|checkpoint| checkpoint.next).eq(0..3), "{listed:?}");
     assert!(listed.iter().map(|one| one.finished.iter().count()).eq(2_000..2_003));
 
+    assert_eq!(all.release_checkpoints(std::time::Duration::ZERO).await.unwrap(), 3);
+    for (mut expected, released) in listed.into_iter().zip(all.checkpoints().await.unwrap()) {
+        expected.is_released = true;
+        assert_eq!(released, expected);
+    }
+
     assert!(!all.forget(id("a")).await.unwrap());
     for index in 0..3 {
         assert_eq!(table_of(index).await.forgotten().await.unwrap(), [id("a")].into());

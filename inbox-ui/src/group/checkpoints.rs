@@ -25,7 +25,7 @@ fn table(mut checkpoints: Vec<Checkpoint>) -> Markup {
     let left_out = checkpoints.len().saturating_sub(CHECKPOINTS);
     if left_out > 0 {
         // The oldest open ones may need attention.
-        checkpoints.sort_by_key(|checkpoint| (!checkpoint.is_open, checkpoint.complete_at));
+        checkpoints.sort_by_key(|one| (!one.is_open || one.is_released, one.complete_at));
         checkpoints.truncate(CHECKPOINTS);
     }
     html! {
@@ -70,7 +70,7 @@ fn row(checkpoint: &Checkpoint) -> Markup {
                     div.quiet { "unsurveyed: " (number(positions.start)) " to " (number(positions.end.saturating_sub(1))) }
                 }
             }
-            td { (relative(checkpoint.complete_at)) p.quiet { @if checkpoint.is_open { "open" } @else { "closed" } } }
+            td { (relative(checkpoint.complete_at)) p.quiet { (checkpoint.state()) } }
         }
     }
 }

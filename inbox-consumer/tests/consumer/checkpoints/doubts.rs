@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 use tracing::Level;
 
 use super::{KINDS, Kind, RETENTION, SECOND, World};
-use crate::logs::events;
+use crate::logs::{events, warnings};
 
 pub(super) const UNACCOUNTED: &str = "neither a checkpoint nor a record accounts for";
 
@@ -239,4 +239,27 @@ async fn deliveries_after_the_close_of_a_checkpoint_are_in_doubt_after_a_purge()
         reported(async { assert_eq!(world.run().await.processed, 5) }).await,
         [10]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_notices_what_a_purge_has_deleted_behind_a_released_checkpoint() {
+    let day = 24 * 3_600 * SECOND;
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.broker.lock().drops_acks = true;
+        world.publish(5);
+        let process = world.start();
+        sleep(SECOND / 2).await;
+        process.crash().await;
+        sleep(2 * day).await;
+        assert_eq!(warnings("inbox checkpoints release", world.purge()).await.len(), 1);
+        world.inbox().release_checkpoints(day).await.unwrap();
+        world.purge().await;
+
+        world.checkpointing = Checkpointing::StopAtLoss;
+        let error = world.start().task.await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("may have processed"), "{error}");
+        assert_eq!(world.tally(), [0, 5, 0]);
+        assert!(world.inbox().purge_delay().await.unwrap() > day);
+    }
 }
