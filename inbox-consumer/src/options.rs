@@ -40,7 +40,7 @@ pub(crate) struct Options {
     pub(crate) retention: Option<Duration>,
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
     pub(crate) shard: Option<Selector<usize>>,
-    pub(crate) shard_version: u32,
+    pub(crate) shard_version: Option<u32>,
 }
 
 /// Where messages come from.
@@ -99,7 +99,7 @@ impl Default for Options {
             retention: None,
             ordering_key: None,
             shard: None,
-            shard_version: 0,
+            shard_version: None,
         }
     }
 }

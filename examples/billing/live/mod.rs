@@ -119,6 +119,7 @@ async fn consume<L: Ledger>(
         .sharded(inboxes.to_vec(), move |message| {
             serde_json::from_slice(&message.payload).map_or(0, |order: Payload| shard_of(&order.customer_id))
         })
+        .shard_version(0)
         .batch(args.batch.map_or(100, usize::from))
         .concurrency(args.workers.get())
         // Short pauses, so that the example ends soon. The defaults suit most services.

@@ -27,6 +27,8 @@ pub(super) struct Agreement<'v> {
     leader: &'v Checkpoint,
     /// Some shards count these positions as finished, but not all. Only a record can cover them again.
     disputed: Ranges,
+    /// For [`Checkpoint::disputed`] and [`Checkpoint::disputed_epoch`].
+    ever_disputed: (Range<u64>, u64),
     /// Where the earliest gap begins.
     next: u64,
     passed: Option<Range<u64>>,
@@ -39,7 +41,7 @@ pub(super) struct Agreement<'v> {
 
 impl<'v> Agreement<'v> {
     /// Returns `None` without votes. Unless they are complete, the missing shard may have lost anything.
-    pub(super) fn of(votes: &'v [Vote], is_complete: bool, added: Vec<bool>) -> Option<Self> {
+    pub(super) fn of(votes: &'v [Vote], is_complete: bool, added: Vec<bool>, epoch: u64) -> Option<Self> {
         let all = || votes.iter().map(|vote| &vote.checkpoint);
         let recognized_until = all().map(Checkpoint::recognized_until).max()?;
         let mut disputed = Ranges::default();
@@ -54,15 +56,21 @@ impl<'v> Agreement<'v> {
                 disputed.extend(unconfirmed.iter());
             }
         }
+        let ever_disputed = ever_disputed(votes, &disputed, epoch);
+        let missed = all().filter(|one| all().any(|late| has_missed_dispute(late, one)));
+        let missed = span(missed.map(|one| one.disputed.clone()));
+        disputed.extend(missed.clone());
+
         let unsurveyed = all().filter_map(|one| Some(one.unsurveyed.as_ref()?.positions.clone()));
         Some(Self {
             leader: all().max_by_key(|one| one.next)?,
-            next: all().map(|one| one.next).min()?,
+            next: all().map(|one| one.next).chain(missed.map(|one| one.start)).min()?,
             passed: span(all().map(|one| one.passed.clone()).chain(disputed.iter())),
             unsurveyed: span(unsurveyed.chain(disputed.iter())),
             age: votes.iter().map(Vote::age).max()?,
             is_open: all().any(|one| one.is_open),
             disputed,
+            ever_disputed,
             added: if is_complete { added } else { Vec::new() },
         })
     }
@@ -70,6 +78,7 @@ impl<'v> Agreement<'v> {
     /// Takes a checkpoint back to the agreement. Doing that again changes nothing, so keepers that race come to an end.
     pub(super) fn limit(&self, mut checkpoint: Checkpoint, now: SystemTime) -> Checkpoint {
         checkpoint.uncover(&self.disputed);
+        (checkpoint.disputed, checkpoint.disputed_epoch) = self.ever_disputed.clone();
         checkpoint.is_open = self.is_open;
         checkpoint.passed = self.passed.clone().unwrap_or(checkpoint.passed);
         if self.next < checkpoint.next {
@@ -104,6 +113,24 @@ impl<'v> Agreement<'v> {
         now.checked_sub(self.age)
             .map_or(UNIX_EPOCH, |since| since.max(UNIX_EPOCH))
     }
+}
+
+/// Joins the disputes that the checkpoints remember with the one at the start of `epoch`.
+fn ever_disputed(votes: &[Vote], disputed: &Ranges, epoch: u64) -> (Range<u64>, u64) {
+    let all = || votes.iter().map(|vote| &vote.checkpoint);
+    let new = span(disputed.iter().chain(all().flat_map(|one| one.left_out.iter())));
+    let last_epoch = all()
+        .map(|one| one.disputed_epoch)
+        .fold(if new.is_some() { epoch } else { 0 }, u64::max);
+    (
+        span(all().map(|one| one.disputed.clone()).chain(new)).unwrap_or_default(),
+        last_epoch,
+    )
+}
+
+/// Returns whether `late` is from before a change that `other` has completed with a dispute.
+fn has_missed_dispute(late: &Checkpoint, other: &Checkpoint) -> bool {
+    late.sharding.epoch.max(late.disputed_epoch) < other.disputed_epoch && other.disputed_epoch <= other.sharding.epoch
 }
 
 fn finished_by_filter(checkpoint: &Checkpoint) -> impl Iterator<Item = (&str, Ranges)> {

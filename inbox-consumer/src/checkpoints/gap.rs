@@ -14,8 +14,9 @@ use super::look::Look;
 use super::replay::is_finished;
 use super::servers::{Failure, Reader, last_anchor};
 use super::setup::Setup;
+use super::shards::Placed;
 use super::track::finish;
-use super::{Checkpointing, News, notes};
+use super::{Checkpointing, News, notes, unversioned};
 use crate::broker::Fetched;
 
 /// A consumer that has written a checkpoint within this time may still account for the gap.
@@ -27,6 +28,8 @@ const TRUSTED_REREADS: u32 = 2;
 const PURGED: &str = "records were deleted since, so messages without one may have been processed";
 const MOVED: &str = "the subscription was moved, or its log, filter or shards have changed, so they may be left out on \
                      purpose or processed elsewhere; to process them, rewind it to this position";
+const UNVERSIONED: &str = "other shards lack records of that time, so messages may have moved between shards. If none has since the \
+                           backup, start with `Consumer::shard_version(0)`; then rewind the group to this position";
 
 /// What the earlier steps in a partition have found.
 #[derive(Default)]
@@ -59,6 +62,10 @@ enum Verdict {
     Purged,
     /// They may have been left out on purpose.
     Moved,
+    /// They, or messages of other shards, may have changed their shard.
+    Unversioned,
+    /// There are none, but another shard has to confirm that, and does not answer.
+    Later,
 }
 
 pub(super) struct Gap<'g, 't> {
@@ -95,10 +102,11 @@ impl Gap<'_, '_> {
             self.report(next, excerpt.deleted, "the broker has deleted them");
         }
         let anchor = last_anchor(&excerpt);
-        let lost = self.without_record(excerpt.messages).await?;
-        let first = lost.first().map(|first| first.receipt);
-        let verdict = self.judge(first).await?;
-        let reason = match verdict {
+        let (own, foreign) = self.unfinished(excerpt.messages);
+        let lost = self.setup.shards.without_record(self.table, own).await?;
+        let mut first = lost.first().map(|first| first.receipt);
+        let reason = match self.judge(first, foreign).await? {
+            Verdict::Later => return Ok(Step::Later),
             Verdict::Finished => {
                 finish(self.checkpoint, excerpt.end, anchor);
                 return Ok(Step::Moved);
@@ -111,6 +119,10 @@ impl Gap<'_, '_> {
                 return Ok(Step::Moved);
             }
             Verdict::Purged => PURGED,
+            Verdict::Unversioned => {
+                first = Some(next);
+                UNVERSIONED
+            }
             Verdict::Moved => {
                 self.checkpoint.reread_from = reread_from.max(end);
                 MOVED
@@ -131,13 +143,6 @@ impl Gap<'_, '_> {
         finish(self.checkpoint, covered_until, anchor);
         if let Some(first) = first.filter(|first| *first >= self.findings.moved_until) {
             self.report(first, end - first, reason);
-            if self.setup.shards.are_several() {
-                tracing::warn!(
-                    group = %self.setup.store.group(), partition = self.checkpoint.partition, shard = self.setup.shard,
-                    "move no messages out of this shard without raising `Consumer::shard_version`; other shards may count \
-                     the missing ones as finished"
-                );
-            }
         }
         self.checkpoint.next = if first.is_some() { end } else { after_last };
         (self.checkpoint).add_unsurveyed(covered_until..self.checkpoint.next, self.checkpoint.complete_at);
@@ -145,16 +150,26 @@ impl Gap<'_, '_> {
     }
 
     /// Explains the next excerpt, given the position of its first message without a record.
-    async fn judge(&mut self, first: Option<u64>) -> Result<Verdict, Failure> {
+    async fn judge(&mut self, first: Option<u64>, foreign: Vec<Placed>) -> Result<Verdict, Failure> {
         let Checkpoint { next, reread_from, .. } = *self.checkpoint;
         let since = records_needed_since(self.checkpoint);
         Ok(match first {
             _ if next < reread_from => Verdict::Moved,
-            None => Verdict::Finished,
-            Some(_) if !notes::records_are_whole(self.setup, self.table, since).await? => Verdict::Purged,
+            Some(_) if !notes::records_are_whole(self.setup.own(), self.table, since).await? => Verdict::Purged,
             Some(first) if self.was_moved_after(first).await? => Verdict::Moved,
-            Some(_) => Verdict::Lost,
+            _ => self.ask_other_shards(first.is_some(), foreign).await?,
         })
+    }
+
+    async fn ask_other_shards(&self, misses: bool, foreign: Vec<Placed>) -> Result<Verdict, Failure> {
+        match unversioned::explain_gap(self.setup, self.log, self.look, self.checkpoint, foreign, misses).await {
+            Ok(true) if misses => Ok(Verdict::Lost),
+            Ok(true) => Ok(Verdict::Finished),
+            Ok(false) => Ok(Verdict::Unversioned),
+            // Newer messages have to wait only for lost ones.
+            Err(failure) if misses => Err(failure),
+            Err(_) => Ok(Verdict::Later),
+        }
     }
 
     /// Returns whether the subscription has had too few deliveries for the messages from a position on. Then it was moved
@@ -182,20 +197,11 @@ impl Gap<'_, '_> {
         Ok(false)
     }
 
-    /// Returns only messages of this shard.
-    async fn without_record(&self, mut messages: Vec<Fetched<u64>>) -> Result<Vec<Fetched<u64>>, Failure> {
+    /// Returns the messages that the checkpoint does not cover: those of this shard, and the others.
+    fn unfinished(&self, mut messages: Vec<Fetched<u64>>) -> (Vec<Placed>, Vec<Placed>) {
         let Setup { shards, shard, .. } = self.setup;
         messages.retain(|fetched| !is_finished(self.checkpoint, &*self.log.log, fetched));
-        let mut placed = shards.place(messages);
-        placed.retain(|one| one.shard == *shard);
-        let missing = shards.sort_by_records(placed).await?.missing;
-        let mut missing: Vec<_> = missing.into_iter().map(|one| one.fetched).collect();
-        if !missing.is_empty() {
-            // A forgotten message waits for its next delivery.
-            let forgotten = self.table.forgotten().await?;
-            missing.retain(|fetched| !forgotten.contains(&fetched.message.id));
-        }
-        Ok(missing)
+        shards.place(messages).into_iter().partition(|one| one.shard == *shard)
     }
 
     /// Gives lost messages to the workers, and returns whether all were acknowledged.

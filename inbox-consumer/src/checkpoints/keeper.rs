@@ -16,10 +16,9 @@ use super::replay::{Past, Replays};
 use super::resharding::Resharding;
 use super::round::Round;
 use super::seal::Seal;
-use super::servers::Failure;
+use super::servers::{Failure, Reader};
 use super::setup::Setup;
 use super::{Answers, News, Question, notes, survey};
-use crate::broker::Log;
 use crate::outage::ends_run;
 use crate::standby::Role;
 
@@ -218,16 +217,11 @@ impl Keeper {
                 Err(failure) => round.failure = Some(failure),
             }
         }
-        self.conclude(round, &*log.log, &table).await
+        self.conclude(round, log, &table).await
     }
 
     /// Answers the gate, unless the round has left something that its deliveries have to wait for.
-    async fn conclude(
-        &mut self,
-        mut round: Round,
-        log: &dyn Log,
-        table: &CheckpointTable<'_>,
-    ) -> Result<Next, Failure> {
+    async fn conclude(&mut self, mut round: Round, log: &Reader, table: &CheckpointTable<'_>) -> Result<Next, Failure> {
         self.contention = if round.is_contended {
             self.contention.saturating_add(1)
         } else {
@@ -242,11 +236,19 @@ impl Keeper {
             round.failure = Some(Error::new(ErrorKind::Conflict, text).into());
         }
         if !self.questions.iter().any(|question| round.holds_back(question)) {
-            let answers = (self.replays).decide(&self.setup, log, table, &mut round.settled, &self.questions);
-            let answers = answers.await?;
-            self.setup.lanes.lock().open = round.settled;
-            if !self.questions.is_empty() {
-                self.answer(answers);
+            let answers = (self.replays).decide(
+                &self.setup,
+                &self.resharding,
+                log,
+                table,
+                &mut round.settled,
+                &self.questions,
+            );
+            if let Some(answers) = answers.await? {
+                self.setup.lanes.lock().open = round.settled;
+                if !self.questions.is_empty() {
+                    self.answer(answers);
+                }
             }
         }
         self.has_warned &= round.failure.is_some();
@@ -265,7 +267,7 @@ impl Keeper {
             self.seal.expect_commits();
             self.seal.after_commits(setup, &setup.table().await?).await?;
         }
-        self.notes_due = Instant::now() + notes::interval(setup.retention);
+        self.notes_due = Instant::now() + notes::interval(setup.own().retention);
         Ok(())
     }
 
@@ -307,7 +309,7 @@ impl Keeper {
                 return self.give_up(&error);
             }
             Failure::Store(error) => {
-                self.outage = (!self.questions.is_empty()).then(|| self.setup.health.report(&error));
+                self.outage = (!self.questions.is_empty()).then(|| self.setup.own().health.report(&error));
                 error
             }
             Failure::Log(error) if self.questions.is_empty() => error,
@@ -391,7 +393,7 @@ impl Keeper {
     }
 
     async fn close(&mut self) {
-        if !self.has_worked || !self.setup.health.is_available() {
+        if !self.has_worked || !self.setup.own().health.is_available() {
             return;
         }
         self.questions.clear();

@@ -7,7 +7,7 @@
 //!
 //! A [`survey`] adds other positions whose messages have a record, such as those from before the first checkpoint. What
 //! it finds without one, it takes out of the checkpoints of [`other_shards`]. After a [`resharding`], checkpoints
-//! cover only what all shards had covered.
+//! cover only what all shards had covered. If the shards are [`unversioned`], they check each other instead.
 //!
 //! One [`keeper`] per shard does that, in a task of its own. The [`gate`] holds a delivery back if it may be a [`replay`],
 //! until the keeper has looked at the log and the database **after** that delivery. In doubt, nothing is skipped and
@@ -32,6 +32,7 @@ mod setup;
 mod shards;
 mod survey;
 mod track;
+mod unversioned;
 
 use std::sync::Arc;
 
@@ -43,11 +44,11 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::gate::Gate;
 use self::keeper::Keeper;
 use self::resharding::Resharding;
-use self::servers::{Reader, Records, Store};
+use self::servers::Reader;
 use self::setup::Setup;
 use self::shards::Shards;
 use crate::broker::{Broker, Fetched, LogPosition};
-use crate::parts::{Parts, Shard};
+use crate::parts::Parts;
 use crate::retention::Retention;
 use crate::standby::Role;
 
@@ -112,14 +113,7 @@ impl Keepers {
         let source = parts.broker.source().filter(|_| is_on);
         let (news, received) = mpsc::unbounded_channel();
         let mut gate = Gate::new(received);
-        let store = |shard: &Shard<S>| -> Arc<dyn Records> {
-            Arc::new(Store::new(
-                shard.inbox.clone(),
-                retention.map(|retention| retention.ages),
-            ))
-        };
-        let stores: Vec<_> = parts.shards.iter().map(store).collect();
-        let shards = Arc::new(Shards::new(&stores, options));
+        let shards = Arc::new(Shards::new(&parts.shards, retention, options));
         let (mut setups, mut receivers) = (Vec::new(), Vec::new());
         for (index, shard) in parts.shards.iter().enumerate() {
             if shard.inbox.store().checkpoints().is_none() || (log.is_none() && source.is_none()) {
@@ -129,19 +123,12 @@ impl Keepers {
             let (lanes, questions) = gate.add_shard(log.clone());
             receivers.push(questions);
             setups.push(Arc::new(Setup {
-                store: Arc::clone(&stores[index]),
+                store: Arc::clone(&shards.get(index).store),
                 log: log.clone().map(Reader::new),
                 source: source.clone(),
                 shard: index,
                 shards: Arc::clone(&shards),
                 mode: options.checkpointing,
-                retention: options.retention.or(shard.inbox.store().retention()),
-                expiry: shard
-                    .inbox
-                    .store()
-                    .retention()
-                    .map(|own| own.max(options.retention.unwrap_or_default())),
-                health: Arc::clone(&shard.health),
                 counts: parts.counts.clone(),
                 lanes,
                 news: news.clone(),

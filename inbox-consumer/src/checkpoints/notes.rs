@@ -7,6 +7,7 @@ use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
 use inbox_core::{Delivery, MessageId, Result};
 
 use super::setup::Setup;
+use super::shards::Shard;
 
 /// These limits keep the row small.
 const LONGEST_SOURCE: usize = 300;
@@ -27,9 +28,9 @@ pub(super) async fn update(setup: &Setup, table: &mut CheckpointTable<'_>) -> Re
         notes.sources.insert(source, now);
     }
     if setup.log.is_some() {
-        bury_canaries(setup, &mut notes, now).await?;
+        bury_canaries(setup.own(), &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
-        let spacing = interval(setup.retention).max(notes.canaries.first().map_or(Duration::ZERO, age) / 4);
+        let spacing = interval(setup.own().retention).max(notes.canaries.first().map_or(Duration::ZERO, age) / 4);
         if notes.canaries.last().is_none_or(|newest| age(newest) >= spacing) {
             // Without the permission to write notes, each start would leave a record behind.
             if !table.write_notes(&notes).await? {
@@ -61,7 +62,7 @@ fn source(setup: &Setup) -> Option<String> {
 /// Lets checkpoints skip a forgotten message again once it has a record.
 async fn remove_used_marks(setup: &Setup, table: &CheckpointTable<'_>) -> Result<()> {
     let forgotten = table.forgotten().await?;
-    let missing = missing(setup, forgotten.iter().copied()).await?;
+    let missing = missing(setup.own(), forgotten.iter().copied()).await?;
     for id in forgotten
         .into_iter()
         .filter(|id| !missing.contains(&Delivery::new(*id)))
@@ -71,14 +72,14 @@ async fn remove_used_marks(setup: &Setup, table: &CheckpointTable<'_>) -> Result
     Ok(())
 }
 
-async fn missing(setup: &Setup, ids: impl Iterator<Item = MessageId>) -> Result<HashSet<Delivery>> {
+async fn missing(shard: &Shard, ids: impl Iterator<Item = MessageId>) -> Result<HashSet<Delivery>> {
     let deliveries: Vec<Delivery> = ids.map(Delivery::new).collect();
-    setup.store.missing(&deliveries).await
+    shard.store.missing(&deliveries).await
 }
 
 /// Keeps only the canaries after the newest that was deleted.
-async fn bury_canaries(setup: &Setup, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
-    let missing = missing(setup, notes.canaries.iter().map(Canary::id)).await?;
+async fn bury_canaries(shard: &Shard, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
+    let missing = missing(shard, notes.canaries.iter().map(Canary::id)).await?;
     let is_dead = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
     if let Some(last) = notes.canaries.iter().rposition(is_dead) {
         notes.canaries.drain(..=last);
@@ -91,27 +92,27 @@ async fn bury_canaries(setup: &Setup, notes: &mut GroupNotes, now: SystemTime) -
 ///
 /// It may have been the second copy of an earlier message. So if records were deleted since then, the oldest that remain
 /// must reach back further: by half of the retention, or by as long as has passed since.
-pub(super) async fn records_are_whole(setup: &Setup, table: &CheckpointTable<'_>, since: SystemTime) -> Result<bool> {
-    let (now, notes) = (table.now(), current(setup, table).await?);
-    let Some(margin) = kept_since(setup, &notes, now).and_then(|kept| since.duration_since(kept).ok()) else {
+pub(super) async fn records_are_whole(shard: &Shard, table: &CheckpointTable<'_>, since: SystemTime) -> Result<bool> {
+    let (now, notes) = (table.now(), current(shard, table).await?);
+    let Some(margin) = kept_since(shard, &notes, now).and_then(|kept| since.duration_since(kept).ok()) else {
         return Ok(false);
     };
     let passed = now.duration_since(since).unwrap_or_default();
-    let needed = setup.retention.map_or(passed, |retention| passed.min(retention / 2));
+    let needed = shard.retention.map_or(passed, |retention| passed.min(retention / 2));
     Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
 }
 
 /// Returns the notes without the canaries that were deleted since they were written.
-pub(super) async fn current(setup: &Setup, table: &CheckpointTable<'_>) -> Result<GroupNotes> {
+pub(super) async fn current(shard: &Shard, table: &CheckpointTable<'_>) -> Result<GroupNotes> {
     let mut notes = table.notes()?;
-    bury_canaries(setup, &mut notes, table.now()).await?;
+    bury_canaries(shard, &mut notes, table.now()).await?;
     Ok(notes)
 }
 
 /// Returns a time since which no record was deleted for its age.
-pub(super) fn kept_since(setup: &Setup, notes: &GroupNotes, now: SystemTime) -> Option<SystemTime> {
+pub(super) fn kept_since(shard: &Shard, notes: &GroupNotes, now: SystemTime) -> Option<SystemTime> {
     let oldest = notes.canaries.first()?.at;
     // A canary from a time with a longer expiry outlives younger records.
-    let expired_until = setup.expiry.and_then(|expiry| now.checked_sub(expiry));
+    let expired_until = shard.expiry.and_then(|expiry| now.checked_sub(expiry));
     Some(expired_until.map_or(oldest, |expired| oldest.max(expired)))
 }

@@ -47,10 +47,14 @@ impl Other {
     }
 
     /// Returns whether it knows that a message is finished: because that is its own, or older than the shard that it belongs to.
-    pub(super) fn vouches_for(&self, message: &Placed, log: &dyn Log) -> bool {
+    /// Without a version, the message may have belonged to any shard.
+    pub(super) fn vouches_for(&self, setup: &Setup, message: &Placed, log: &dyn Log) -> bool {
         let since = self.checkpoint.shards_since.get(message.shard);
         let knows = message.shard == self.shard || since.is_some_and(|since| message.position() < *since);
-        knows && self.state == State::InStep && is_finished(&self.checkpoint, log, &message.fetched)
+        knows
+            && !setup.shards.are_unversioned()
+            && self.state == State::InStep
+            && is_finished(&self.checkpoint, log, &message.fetched)
     }
 
     /// Returns whether it counts a message as finished, or may come to do so.
@@ -129,7 +133,7 @@ impl OtherShards {
 }
 
 /// Returns `None` for a shard whose own keeper gives up, and so skips nothing.
-fn unless_without_checkpoints<T>(result: Result<T>) -> Result<Option<T>> {
+pub(super) fn unless_without_checkpoints<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error)
             if matches!(

@@ -16,7 +16,7 @@ use super::servers::{Failure, Reader};
 use super::setup::Setup;
 use super::survey::Survey;
 use super::track::{Change, Start, Track};
-use super::{Question, hidden_gap, notes};
+use super::{Question, hidden_gap, notes, unversioned};
 use crate::broker::LogProgress;
 
 /// How often the checkpoint of an idle partition is written, so that purges do not wait for it.
@@ -142,7 +142,10 @@ impl Partition {
         }
         self.survey.iter().for_each(|survey| survey.report_to(&mut checkpoint));
         if checkpoint.unsurveyed.is_some() {
-            hidden_gap::doubt_unless_kept(&mut checkpoint, notes::kept_since(setup, &table.notes()?, look.now));
+            hidden_gap::doubt_unless_kept(
+                &mut checkpoint,
+                notes::kept_since(setup.own(), &table.notes()?, look.now),
+            );
         }
         track.advance(&look, &mut checkpoint);
         if let Some(tail) = track.tail_without_anchor(&look, &checkpoint, setup.shards.are_several()) {
@@ -191,10 +194,11 @@ impl Partition {
             log_end: None,
             kept_since: None,
         };
+        checkpoint.passed.end = unversioned::passed_until(setup, look, &checkpoint).await?;
         let has_gone_back = look.progress.floor < checkpoint.passed.end;
         if found != Found::Same || has_gone_back || hidden_gap::is_possible(look, &checkpoint) {
             start.log_end = Some(log.end(&checkpoint.partition).await?);
-            start.kept_since = notes::kept_since(setup, &notes::current(setup, table).await?, look.now);
+            start.kept_since = notes::kept_since(setup.own(), &notes::current(setup.own(), table).await?, look.now);
         }
         let (mut track, change) = Track::begin(look, &mut checkpoint, &start);
         self.findings.has_counted = false;
@@ -248,6 +252,7 @@ impl Partition {
             (first.anchor, first.checked_anchor, first.sealed_at) = (best.anchor, best.checked_anchor, best.sealed_at);
             (first.left_out, first.accountable_from) = (best.left_out, best.accountable_from);
             first.shards_since = best.shards_since;
+            (first.disputed, first.disputed_epoch) = (best.disputed, best.disputed_epoch);
             first.change_filter(&look.progress.filter);
             first.former.iter_mut().for_each(|former| former.is_complete = false);
         }
@@ -284,8 +289,8 @@ fn warn_of(change: Change, setup: &Setup, checkpoint: &Checkpoint) {
         ),
         Change::OtherShards => tracing::warn!(
             %group, partition, shard = setup.shard, position = checkpoint.next,
-            "the shards have changed before all had caught up; if one was restored, its lost messages are processed only \
-             after a rewind to this position"
+            "messages may have moved before all shards had caught up; if one was restored, its lost messages are processed \
+             only after a rewind to this position"
         ),
         Change::MovedForward(positions) => tracing::warn!(
             %group, partition, positions,

@@ -8,10 +8,12 @@ use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::FormerFilter;
 use inbox_core::{Checkpoint, Delivery, Error, ErrorKind};
 
-use super::servers::Failure;
+use super::resharding::Resharding;
+use super::servers::{Failure, Reader};
 use super::setup::Setup;
+use super::unversioned::Confirmation;
 use super::{Answers, Checkpointing, Question};
-use crate::broker::{Fetched, Log};
+use crate::broker::{Fetched, Log, LogPosition};
 
 /// What a checkpoint says about a message, provided that the log still has its anchor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,56 +65,62 @@ pub(super) struct Replays {
     has_warned_of_skips: bool,
     /// The partitions whose current replay was reported as doubtful, with how far that has got.
     doubted: HashMap<Arc<str>, u64>,
+    /// Whether the waiting deliveries have made unversioned shards assume a move.
+    has_assumed_move: bool,
 }
 
 impl Replays {
     /// Decides which deliveries are skipped, and reports those that may be repeated. Takes the doubt out of the `settled`
-    /// checkpoints whose replay is reported, so that the gate lets the rest pass.
+    /// checkpoints whose replay is reported, so that the gate lets the rest pass. Returns `None` if the deliveries have to
+    /// wait for another round.
     pub(super) async fn decide(
         &mut self,
         setup: &Setup,
-        log: &dyn Log,
+        resharding: &Resharding,
+        log: &Reader,
         table: &CheckpointTable<'_>,
         settled: &mut HashMap<Arc<str>, Checkpoint>,
         questions: &[Question],
-    ) -> Result<Answers, Failure> {
+    ) -> Result<Option<Answers>, Failure> {
         self.lift_reported_doubts(settled);
-        let (mut answers, mut doubtful) = (Answers::default(), Vec::new());
-        let mut forgotten: Option<HashSet<_>> = None;
-        for (place, question) in questions.iter().enumerate() {
-            let (partition, position) = (&question.position.partition, question.position.position);
-            // Otherwise, the partition has moved to another consumer, and the workers drop the delivery.
-            let Some(checkpoint) = settled.get(partition) else {
-                continue;
-            };
-            let covered = checkpoint.covered_around(position);
-            answers.following = covered.map_or(0, |range| range.end - position - 1);
-            let past = question.past(checkpoint, log);
-            if past == Past::New {
-                continue;
+        let replayed = replayed(&*log.log, table, settled, questions).await?;
+        let asked: Vec<&Question> = replayed.iter().map(|one| one.question).collect();
+        let Some(confirmation) = Confirmation::read(setup, resharding, log, &asked).await? else {
+            return Ok(None);
+        };
+        let is_finished =
+            |one: &Replayed<'_>| one.past == Past::Finished && confirmation.holds_for(setup, log, one.question);
+        let (finished, doubtful): (Vec<_>, Vec<_>) = replayed.into_iter().partition(is_finished);
+
+        let missing = first_missing(setup, doubtful).await?;
+        let may_have_moved = !missing.is_empty() && setup.shards.are_unversioned();
+        if !mem::take(&mut self.has_assumed_move) && may_have_moved && setup.mode == Checkpointing::On {
+            // A backup of this shard may cover what is about to run here.
+            for one in missing {
+                resharding.assume_move(setup, &one.question.position.partition, one.checkpoint.sharding);
             }
-            if forgotten.is_none() {
-                forgotten = Some(table.forgotten().await?);
-            }
-            if forgotten.as_ref().is_some_and(|ids| ids.contains(&question.id)) {
-                continue;
-            }
-            if past == Past::InDoubt {
-                doubtful.push((question, checkpoint));
-                continue;
-            }
-            answers.skipped.push(place);
-            if !mem::replace(&mut self.has_warned_of_skips, true) {
-                tracing::warn!(
-                    group = %setup.store.group(), %partition, position,
-                    "the broker replays finished messages; skipping them. To process them again, on purpose or because \
-                     their effects were restored without the checkpoints or moved between shards without a new \
-                     `shard_version`, run `inbox checkpoints reset` for this group; those that have a record are still duplicates"
-                );
-            }
+            self.has_assumed_move = true;
+            return Ok(None);
         }
-        self.report_missing(setup, &doubtful).await?;
-        Ok(answers)
+        for Replayed {
+            question, checkpoint, ..
+        } in missing
+        {
+            let LogPosition { partition, position } = &question.position;
+            report(setup, partition, *position, doubtful_until(checkpoint))?;
+            self.doubted.insert(Arc::clone(partition), checkpoint.next);
+        }
+        if let Some(first) = finished
+            .first()
+            .filter(|_| !mem::replace(&mut self.has_warned_of_skips, true))
+        {
+            warn_of_skips(setup, &first.question.position);
+        }
+        let last = finished.last().filter(|last| last.place + 1 == questions.len());
+        Ok(Some(Answers {
+            skipped: finished.iter().map(|one| one.place).collect(),
+            following: last.map_or(0, Replayed::following),
+        }))
     }
 
     /// A replay is over when it has passed its positions, or when another begins.
@@ -130,25 +138,69 @@ impl Replays {
             _ => false,
         });
     }
+}
 
-    /// Reports the first delivery of each partition that has no record.
-    async fn report_missing(&mut self, setup: &Setup, doubtful: &[(&Question, &Checkpoint)]) -> Result<(), Failure> {
-        let deliveries: Vec<Delivery> = doubtful.iter().map(|(question, _)| question.id.into()).collect();
-        let missing = setup.store.missing(&deliveries).await?;
-        let mut reported = HashSet::new();
-        for (Question { position, id, .. }, checkpoint) in doubtful {
-            if missing.contains(&Delivery::new(*id)) && reported.insert(&position.partition) {
-                report(
-                    setup,
-                    &position.partition,
-                    position.position,
-                    doubtful_until(checkpoint),
-                )?;
-                self.doubted.insert(Arc::clone(&position.partition), checkpoint.next);
-            }
-        }
-        Ok(())
+/// A delivery that is not [new](Past::New).
+struct Replayed<'r> {
+    /// Among the questions.
+    place: usize,
+    question: &'r Question,
+    checkpoint: &'r Checkpoint,
+    past: Past,
+}
+
+impl Replayed<'_> {
+    /// Returns how many covered positions follow it.
+    fn following(&self) -> u64 {
+        let position = self.question.position.position;
+        self.checkpoint
+            .covered_around(position)
+            .map_or(0, |range| range.end - position - 1)
     }
+}
+
+/// Leaves out the messages that were forgotten.
+async fn replayed<'r>(
+    log: &dyn Log,
+    table: &CheckpointTable<'_>,
+    settled: &'r HashMap<Arc<str>, Checkpoint>,
+    questions: &'r [Question],
+) -> Result<Vec<Replayed<'r>>, Failure> {
+    let replayed = questions.iter().enumerate().filter_map(|(place, question)| {
+        // Otherwise, the partition has moved to another consumer, and the workers drop the delivery.
+        let checkpoint = settled.get(&question.position.partition)?;
+        let past = question.past(checkpoint, log);
+        (past != Past::New).then_some(Replayed {
+            place,
+            question,
+            checkpoint,
+            past,
+        })
+    });
+    let mut replayed: Vec<_> = replayed.collect();
+    if !replayed.is_empty() {
+        let forgotten = table.forgotten().await?;
+        replayed.retain(|one| !forgotten.contains(&one.question.id));
+    }
+    Ok(replayed)
+}
+
+/// Returns the first delivery of each partition that has no record.
+async fn first_missing<'r>(setup: &Setup, mut doubtful: Vec<Replayed<'r>>) -> Result<Vec<Replayed<'r>>, Failure> {
+    let deliveries: Vec<Delivery> = doubtful.iter().map(|one| one.question.id.into()).collect();
+    let (missing, mut partitions) = (setup.store.missing(&deliveries).await?, HashSet::new());
+    doubtful
+        .retain(|one| missing.contains(&one.question.id.into()) && partitions.insert(&one.question.position.partition));
+    Ok(doubtful)
+}
+
+fn warn_of_skips(setup: &Setup, LogPosition { partition, position }: &LogPosition) {
+    tracing::warn!(
+        group = %setup.store.group(), %partition, position,
+        "the broker replays finished messages; skipping them. To process them again, on purpose or because their effects \
+         were restored without the checkpoints, run `inbox checkpoints reset` for this group; those that have a record are \
+         still duplicates"
+    );
 }
 
 fn doubtful_until(checkpoint: &Checkpoint) -> u64 {

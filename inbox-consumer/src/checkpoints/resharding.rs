@@ -47,18 +47,53 @@ impl Resharding {
 
     /// Returns a partition's sharding, if a shard with these checkpoints is ready for it.
     pub(super) fn ready(&self, setup: &Setup, stored: &[Checkpoint], partition: &Arc<str>) -> Option<Sharding> {
-        let mut agreed = self.agreed.lock();
-        if !agreed.contains_key(partition) {
-            let last = latest(stored, partition);
-            let own = setup.shards.sharding_after(last.unwrap_or_default());
-            // Without a checkpoint, this may be a new shard.
-            let is_unchanged = last.map_or(own.shards == 1, |last| last == own);
-            agreed.extend(is_unchanged.then(|| (Arc::clone(partition), own)));
+        let last = latest(stored, partition);
+        let own = setup.shards.sharding_after(last.unwrap_or_default());
+        // Without a checkpoint, this may be a new shard.
+        if last.map_or(own.shards == 1, |last| last == own) {
+            self.demand(partition, own);
         }
-        let sharding = *agreed.get(partition)?;
+        let sharding = *self.agreed.lock().get(partition)?;
         of_partition(stored, partition)
             .all(|one| one.sharding.epoch >= sharding.epoch)
             .then_some(sharding)
+    }
+
+    /// Makes shards with an earlier sharding wait until they are [prepared](Self::prepare).
+    fn demand(&self, partition: &Arc<str>, sharding: Sharding) {
+        let mut agreed = self.agreed.lock();
+        let agreed = agreed.entry(Arc::clone(partition)).or_insert(sharding);
+        agreed.epoch = agreed.epoch.max(sharding.epoch);
+    }
+
+    /// Acts as if the version had been raised after the sharding `last`.
+    pub(super) fn assume_move(&self, setup: &Setup, partition: &Arc<str>, last: Sharding) {
+        let mut next = setup.shards.sharding_after(last);
+        next.epoch = last.epoch.saturating_add(1);
+        self.demand(partition, next);
+    }
+
+    /// Returns the checkpoints of all shards for these partitions, as far as they belong to their records and to the log.
+    /// Returns `None` if a keeper has yet to create its own, or to carry it over. Cancel safe.
+    pub(super) async fn votes(
+        &self,
+        log: &Reader,
+        partitions: &BTreeSet<&Arc<str>>,
+    ) -> Result<Option<Vec<Checkpoint>>, Failure> {
+        let _turn = self.turn.lock().await;
+        let (shards, mut votes) = (AllShards::read(&self.setups).await?, Vec::new());
+        for partition in partitions {
+            for (setup, table) in &shards.tables {
+                let is_ready = self.ready(setup, &shards.stored, partition).is_some();
+                let Some(mut vote) = table.checkpoint(&log.subscription, partition)?.filter(|_| is_ready) else {
+                    return Ok(None);
+                };
+                if identify(log, &mut vote).await? == Found::Same {
+                    votes.push(vote);
+                }
+            }
+        }
+        Ok(Some(votes))
     }
 
     /// Makes all shards [ready](Self::ready) for these partitions. One that fails does not hold the others up. Cancel safe.
@@ -72,11 +107,10 @@ impl Resharding {
             }
             let (mut shards, mut result) = (AllShards::read(&self.setups).await?, Ok(()));
             for partition in partitions {
-                match shards.agree(setup, log, partition).await {
-                    Ok(sharding) => self
-                        .agreed
-                        .lock()
-                        .extend(sharding.map(|one| (Arc::clone(partition), one))),
+                let demanded = self.agreed.lock().get(partition).map_or(0, |one| one.epoch);
+                match shards.agree(setup, log, partition, demanded).await {
+                    Ok(Some(sharding)) => self.demand(partition, sharding),
+                    Ok(None) => {}
                     Err(failure @ Failure::Log(_)) => result = Err(failure),
                     Err(failure) => return Err(failure),
                 }
@@ -108,6 +142,8 @@ struct Move<'m> {
     /// The latest that any shard has. It is the same as `to` if only some are late.
     from: Sharding,
     to: Sharding,
+    /// How many shards may have had messages.
+    voters: usize,
 }
 
 /// The checkpoints of all shards that have a keeper.
@@ -121,11 +157,10 @@ impl<'s> AllShards<'s> {
     async fn read(setups: &'s [Arc<Setup>]) -> Result<Self, Failure> {
         let (mut tables, mut stored) = (Vec::new(), Vec::new());
         for setup in setups.iter().filter(|setup| setup.shards.has_keeper(setup.shard)) {
-            // Its time limit would slow down the rounds of the others.
-            if setup.health.is_awaited() {
-                return Err(is_needed(setup).into());
-            }
-            let table = of_shard(setup, Seal::default().verified_table(setup).await)?;
+            let table = setup
+                .shards
+                .ask(setup.shard, Seal::default().verified_table(setup))
+                .await?;
             stored.extend(table.checkpoints()?);
             tables.push((&**setup, table));
         }
@@ -133,9 +168,29 @@ impl<'s> AllShards<'s> {
     }
 
     /// Returns this consumer's sharding for a partition, or `None` if a write has failed its comparison.
-    async fn agree(&mut self, setup: &Setup, log: &Reader, partition: &str) -> Result<Option<Sharding>, Failure> {
+    async fn agree(
+        &mut self,
+        setup: &Setup,
+        log: &Reader,
+        partition: &str,
+        least_epoch: u64,
+    ) -> Result<Option<Sharding>, Failure> {
         let from = latest(&self.stored, partition).unwrap_or_default();
-        let to = setup.shards.sharding_after(from);
+        let mut to = setup.shards.sharding_after(from);
+        to.epoch = to.epoch.max(least_epoch);
+        // A shard can leave without a move only if it has had no messages since the last change.
+        let voters = if setup.shards.have_version_of(from) {
+            from.shards.min(to.shards)
+        } else {
+            from.shards
+        };
+        if to.shards < voters {
+            tracing::warn!(
+                group = %setup.store.group(), partition,
+                "a shard is gone, and cannot confirm what it had finished; the checkpoints begin again, and cover only the \
+                 messages that still have a record"
+            );
+        }
         // All of them, because a subscription with a new name inherits from the others.
         let earlier = of_partition(&self.stored, partition).filter(|one| one.sharding.epoch < to.epoch);
         let subscriptions: BTreeSet<_> = earlier.map(|one| one.subscription.clone()).collect();
@@ -146,6 +201,7 @@ impl<'s> AllShards<'s> {
                 partition,
                 from,
                 to,
+                voters,
             })
             .collect();
         let mut has_worked = true;
@@ -165,6 +221,7 @@ impl<'s> AllShards<'s> {
             partition,
             from,
             to,
+            voters,
         } = one;
         let (mut votes, mut members, mut newcomers, mut is_complete) = (Vec::new(), Vec::new(), Vec::new(), true);
         for (setup, table) in &mut self.tables {
@@ -180,21 +237,30 @@ impl<'s> AllShards<'s> {
                 None | Some(_) => is_complete = false,
             }
         }
-        let is_complete = is_complete && votes.len() >= from.shards.min(to.shards);
+        let is_complete = is_complete && votes.len() >= voters;
         let is_new = |shard| newcomers.iter().any(|(setup, _)| setup.shard == shard);
         let added = (0..to.shards).filter(|_| from.shards < to.shards).map(is_new).collect();
-        let Some(agreement) = Agreement::of(&votes, is_complete, added) else {
+        let Some(agreement) = Agreement::of(&votes, is_complete, added, to.epoch) else {
             return Ok(true);
         };
         for ((setup, table), Vote { checkpoint, now }) in members.into_iter().zip(&votes) {
             let is_earlier = checkpoint.sharding.epoch < to.epoch;
-            if is_earlier && !of_shard(setup, table.write(&agreement.limit(checkpoint.clone(), *now)).await)? {
+            if is_earlier
+                && !setup
+                    .shards
+                    .ask(setup.shard, table.write(&agreement.limit(checkpoint.clone(), *now)))
+                    .await?
+            {
                 return Ok(false);
             }
         }
         // Last, because after a crash, they would hide that a vote is missing.
         for (setup, table) in newcomers {
-            if !of_shard(setup, write_first(setup, table, &agreement).await)? {
+            if !setup
+                .shards
+                .ask(setup.shard, write_first(setup, table, &agreement))
+                .await?
+            {
                 return Ok(false);
             }
         }
@@ -206,7 +272,8 @@ impl<'s> AllShards<'s> {
             let stored = table.checkpoint(one.subscription, one.partition)?;
             if let Some(mut checkpoint) = stored.filter(|stored| stored.sharding.epoch < one.to.epoch) {
                 (checkpoint.sharding, checkpoint.reread_from) = (one.to, REREAD_NOTHING);
-                if !of_shard(setup, table.write(&checkpoint).await)? {
+                checkpoint.renew_generation();
+                if !setup.shards.ask(setup.shard, table.write(&checkpoint)).await? {
                     return Ok(false);
                 }
             }
@@ -227,20 +294,4 @@ async fn write_first(
     let mut first = agreement.first_checkpoint(table.now());
     first.sealed_at = Some(Seal::default().after_commits(setup, table).await?);
     Ok(table.write(&first).await?)
-}
-
-/// Makes each failure of a store worth waiting for. Only its own keeper decides to give up.
-fn of_shard<T>(setup: &Setup, result: Result<T, impl Into<Failure>>) -> Result<T, Failure> {
-    result.map_err(|failure| match failure.into() {
-        Failure::Store(error) => is_needed(setup).with_source(error).into(),
-        failure => failure,
-    })
-}
-
-fn is_needed(setup: &Setup) -> Error {
-    let text = format!(
-        "a new partition or a change of shards needs all shards, but number {} has failed",
-        setup.shard
-    );
-    Error::new(ErrorKind::Unavailable, text)
 }

@@ -151,10 +151,10 @@ async fn look(setup: &Setup) -> Result<Option<SystemTime>> {
 async fn has_older_record(setup: &Setup, sealed_at: SystemTime) -> Result<bool> {
     let age = setup.table().await?.now().duration_since(sealed_at).unwrap_or_default();
     // Where records expire, older ones can be from a time with a longer expiry.
-    if setup.expiry.is_some_and(|expiry| age >= expiry) {
+    if setup.own().expiry.is_some_and(|expiry| age >= expiry) {
         return Ok(false);
     }
-    let is_spared = setup.retention.is_some_and(|retention| age < retention);
+    let is_spared = setup.own().retention.is_some_and(|retention| age < retention);
     let margin = if is_spared { ROUNDING } else { PURGE_DISORDER };
     let is_there = async || Ok::<_, Error>(setup.store.age_of_oldest().await? > Some(age + margin));
     if !is_there().await? {

@@ -1,7 +1,6 @@
 //! [`Setup`]: the servers and settings that all parts of a keeper use.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use inbox_core::Result;
 use inbox_core::for_consumers::CheckpointTable;
@@ -10,10 +9,9 @@ use tokio::sync::mpsc;
 
 use super::gate::Lanes;
 use super::servers::{Reader, Records};
-use super::shards::Shards;
+use super::shards::{Shard, Shards};
 use super::{Checkpointing, News};
 use crate::counts::LiveCounts;
-use crate::outage::StoreHealth;
 
 /// What does not change while a keeper runs.
 pub(super) struct Setup {
@@ -25,16 +23,16 @@ pub(super) struct Setup {
     pub(super) shard: usize,
     pub(super) shards: Arc<Shards>,
     pub(super) mode: Checkpointing,
-    pub(super) retention: Option<Duration>,
-    /// When new records expire, in a store that deletes them by itself.
-    pub(super) expiry: Option<Duration>,
-    pub(super) health: Arc<StoreHealth>,
     pub(super) counts: LiveCounts,
     pub(super) lanes: Arc<Mutex<Lanes>>,
     pub(super) news: mpsc::UnboundedSender<(usize, News)>,
 }
 
 impl Setup {
+    pub(super) fn own(&self) -> &Shard {
+        self.shards.get(self.shard)
+    }
+
     pub(super) fn tell(&self, news: News) {
         // The consumer's loop may have ended.
         let _ = self.news.send((self.shard, news));

@@ -3,15 +3,20 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::Sharding;
-use inbox_core::{Delivery, MessageId, Result};
+use inbox_core::{Delivery, Error, ErrorKind, MessageId, Result, Transactions};
 use tokio::sync::Mutex;
 
-use super::servers::Records;
+use super::servers::{Failure, Records, Store};
 use crate::broker::Fetched;
 use crate::job::delivery_from_broker;
 use crate::options::{Options, Selector};
+use crate::outage::StoreHealth;
+use crate::parts;
+use crate::retention::Retention;
 use crate::source::shard_of;
 
 /// A message from an excerpt.
@@ -36,6 +41,10 @@ pub(super) struct Sorted {
 
 pub(super) struct Shard {
     pub(super) store: Arc<dyn Records>,
+    pub(super) retention: Option<Duration>,
+    /// When new records expire, in a store that deletes them by itself.
+    pub(super) expiry: Option<Duration>,
+    pub(super) health: Arc<StoreHealth>,
     has_given_up: AtomicBool,
     /// The keepers take turns, because a look-up is a claim, and claims of the same messages conflict.
     turn: Mutex<()>,
@@ -44,19 +53,29 @@ pub(super) struct Shard {
 pub(super) struct Shards {
     all: Vec<Shard>,
     select: Option<Selector<usize>>,
-    version: u32,
+    version: Option<u32>,
     compares_payloads: bool,
 }
 
 impl Shards {
-    pub(super) fn new(stores: &[Arc<dyn Records>], options: &Options) -> Self {
-        let shard = |store| Shard {
-            store,
-            has_given_up: AtomicBool::new(false),
-            turn: Mutex::new(()),
+    pub(super) fn new<S: Transactions>(
+        all: &[parts::Shard<S>],
+        retention: Option<&Retention<S>>,
+        options: &Options,
+    ) -> Self {
+        let shard = |parts::Shard { inbox, health, .. }: &parts::Shard<S>| {
+            let expiry = inbox.store().retention();
+            Shard {
+                store: Arc::new(Store::new(inbox.clone(), retention.map(|retention| retention.ages))),
+                retention: options.retention.or(expiry),
+                expiry: expiry.map(|own| own.max(options.retention.unwrap_or_default())),
+                health: Arc::clone(health),
+                has_given_up: AtomicBool::new(false),
+                turn: Mutex::new(()),
+            }
         };
         Self {
-            all: stores.iter().cloned().map(shard).collect(),
+            all: all.iter().map(shard).collect(),
             select: options.shard.clone(),
             version: options.shard_version,
             compares_payloads: options.compares_payloads,
@@ -65,7 +84,47 @@ impl Shards {
 
     /// Returns this consumer's sharding in a partition that has had `last`.
     pub(super) fn sharding_after(&self, last: Sharding) -> Sharding {
-        last.continued_with(self.all.len(), self.version)
+        last.continued_with(self.all.len(), self.version.unwrap_or(0))
+    }
+
+    /// Returns whether the application promises that no message has moved since a sharding.
+    pub(super) fn have_version_of(&self, sharding: Sharding) -> bool {
+        self.version == Some(sharding.version)
+    }
+
+    /// Returns whether messages can move without a change of the sharding.
+    pub(super) fn are_unversioned(&self) -> bool {
+        self.are_several() && self.version.is_none()
+    }
+
+    pub(super) fn get(&self, shard: usize) -> &Shard {
+        &self.all[shard]
+    }
+
+    /// Runs a request to a shard, and makes each failure of its store worth waiting for. Only its own keeper decides to give up.
+    pub(super) async fn ask<T, E: Into<Failure>>(
+        &self,
+        shard: usize,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Failure> {
+        let failed = || {
+            Error::new(
+                ErrorKind::Unavailable,
+                format!("the checkpoints need all shards now, but number {shard} has failed"),
+            )
+        };
+        // Its time limit would slow down the rounds of the others.
+        if self.all[shard].health.is_awaited() {
+            return Err(failed().into());
+        }
+        request.await.map_err(|failure| match failure.into() {
+            Failure::Store(error) => failed().with_source(error).into(),
+            failure => failure,
+        })
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.all.len()
     }
 
     pub(super) fn are_several(&self) -> bool {
@@ -92,6 +151,21 @@ impl Shards {
             fetched,
         };
         messages.into_iter().map(place).collect()
+    }
+
+    /// Returns the messages that should have a record, but have none. They belong to the shard of `table`.
+    pub(super) async fn without_record(
+        &self,
+        table: &CheckpointTable<'_>,
+        messages: Vec<Placed>,
+    ) -> Result<Vec<Fetched<u64>>> {
+        let mut missing = self.sort_by_records(messages).await?.missing;
+        if !missing.is_empty() {
+            // A forgotten message waits for its next delivery.
+            let forgotten = table.forgotten().await?;
+            missing.retain(|one| !forgotten.contains(&one.fetched.message.id));
+        }
+        Ok(missing.into_iter().map(|one| one.fetched).collect())
     }
 
     /// Asks only the shards that the messages belong to. No worker may have these.

@@ -123,7 +123,7 @@ impl Survey {
         (excerpt.messages).retain(|fetched| !is_finished(checkpoint, &*log.log, fetched));
         let placed = setup.shards.place(excerpt.messages).into_iter();
         let (mut finished, unknown): (Vec<_>, Vec<_>) =
-            placed.partition(|message| others.iter().any(|other| other.vouches_for(message, &*log.log)));
+            placed.partition(|message| others.iter().any(|other| other.vouches_for(setup, message, &*log.log)));
         let Sorted { recorded, missing } = setup.shards.sort_by_records(unknown).await?;
         finished.extend(recorded);
 

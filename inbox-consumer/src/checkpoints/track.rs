@@ -166,6 +166,7 @@ impl Track {
     }
 
     /// Returns the last finished positions if only another process or shard has seen their messages, and no more are coming.
+    /// A shard may get none for long while others do, so it waits only for one round.
     pub(super) fn tail_without_anchor(
         &self,
         look: &Look<'_>,
@@ -180,7 +181,8 @@ impl Track {
             look.progress.shared_until
         };
         let tail = start..last.end.min(unseen_until);
-        (!tail.is_empty() && (look.progress.is_over || checkpoint.next >= look.reach())).then_some(tail)
+        let is_passed_by = has_other_shards && start < self.next;
+        (!tail.is_empty() && (is_passed_by || look.progress.is_over || checkpoint.next >= look.reach())).then_some(tail)
     }
 
     /// Takes the last message before a position as the anchor.

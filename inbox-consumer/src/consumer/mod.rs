@@ -274,13 +274,16 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Names the version of the function that was passed to [`sharded`](Self::sharded). The default is zero. **Raise it whenever
-    /// a message gets another inbox.** The consumer notices by itself only that the number of inboxes has changed.
+    /// Promises that the function of [`sharded`](Self::sharded) keeps each message in its inbox for as long as this number
+    /// stays. Begin with zero, and **raise it whenever a message gets another inbox.**
     ///
-    /// After either change, a [checkpoint](Self::checkpoints) skips only what all shards had finished. So a message that a
+    /// After a change, a [checkpoint](Self::checkpoints) skips only what all shards had finished. So a message that a
     /// restored shard has lost is not skipped in its new one. All shards must be available for that first start.
+    ///
+    /// Without a version, messages may have moved at any start. A replay then needs all shards, and a restored shard catches
+    /// up by itself only while the others still have their records from the time of its backup.
     pub fn shard_version(mut self, version: u32) -> Self {
-        self.options.shard_version = version;
+        self.options.shard_version = Some(version);
         self
     }
 

@@ -55,6 +55,13 @@ pub struct Checkpoint {
     /// For each shard, the position below which it has had no messages. Empty unless the last change has added shards.
     #[serde(default)]
     pub shards_since: Vec<u64>,
+    /// A range around the positions that only some shards had finished at a change of the sharding. Their messages may have
+    /// been processed since, so a backup from before `disputed_epoch` must not cover them.
+    #[serde(default)]
+    pub disputed: Range<u64>,
+    /// The last [epoch](Sharding::epoch) that has begun with `disputed` positions, or zero.
+    #[serde(default)]
+    pub disputed_epoch: u64,
     /// What was `finished` under the subscription's earlier filters, oldest first.
     #[serde(default)]
     pub former: Vec<FormerFilter>,
@@ -109,6 +116,8 @@ impl Checkpoint {
             accountable_from: next,
             sharding: Sharding::default(),
             shards_since: Vec::new(),
+            disputed: 0..0,
+            disputed_epoch: 0,
             former: Vec::new(),
             passed: next..next,
             unsurveyed: None,

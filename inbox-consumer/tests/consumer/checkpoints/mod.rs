@@ -10,6 +10,7 @@ mod resharding;
 mod seal;
 mod shards;
 mod survey;
+mod unversioned;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -43,7 +44,7 @@ struct World {
     inboxes: Vec<Inbox<Database>>,
     /// Each message belongs this many shards further than at first.
     shard_shift: usize,
-    shard_version: u32,
+    shard_version: Option<u32>,
     checkpointing: Checkpointing,
     retention: Option<Duration>,
     published: usize,
@@ -66,7 +67,7 @@ impl World {
                 .map(|_| Inbox::new(Database::new(), "billing").unwrap())
                 .collect(),
             shard_shift: 0,
-            shard_version: 0,
+            shard_version: Some(0),
             checkpointing: Checkpointing::On,
             retention: None,
             published: 0,
@@ -101,11 +102,13 @@ impl World {
             .sharded(self.inboxes.clone(), move |message| {
                 (usize::from(message.id.as_bytes()[0]) + shift) % shards
             })
-            .shard_version(self.shard_version)
             .checkpoints(self.checkpointing)
             .batch(4)
             .concurrency(2)
             .until(stop.clone().cancelled_owned());
+        if let Some(version) = self.shard_version {
+            consumer = consumer.shard_version(version);
+        }
         if let Some(retention) = self.retention {
             consumer = consumer.retention(retention);
         }

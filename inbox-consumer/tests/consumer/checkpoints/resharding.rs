@@ -13,27 +13,38 @@ use crate::chaos::Random;
 use crate::logs::warnings;
 
 #[derive(Debug, Clone, Copy)]
-enum Change {
+pub(super) enum Change {
     Function,
+    /// The program has no `shard_version`.
+    UnversionedFunction,
     NewLastShard,
     NewFirstShard,
 }
 
-const CHANGES: [Change; 3] = [Change::Function, Change::NewLastShard, Change::NewFirstShard];
+const CHANGES: [Change; 4] = [
+    Change::Function,
+    Change::UnversionedFunction,
+    Change::NewLastShard,
+    Change::NewFirstShard,
+];
 
 fn cases() -> impl Iterator<Item = (Kind, Change)> {
     KINDS.into_iter().flat_map(|kind| CHANGES.map(|change| (kind, change)))
 }
 
 /// Changes the shards, and copies the records of messages, as the guide asks.
-fn reshard(world: &mut World, change: Change) {
+pub(super) fn reshard(world: &mut World, change: Change) {
     let records: HashMap<_, _> = world
         .inboxes
         .iter()
         .flat_map(|inbox| inbox.store().backup().records)
         .collect();
     match change {
-        Change::Function => (world.shard_shift, world.shard_version) = (world.shard_shift + 1, world.shard_version + 1),
+        Change::Function => {
+            world.shard_shift += 1;
+            world.shard_version = u32::try_from(world.shard_shift).ok();
+        }
+        Change::UnversionedFunction => (world.shard_shift, world.shard_version) = (world.shard_shift + 1, None),
         Change::NewLastShard => world.inboxes.push(new_shard()),
         Change::NewFirstShard => world.inboxes.insert(0, new_shard()),
     }
@@ -45,13 +56,13 @@ fn reshard(world: &mut World, change: Change) {
     }
 }
 
-async fn replay(world: &World) {
+pub(super) async fn replay(world: &World) {
     world.broker.lock().move_to(0);
     world.run().await;
 }
 
 /// The records of 20 messages are purged, and the first shard has lost its part of 40 more.
-async fn just_restored(kind: Kind) -> World {
+pub(super) async fn just_restored(kind: Kind) -> World {
     let mut world = World::with_shards(kind, 2);
     world.bill(20).await;
     world.purge().await;
@@ -178,7 +189,7 @@ async fn processes_with_two_versions_work_side_by_side() {
     let old = world.start();
     world.publish(20);
     world.settled().await;
-    world.shard_version += 1;
+    world.shard_version = Some(1);
     let new = world.start();
     world.publish(200);
     world.settled().await;
@@ -192,7 +203,10 @@ async fn processes_with_two_versions_work_side_by_side() {
 async fn each_message_has_one_effect_after_any_history_a_restore_and_a_move() {
     for (kind, seed) in seeds().flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
         let (mut world, random) = (World::with_shards(kind, 2), Random::new(seed));
-        let mut story = Vec::new();
+        let (mut story, changes) = (
+            Vec::new(),
+            [Change::Function, Change::NewLastShard, Change::NewFirstShard],
+        );
         for _ in 0..3 {
             for _ in 0..3 {
                 let (action, count) = (random.below(9), 1 + random.below(6) as usize);
@@ -200,7 +214,7 @@ async fn each_message_has_one_effect_after_any_history_a_restore_and_a_move() {
                 act(&mut world, action, count, random.below(2) as usize).await;
             }
             world.run().await;
-            let (backup, change) = (world.database().backup(), CHANGES[random.below(3) as usize]);
+            let (backup, change) = (world.database().backup(), changes[random.below(3) as usize]);
             story.push(format!("{change:?}"));
             world.bill_and_crash(random.below(5) as usize).await;
             world.bill(random.below(10) as usize).await;
@@ -265,4 +279,59 @@ async fn consumer_says_why_it_waits_if_a_shard_takes_no_checkpoint() {
     world.inboxes[1].store().server.lock().failing_swaps = 0;
     world.settled().await;
     assert_eq!((process.stop().await.processed, world.tally()), (10, [0, 20, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_from_before_the_move_does_not_cover_what_a_replay_has_repaired_since() {
+    for ((kind, change), is_reported) in cases().flat_map(|case| [(case, true), (case, false)]) {
+        let mut world = just_restored(kind).await;
+        let other = world.inboxes[1].store().clone();
+        reshard(&mut world, change);
+        let backup = other.backup();
+        if is_reported {
+            world.surveyed().await;
+        }
+        replay(&world).await;
+        other.restore(&backup);
+        assert!(world.tally()[0] > 0);
+        if is_reported {
+            assert!(world.run().await.unchecked > 0, "{kind:?}, {change:?}");
+        }
+        replay(&world).await;
+        assert_eq!(world.tally(), [0, 60, 0], "{kind:?}, {change:?}, {is_reported}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_that_is_removed_together_with_a_move_confirms_nothing() {
+    for (kind, change) in KINDS.into_iter().zip([Change::Function, Change::UnversionedFunction]) {
+        let mut world = World::with_shards(kind, 2);
+        world.run().await;
+        let backup = world.database().backup();
+        world.bill(40).await;
+        world.database().restore(&backup);
+        reshard(&mut world, change);
+        world.inboxes.remove(0);
+        assert_eq!(warnings("a shard is gone", replay(&world)).await.len(), 1);
+        assert_eq!(world.tally(), [0, 40, 0], "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_whose_acks_were_lost_in_a_crash_before_the_move_are_not_repeated() {
+    for (kind, change) in cases() {
+        let mut world = World::with_shards(kind, 2);
+        world.bill(10).await;
+        world.broker.lock().drops_acks = true;
+        world.publish(8);
+        let process = world.start();
+        sleep(SECOND / 2).await;
+        process.crash().await;
+        assert_eq!(world.tally(), [0, 18, 0]);
+        world.purge().await;
+        reshard(&mut world, change);
+        world.broker.lock().drops_acks = false;
+        world.bill(10).await;
+        assert_eq!(world.tally(), [0, 28, 0], "{kind:?}, {change:?}");
+    }
 }

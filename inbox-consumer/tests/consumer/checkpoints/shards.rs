@@ -108,11 +108,7 @@ async fn messages_that_a_shard_has_lost_for_good_run_in_another_one_and_no_other
         let mut world = World::with_shards(kind, 3);
         lose_for_good(&mut world, 0, count).await;
         assert!(world.tally()[0] > count / 5);
-        let said = warnings("move no messages out of this shard", async {
-            world.surveyed().await;
-        })
-        .await;
-        assert_eq!(said.len(), 1);
+        assert!(world.surveyed().await.unchecked > 0);
         assert_repaired_in_other_shards(&mut world).await;
         assert!(world.inbox().checkpoints().await.unwrap()[0].left_out.is_empty());
         assert_repaired_in_other_shards(&mut world).await;
