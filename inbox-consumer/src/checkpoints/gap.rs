@@ -16,7 +16,8 @@ use super::servers::{Failure, Reader, last_anchor};
 use super::setup::Setup;
 use super::shards::Placed;
 use super::track::finish;
-use super::{Checkpointing, News, notes, unversioned};
+use super::witnesses::Witnesses;
+use super::{Checkpointing, News, notes};
 use crate::broker::Fetched;
 
 /// A consumer that has written a checkpoint within this time may still account for the gap.
@@ -72,6 +73,7 @@ pub(super) struct Gap<'g, 't> {
     pub(super) setup: &'g Setup,
     pub(super) log: &'g Reader,
     pub(super) table: &'g mut CheckpointTable<'t>,
+    pub(super) witnesses: &'g mut Witnesses<'t>,
     pub(super) look: &'g Look<'g>,
     /// The gap begins at its `next`.
     pub(super) checkpoint: &'g mut Checkpoint,
@@ -161,8 +163,9 @@ impl Gap<'_, '_> {
         })
     }
 
-    async fn ask_other_shards(&self, misses: bool, foreign: Vec<Placed>) -> Result<Verdict, Failure> {
-        match unversioned::explain_gap(self.setup, self.log, self.look, self.checkpoint, foreign, misses).await {
+    async fn ask_other_shards(&mut self, misses: bool, foreign: Vec<Placed>) -> Result<Verdict, Failure> {
+        let is_explained = (self.witnesses).explain_gap(self.log, self.look, self.checkpoint, foreign, misses);
+        match is_explained.await {
             Ok(true) if misses => Ok(Verdict::Lost),
             Ok(true) => Ok(Verdict::Finished),
             Ok(false) => Ok(Verdict::Unversioned),

@@ -11,13 +11,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::partition::{Outcome, Partition};
+use super::partition::{Databases, Outcome, Partition};
 use super::replay::{Past, Replays};
 use super::resharding::Resharding;
 use super::round::Round;
 use super::seal::Seal;
 use super::servers::{Failure, Reader};
 use super::setup::Setup;
+use super::witnesses::Witnesses;
 use super::{Answers, News, Question, notes, survey};
 use crate::outage::ends_run;
 use crate::standby::Role;
@@ -171,7 +172,7 @@ impl Keeper {
         };
 
         // In this order. A commit that was acknowledged before the last look is in the database of the first, or lost.
-        let mut table = if self.questions.is_empty() {
+        let table = if self.questions.is_empty() {
             setup.table().await?
         } else {
             self.seal.verified_table(&setup).await?
@@ -183,6 +184,11 @@ impl Keeper {
         let all = log.progress().await?;
 
         let (mut round, stored) = (Round::default(), table.checkpoints()?);
+        let mut databases = Databases {
+            table,
+            seal: &mut self.seal,
+            witnesses: Witnesses::new(&setup),
+        };
         for progress in &all {
             let name = &progress.partition;
             let asked = self
@@ -198,7 +204,7 @@ impl Keeper {
                 round.unprepared.extend((!progress.is_over).then(|| Arc::clone(name)));
                 continue;
             }
-            let outcome = partition.update(&setup, log, &mut table, &mut self.seal, progress, &asked);
+            let outcome = partition.update(&setup, log, &mut databases, progress, &asked);
             match outcome.await {
                 Ok(outcome) => {
                     if let Outcome::Settled(checkpoint) = &outcome {
@@ -207,7 +213,9 @@ impl Keeper {
                     round.add(progress, outcome);
                 }
                 // A partition without a leader must not hold the others up.
-                Err(failure @ Failure::Log(_)) if asked.is_empty() => round.failure = Some(failure),
+                Err(failure @ (Failure::Log(_) | Failure::Shard(_))) if asked.is_empty() => {
+                    round.failure = Some(failure);
+                }
                 Err(failure) => return Err(failure),
             }
         }
@@ -217,6 +225,7 @@ impl Keeper {
                 Err(failure) => round.failure = Some(failure),
             }
         }
+        let table = databases.table;
         self.conclude(round, log, &table).await
     }
 
@@ -308,7 +317,7 @@ impl Keeper {
                 self.abandon_checkpoints().await;
                 return self.give_up(&error);
             }
-            Failure::Store(error) => {
+            Failure::Store(error) | Failure::Shard(error) => {
                 self.outage = (!self.questions.is_empty()).then(|| self.setup.own().health.report(&error));
                 error
             }

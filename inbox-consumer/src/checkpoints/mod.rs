@@ -14,6 +14,7 @@
 //! nothing is read again, and a warning says so. A [`seal`] among the records shows that the checkpoints belong to them.
 
 mod agreement;
+mod all_shards;
 mod gap;
 mod gate;
 mod hidden_gap;
@@ -33,6 +34,7 @@ mod shards;
 mod survey;
 mod track;
 mod unversioned;
+mod witnesses;
 
 use std::sync::Arc;
 

@@ -16,7 +16,8 @@ use super::servers::{Failure, Reader};
 use super::setup::Setup;
 use super::survey::Survey;
 use super::track::{Change, Start, Track};
-use super::{Question, hidden_gap, notes, unversioned};
+use super::witnesses::Witnesses;
+use super::{Question, hidden_gap, notes};
 use crate::broker::LogProgress;
 
 /// How often the checkpoint of an idle partition is written, so that purges do not wait for it.
@@ -34,6 +35,13 @@ pub(super) enum Outcome {
     Behind,
     /// This consumer has lost the partition.
     Over,
+}
+
+/// What a round knows of the databases.
+pub(super) struct Databases<'k, 's> {
+    pub(super) table: CheckpointTable<'s>,
+    pub(super) seal: &'k mut Seal,
+    pub(super) witnesses: Witnesses<'s>,
 }
 
 #[derive(Default)]
@@ -73,8 +81,7 @@ impl Partition {
         &mut self,
         setup: &Setup,
         log: &Reader,
-        table: &mut CheckpointTable<'_>,
-        seal: &mut Seal,
+        Databases { table, seal, witnesses }: &mut Databases<'_, '_>,
         progress: &LogProgress,
         asked: &[&Question],
     ) -> Result<Outcome, Failure> {
@@ -119,6 +126,8 @@ impl Partition {
             found = Found::Same;
         }
         let Some(track) = self.track.as_mut().filter(|_| found == Found::Same) else {
+            self.look_away();
+            checkpoint.passed.end = witnesses.passed_until(&look, &checkpoint).await?;
             return self.begin(setup, log, table, &look, checkpoint, found).await;
         };
 
@@ -130,6 +139,7 @@ impl Partition {
                 setup,
                 log,
                 table,
+                witnesses,
                 look: &look,
                 checkpoint,
                 end,
@@ -187,14 +197,12 @@ impl Partition {
         mut checkpoint: Checkpoint,
         found: Found,
     ) -> Result<Outcome, Failure> {
-        self.look_away();
         self.passed = None;
         let mut start = Start {
             found,
             log_end: None,
             kept_since: None,
         };
-        checkpoint.passed.end = unversioned::passed_until(setup, look, &checkpoint).await?;
         let has_gone_back = look.progress.floor < checkpoint.passed.end;
         if found != Found::Same || has_gone_back || hidden_gap::is_possible(look, &checkpoint) {
             start.log_end = Some(log.end(&checkpoint.partition).await?);

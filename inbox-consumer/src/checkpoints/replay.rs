@@ -1,6 +1,6 @@
 //! Decides what happens to deliveries at positions that the subscription has passed before.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use inbox_core::{Checkpoint, Delivery, Error, ErrorKind};
 use super::resharding::Resharding;
 use super::servers::{Failure, Reader};
 use super::setup::Setup;
-use super::unversioned::Confirmation;
+use super::unversioned::{Confirmation, disagreement};
 use super::{Answers, Checkpointing, Question};
 use crate::broker::{Fetched, Log, LogPosition};
 
@@ -65,6 +65,8 @@ pub(super) struct Replays {
     has_warned_of_skips: bool,
     /// The partitions whose current replay was reported as doubtful, with how far that has got.
     doubted: HashMap<Arc<str>, u64>,
+    /// The same if a later delivery may still show a move, so that the gate must keep asking.
+    watched: HashMap<Arc<str>, u64>,
     /// Whether the waiting deliveries have made unversioned shards assume a move.
     has_assumed_move: bool,
 }
@@ -92,23 +94,12 @@ impl Replays {
             |one: &Replayed<'_>| one.past == Past::Finished && confirmation.holds_for(setup, log, one.question);
         let (finished, doubtful): (Vec<_>, Vec<_>) = replayed.into_iter().partition(is_finished);
 
-        let missing = first_missing(setup, doubtful).await?;
-        let may_have_moved = !missing.is_empty() && setup.shards.are_unversioned();
-        if !mem::take(&mut self.has_assumed_move) && may_have_moved && setup.mode == Checkpointing::On {
-            // A backup of this shard may cover what is about to run here.
-            for one in missing {
-                resharding.assume_move(setup, &one.question.position.partition, one.checkpoint.sharding);
-            }
-            self.has_assumed_move = true;
-            return Ok(None);
+        let missing = without_record(setup, doubtful).await?;
+        if let Some(one) = missing.iter().find(|one| one.past == Past::Finished) {
+            return Err(disagreement(setup, &one.question.position));
         }
-        for Replayed {
-            question, checkpoint, ..
-        } in missing
-        {
-            let LogPosition { partition, position } = &question.position;
-            report(setup, partition, *position, doubtful_until(checkpoint))?;
-            self.doubted.insert(Arc::clone(partition), checkpoint.next);
+        if !self.may_run(setup, resharding, &confirmation, missing)? {
+            return Ok(None);
         }
         if let Some(first) = finished
             .first()
@@ -121,6 +112,43 @@ impl Replays {
             skipped: finished.iter().map(|one| one.place).collect(),
             following: last.map_or(0, Replayed::following),
         }))
+    }
+
+    /// Reports the first of each partition's deliveries in doubt. Returns `false` if the shards have to agree on a move first,
+    /// because a backup of this one may cover what is about to run here.
+    fn may_run(
+        &mut self,
+        setup: &Setup,
+        resharding: &Resharding,
+        confirmation: &Confirmation,
+        mut missing: Vec<Replayed<'_>>,
+    ) -> Result<bool, Failure> {
+        missing.sort_by_key(|one| &one.question.position.partition);
+        let has_agreed = mem::take(&mut self.has_assumed_move);
+        for all in missing.chunk_by(|a, b| a.checkpoint.partition == b.checkpoint.partition) {
+            let Replayed {
+                question, checkpoint, ..
+            } = all[0];
+            let LogPosition { partition, position } = &question.position;
+            let foreign = confirmation.left_out_elsewhere(question, checkpoint);
+            let has_moved = all
+                .iter()
+                .any(|one| foreign.around(one.question.position.position).is_some());
+            if has_moved && !has_agreed {
+                resharding.assume_move(setup, partition, checkpoint.sharding);
+                self.has_assumed_move = true;
+                continue;
+            }
+            if self.watched.remove(partition).is_none_or(|last| *position <= last) {
+                report(setup, partition, *position, doubtful_until(checkpoint))?;
+            }
+            if has_moved || foreign.iter().all(|range| range.end <= *position) {
+                self.doubted.insert(Arc::clone(partition), checkpoint.next);
+            } else {
+                self.watched.insert(Arc::clone(partition), *position);
+            }
+        }
+        Ok(!self.has_assumed_move)
     }
 
     /// A replay is over when it has passed its positions, or when another begins.
@@ -185,12 +213,10 @@ async fn replayed<'r>(
     Ok(replayed)
 }
 
-/// Returns the first delivery of each partition that has no record.
-async fn first_missing<'r>(setup: &Setup, mut doubtful: Vec<Replayed<'r>>) -> Result<Vec<Replayed<'r>>, Failure> {
+async fn without_record<'r>(setup: &Setup, mut doubtful: Vec<Replayed<'r>>) -> Result<Vec<Replayed<'r>>, Failure> {
     let deliveries: Vec<Delivery> = doubtful.iter().map(|one| one.question.id.into()).collect();
-    let (missing, mut partitions) = (setup.store.missing(&deliveries).await?, HashSet::new());
-    doubtful
-        .retain(|one| missing.contains(&one.question.id.into()) && partitions.insert(&one.question.position.partition));
+    let missing = setup.store.missing(&deliveries).await?;
+    doubtful.retain(|one| missing.contains(&one.question.id.into()));
     Ok(doubtful)
 }
 

@@ -1,29 +1,24 @@
 //! [`Resharding`]: carries checkpoints over to another [`Sharding`].
 //!
 //! A checkpoint covers the messages of other shards on trust, and does not say which were its own. So before a message can get
-//! another shard, all checkpoints of its partition go back to their [`Agreement`], and new shards begin with that.
+//! another shard, all checkpoints of its partition go back to their [agreement](super::agreement), and
+//! new shards begin with that.
 //!
 //! Only then do they get the new sharding. One that turns up with an earlier sharding, after a crash or a restore, goes the
 //! same way by itself.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::operators::Sharding;
 use inbox_core::{Checkpoint, Error, ErrorKind};
 use parking_lot::Mutex;
 
-use super::agreement::{Agreement, Vote};
+use super::all_shards::{AllShards, latest, of_partition};
 use super::identity::{Found, identify};
-use super::notes;
-use super::seal::Seal;
 use super::servers::{Failure, Reader};
 use super::setup::Setup;
-
-/// [`Checkpoint::reread_from`] from a change of shards until the next track begins. A message of the gap may have its effect in
-/// its former shard.
-pub(super) const REREAD_NOTHING: u64 = u64::MAX;
 
 /// How often the checkpoints are read beside keepers that change them.
 const ATTEMPTS: usize = 20;
@@ -33,7 +28,16 @@ pub(super) struct Resharding {
     setups: Vec<Arc<Setup>>,
     /// By partition. It stays, so that processes with different shardings do not undo each other's work.
     agreed: Mutex<HashMap<Arc<str>, Sharding>>,
-    turn: tokio::sync::Mutex<()>,
+    /// The partitions and shards whose stored sharding was compared with the agreed one.
+    compared: Mutex<HashSet<(Arc<str>, usize)>>,
+    /// One keeper at a time reads all shards. It leaves the last poll of each partition to the others.
+    turn: tokio::sync::Mutex<HashMap<Arc<str>, Poll>>,
+    polls_begun: AtomicU64,
+}
+
+struct Poll {
+    number: u64,
+    votes: Vec<Checkpoint>,
 }
 
 impl Resharding {
@@ -41,7 +45,9 @@ impl Resharding {
         Self {
             setups,
             agreed: Mutex::default(),
+            compared: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
+            polls_begun: AtomicU64::new(0),
         }
     }
 
@@ -49,8 +55,11 @@ impl Resharding {
     pub(super) fn ready(&self, setup: &Setup, stored: &[Checkpoint], partition: &Arc<str>) -> Option<Sharding> {
         let last = latest(stored, partition);
         let own = setup.shards.sharding_after(last.unwrap_or_default());
+        // The shard that has found no change may be a restored one.
+        let is_agreed = self.agreed.lock().contains_key(partition);
+        let is_first_look = is_agreed && self.compared.lock().insert((Arc::clone(partition), setup.shard));
         // Without a checkpoint, this may be a new shard.
-        if last.map_or(own.shards == 1, |last| last == own) {
+        if last.map_or(own.shards == 1, |last| last == own || is_first_look) {
             self.demand(partition, own);
         }
         let sharding = *self.agreed.lock().get(partition)?;
@@ -80,17 +89,40 @@ impl Resharding {
         log: &Reader,
         partitions: &BTreeSet<&Arc<str>>,
     ) -> Result<Option<Vec<Checkpoint>>, Failure> {
-        let _turn = self.turn.lock().await;
-        let (shards, mut votes) = (AllShards::read(&self.setups).await?, Vec::new());
-        for partition in partitions {
-            for (setup, table) in &shards.tables {
-                let is_ready = self.ready(setup, &shards.stored, partition).is_some();
-                let Some(mut vote) = table.checkpoint(&log.subscription, partition)?.filter(|_| is_ready) else {
+        // Any poll will do that begins after the deliveries have arrived.
+        let first_valid = self.polls_begun.load(Ordering::SeqCst);
+        let mut polls = self.turn.lock().await;
+        let mut due = partitions.clone();
+        due.retain(|partition| polls.get(*partition).is_none_or(|poll| poll.number < first_valid));
+        if !due.is_empty() {
+            let number = self.polls_begun.fetch_add(1, Ordering::SeqCst);
+            let shards = AllShards::read(&self.setups).await?;
+            for partition in due {
+                let Some(votes) = self.poll(&shards, log, partition).await? else {
                     return Ok(None);
                 };
-                if identify(log, &mut vote).await? == Found::Same {
-                    votes.push(vote);
-                }
+                polls.insert(Arc::clone(partition), Poll { number, votes });
+            }
+        }
+        Ok(Some(
+            partitions.iter().flat_map(|one| polls[*one].votes.clone()).collect(),
+        ))
+    }
+
+    async fn poll(
+        &self,
+        shards: &AllShards<'_>,
+        log: &Reader,
+        partition: &Arc<str>,
+    ) -> Result<Option<Vec<Checkpoint>>, Failure> {
+        let mut votes = Vec::new();
+        for (setup, table) in &shards.tables {
+            let is_ready = self.ready(setup, &shards.stored, partition).is_some();
+            let Some(mut vote) = table.checkpoint(&log.subscription, partition)?.filter(|_| is_ready) else {
+                return Ok(None);
+            };
+            if identify(log, &mut vote).await? == Found::Same {
+                votes.push(vote);
             }
         }
         Ok(Some(votes))
@@ -121,177 +153,4 @@ impl Resharding {
                     primary";
         Err(Error::new(ErrorKind::Conflict, text).into())
     }
-}
-
-fn of_partition<'c>(stored: &'c [Checkpoint], partition: &str) -> impl Iterator<Item = &'c Checkpoint> {
-    stored
-        .iter()
-        .filter(move |checkpoint| checkpoint.partition == partition)
-}
-
-fn latest(stored: &[Checkpoint], partition: &str) -> Option<Sharding> {
-    of_partition(stored, partition)
-        .map(|checkpoint| checkpoint.sharding)
-        .max_by_key(|sharding| sharding.epoch)
-}
-
-/// What is carried over.
-struct Move<'m> {
-    subscription: &'m str,
-    partition: &'m str,
-    /// The latest that any shard has. It is the same as `to` if only some are late.
-    from: Sharding,
-    to: Sharding,
-    /// How many shards may have had messages.
-    voters: usize,
-}
-
-/// The checkpoints of all shards that have a keeper.
-struct AllShards<'s> {
-    tables: Vec<(&'s Setup, CheckpointTable<'s>)>,
-    /// As they were read.
-    stored: Vec<Checkpoint>,
-}
-
-impl<'s> AllShards<'s> {
-    async fn read(setups: &'s [Arc<Setup>]) -> Result<Self, Failure> {
-        let (mut tables, mut stored) = (Vec::new(), Vec::new());
-        for setup in setups.iter().filter(|setup| setup.shards.has_keeper(setup.shard)) {
-            let table = setup
-                .shards
-                .ask(setup.shard, Seal::default().verified_table(setup))
-                .await?;
-            stored.extend(table.checkpoints()?);
-            tables.push((&**setup, table));
-        }
-        Ok(Self { tables, stored })
-    }
-
-    /// Returns this consumer's sharding for a partition, or `None` if a write has failed its comparison.
-    async fn agree(
-        &mut self,
-        setup: &Setup,
-        log: &Reader,
-        partition: &str,
-        least_epoch: u64,
-    ) -> Result<Option<Sharding>, Failure> {
-        let from = latest(&self.stored, partition).unwrap_or_default();
-        let mut to = setup.shards.sharding_after(from);
-        to.epoch = to.epoch.max(least_epoch);
-        // A shard can leave without a move only if it has had no messages since the last change.
-        let voters = if setup.shards.have_version_of(from) {
-            from.shards.min(to.shards)
-        } else {
-            from.shards
-        };
-        if to.shards < voters {
-            tracing::warn!(
-                group = %setup.store.group(), partition,
-                "a shard is gone, and cannot confirm what it had finished; the checkpoints begin again, and cover only the \
-                 messages that still have a record"
-            );
-        }
-        // All of them, because a subscription with a new name inherits from the others.
-        let earlier = of_partition(&self.stored, partition).filter(|one| one.sharding.epoch < to.epoch);
-        let subscriptions: BTreeSet<_> = earlier.map(|one| one.subscription.clone()).collect();
-        let moves: Vec<_> = subscriptions
-            .iter()
-            .map(|subscription| Move {
-                subscription,
-                partition,
-                from,
-                to,
-                voters,
-            })
-            .collect();
-        let mut has_worked = true;
-        for one in &moves {
-            has_worked = has_worked && self.limit(log, one).await?;
-        }
-        for one in &moves {
-            has_worked = has_worked && self.adopt(one).await?;
-        }
-        Ok(has_worked.then_some(to))
-    }
-
-    /// Takes the checkpoints with an earlier sharding back to the agreement of all.
-    async fn limit(&mut self, log: &Reader, one: &Move<'_>) -> Result<bool, Failure> {
-        let &Move {
-            subscription,
-            partition,
-            from,
-            to,
-            voters,
-        } = one;
-        let (mut votes, mut members, mut newcomers, mut is_complete) = (Vec::new(), Vec::new(), Vec::new(), true);
-        for (setup, table) in &mut self.tables {
-            match table.checkpoint(subscription, partition)? {
-                None if from != to => newcomers.push((*setup, table)),
-                Some(checkpoint) if identify(log, &mut checkpoint.clone()).await? == Found::Same => {
-                    votes.push(Vote {
-                        checkpoint,
-                        now: table.now(),
-                    });
-                    members.push((*setup, table));
-                }
-                None | Some(_) => is_complete = false,
-            }
-        }
-        let is_complete = is_complete && votes.len() >= voters;
-        let is_new = |shard| newcomers.iter().any(|(setup, _)| setup.shard == shard);
-        let added = (0..to.shards).filter(|_| from.shards < to.shards).map(is_new).collect();
-        let Some(agreement) = Agreement::of(&votes, is_complete, added, to.epoch) else {
-            return Ok(true);
-        };
-        for ((setup, table), Vote { checkpoint, now }) in members.into_iter().zip(&votes) {
-            let is_earlier = checkpoint.sharding.epoch < to.epoch;
-            if is_earlier
-                && !setup
-                    .shards
-                    .ask(setup.shard, table.write(&agreement.limit(checkpoint.clone(), *now)))
-                    .await?
-            {
-                return Ok(false);
-            }
-        }
-        // Last, because after a crash, they would hide that a vote is missing.
-        for (setup, table) in newcomers {
-            if !setup
-                .shards
-                .ask(setup.shard, write_first(setup, table, &agreement))
-                .await?
-            {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    async fn adopt(&mut self, one: &Move<'_>) -> Result<bool, Failure> {
-        for (setup, table) in &mut self.tables {
-            let stored = table.checkpoint(one.subscription, one.partition)?;
-            if let Some(mut checkpoint) = stored.filter(|stored| stored.sharding.epoch < one.to.epoch) {
-                (checkpoint.sharding, checkpoint.reread_from) = (one.to, REREAD_NOTHING);
-                checkpoint.renew_generation();
-                if !setup.shards.ask(setup.shard, table.write(&checkpoint)).await? {
-                    return Ok(false);
-                }
-            }
-        }
-        Ok(true)
-    }
-}
-
-/// Gives a new shard its checkpoint, after a canary and a seal.
-async fn write_first(
-    setup: &Setup,
-    table: &mut CheckpointTable<'_>,
-    agreement: &Agreement<'_>,
-) -> Result<bool, Failure> {
-    if table.notes()?.canaries.is_empty() && !notes::update(setup, table).await? {
-        return Ok(false);
-    }
-    let mut first = agreement.first_checkpoint(table.now());
-    first.sealed_at = Some(Seal::default().after_commits(setup, table).await?);
-    Ok(table.write(&first).await?)
 }

@@ -30,11 +30,13 @@ const CHUNK: FetchLimit = FetchLimit::new(500, 8 << 20);
 #[derive(Debug)]
 pub(super) enum Failure {
     Store(Error),
+    /// A step needs all shards, and one does not answer.
+    Shard(Error),
     /// The broker may work again later.
     Log(Error),
     /// The broker does not let this consumer use its log.
     NoLog(Error),
-    /// A handler may have run before, and the consumer was told to stop then.
+    /// A handler may have run before, and a person has to decide.
     Loss(Error),
 }
 

@@ -28,6 +28,10 @@ pub(super) struct Placed {
 }
 
 impl Placed {
+    pub(super) fn ignore_payload(&mut self) {
+        self.delivery = self.delivery.id().into();
+    }
+
     pub(super) const fn position(&self) -> u64 {
         self.fetched.receipt
     }
@@ -107,18 +111,12 @@ impl Shards {
         shard: usize,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Failure> {
-        let failed = || {
-            Error::new(
-                ErrorKind::Unavailable,
-                format!("the checkpoints need all shards now, but number {shard} has failed"),
-            )
-        };
         // Its time limit would slow down the rounds of the others.
         if self.all[shard].health.is_awaited() {
-            return Err(failed().into());
+            return Err(Failure::Shard(has_failed(shard)));
         }
         request.await.map_err(|failure| match failure.into() {
-            Failure::Store(error) => failed().with_source(error).into(),
+            Failure::Store(error) => Failure::Shard(has_failed(shard).with_source(error)),
             failure => failure,
         })
     }
@@ -203,4 +201,9 @@ impl Shard {
         deliveries.retain(|delivery| !missing.contains(delivery));
         Ok(deliveries)
     }
+}
+
+pub(super) fn has_failed(shard: usize) -> Error {
+    let text = format!("the checkpoints need all shards now, but number {shard} has failed");
+    Error::new(ErrorKind::Unavailable, text)
 }

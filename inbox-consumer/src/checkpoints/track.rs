@@ -7,10 +7,10 @@ use std::time::SystemTime;
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
 
+use super::all_shards::REREAD_NOTHING;
 use super::hidden_gap;
 use super::identity::Found;
 use super::look::Look;
-use super::resharding::REREAD_NOTHING;
 
 /// Something that an operator should know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -280,8 +280,9 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// After a change, a [checkpoint](Self::checkpoints) skips only what all shards had finished. So a message that a
     /// restored shard has lost is not skipped in its new one. All shards must be available for that first start.
     ///
-    /// Without a version, messages may have moved at any start. A replay then needs all shards, and a restored shard catches
-    /// up by itself only while the others still have their records from the time of its backup.
+    /// Without a version, messages may have moved at any start. A restored shard then catches up by itself only while the
+    /// others still have their records from the time of its backup. A replay needs all shards, and ends [`run`](Self::run) with
+    /// an error if they disagree on a message without a record.
     pub fn shard_version(mut self, version: u32) -> Self {
         self.options.shard_version = Some(version);
         self

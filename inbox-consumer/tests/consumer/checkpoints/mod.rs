@@ -17,6 +17,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use inbox_consumer::{Checkpointing, Consumer, ConsumerCounts};
 use inbox_core::{Checkpoint, Error, Inbox, Message, Purge, Result, Upkeep};
 use parking_lot::Mutex;
@@ -38,6 +39,7 @@ fn seeds() -> Range<u64> {
     first..first + number("INBOX_TEST_SEEDS", 8)
 }
 
+#[derive(Clone)]
 struct World {
     broker: Arc<Mutex<Server>>,
     /// One per shard.
@@ -96,8 +98,24 @@ impl World {
         broker.move_to(0);
     }
 
+    /// If the consumer asks for a shard version, it gets the true one.
     fn start(&self) -> Process {
-        let (stop, shards, shift) = (CancellationToken::new(), self.inboxes.len(), self.shard_shift);
+        let (stop, mut world) = (CancellationToken::new(), self.clone());
+        let (first, same_stop) = (self.consume(&stop), stop.clone());
+        let task = tokio::spawn(async move {
+            match first.await {
+                Err(error) if error.to_string().contains("shard_version") => {
+                    world.shard_version = u32::try_from(world.shard_shift).ok();
+                    world.consume(&same_stop).await
+                }
+                ended => ended,
+            }
+        });
+        Process { task, stop }
+    }
+
+    fn consume(&self, stop: &CancellationToken) -> BoxFuture<'static, Result<ConsumerCounts>> {
+        let (shards, shift) = (self.inboxes.len(), self.shard_shift);
         let mut consumer = Consumer::new(Client::new(&self.broker), self.inbox().clone())
             .sharded(self.inboxes.clone(), move |message| {
                 (usize::from(message.id.as_bytes()[0]) + shift) % shards
@@ -112,11 +130,10 @@ impl World {
         if let Some(retention) = self.retention {
             consumer = consumer.retention(retention);
         }
-        let task = tokio::spawn(consumer.run(async |tx: &mut Tx, message: &Message| {
+        Box::pin(consumer.run(async |tx: &mut Tx, message: &Message| {
             tx.effects.push(message.original_id.clone());
             Ok::<_, Error>(())
-        }));
-        Process { task, stop }
+        }))
     }
 
     async fn drained(&self) {

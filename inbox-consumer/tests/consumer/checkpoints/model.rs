@@ -162,8 +162,8 @@ impl Model {
 }
 
 /// Returns whether commits were lost, and all of them were repaired.
-async fn run(kind: Kind, seed: u64) -> bool {
-    let (mut world, is_hostile) = (World::new(kind), seed % 2 == 1);
+async fn run(mut world: World, kind: Kind, seed: u64) -> bool {
+    let is_hostile = seed % 2 == 1;
     world.retention = (!is_hostile).then_some(RETENTION);
     world.run().await;
     let mut model = Model {
@@ -234,8 +234,17 @@ async fn each_message_has_one_effect_or_its_gap_is_reported() {
     let seeds = seeds();
     let mut repaired = 0;
     for (kind, seed) in seeds.clone().flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
-        repaired += u64::from(run(kind, seed).await);
+        repaired += u64::from(run(World::new(kind), kind, seed).await);
     }
     // Reports must not excuse everything.
     assert!(repaired >= (seeds.end - seeds.start) / 2, "{repaired}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_same_holds_for_shards_with_a_version_and_without() {
+    for (kind, seed) in seeds().flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
+        let mut world = World::with_shards(kind, 2);
+        world.shard_version = (seed % 4 < 2).then_some(0);
+        run(world, kind, seed).await;
+    }
 }

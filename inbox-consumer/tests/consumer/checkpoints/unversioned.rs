@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tracing::Level;
 
 use super::doubts::UNACCOUNTED;
@@ -104,8 +105,41 @@ async fn shard_without_messages_can_confirm_those_of_a_busy_one() {
     assert!(world.inbox().checkpoints().await.unwrap()[0].covers(10));
 }
 
-/// A last replay leaves no message without an effect. Only a purge after a restored backup can cause a repetition, which must
-/// be announced.
+#[tokio::test(start_paused = true)]
+async fn replay_stops_where_the_shards_disagree_and_continues_with_a_version() {
+    for kind in KINDS {
+        let mut world = restored_after_a_purge(kind).await;
+        world.broker.lock().move_to(0);
+        let error = world.consume(&CancellationToken::new()).await.unwrap_err();
+        assert!(error.to_string().contains("shard_version(0)"), "{error}");
+        world.shard_version = Some(0);
+        world.run().await;
+        assert_eq!(world.tally(), [0, 40, 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_does_not_cover_what_another_shard_has_left_out_and_a_replay_has_repaired_here() {
+    for kind in KINDS {
+        let mut world = unversioned(kind, 2);
+        world.run().await;
+        let mut first = world.database().backup();
+        world.bill(40).await;
+        first.records.clear();
+        world.database().restore(&first);
+        let second = world.inboxes[1].store().backup();
+        world.surveyed().await;
+        reshard(&mut world, Change::UnversionedFunction);
+        replay(&world).await;
+        world.inboxes[1].store().restore(&second);
+        assert!(world.tally()[0] > 0);
+        replay(&world).await;
+        assert_eq!(world.tally(), [0, 40, 0], "{kind:?}");
+    }
+}
+
+/// A last replay leaves no message without an effect. A repetition takes a purge after a restored backup and a move, and must be
+/// announced.
 #[tokio::test(start_paused = true)]
 async fn nothing_is_skipped_wrongly_after_any_crashes_purges_restores_and_moves() {
     for (kind, seed) in seeds().flat_map(|seed| KINDS.map(|kind| (kind, seed))) {
@@ -139,7 +173,7 @@ async fn nothing_is_skipped_wrongly_after_any_crashes_purges_restores_and_moves(
         })
         .await;
         for (id, effects) in world.effects() {
-            let may_repeat = excused.contains(&id[1..].parse().unwrap()) && !doubts.is_empty();
+            let may_repeat = excused.contains(&id[1..].parse().unwrap()) && world.shard_shift > 0 && !doubts.is_empty();
             assert!(
                 effects == 1 || (effects == 2 && may_repeat),
                 "{id} has {effects} effects; {kind:?}, seed {seed}: {story:?}"
