@@ -359,10 +359,15 @@ impl Keeper {
         };
         let stored = table.checkpoints()?;
         // Otherwise, another shard's checkpoint may have passed it.
-        let is_ready = |one: &Question| {
+        let is_ready = |Question { position, .. }: &Question| {
+            let has_heard_witnesses = self
+                .partitions
+                .get(&position.partition)
+                .is_some_and(Partition::has_track);
             self.resharding
-                .ready(&self.setup, &stored, &one.position.partition)
+                .ready(&self.setup, &stored, &position.partition)
                 .is_some()
+                && (has_heard_witnesses || !self.setup.shards.are_unversioned())
         };
         if !self.questions.iter().all(is_ready) {
             return Ok(false);

@@ -66,6 +66,10 @@ impl Partition {
         self.passed = Anchor::highest(self.passed, Some(highest));
     }
 
+    pub(super) const fn has_track(&self) -> bool {
+        self.track.is_some()
+    }
+
     /// Notes that this consumer does not watch the database for a while.
     pub(super) fn look_away(&mut self) {
         (self.track, self.survey) = (None, None);

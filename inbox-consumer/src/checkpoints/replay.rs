@@ -90,17 +90,18 @@ impl Replays {
         let Some(confirmation) = Confirmation::read(setup, resharding, log, &asked).await? else {
             return Ok(None);
         };
-        let is_finished =
-            |one: &Replayed<'_>| one.past == Past::Finished && confirmation.holds_for(setup, log, one.question);
-        let (finished, doubtful): (Vec<_>, Vec<_>) = replayed.into_iter().partition(is_finished);
-
+        let is_covered = |one: &Replayed<'_>| one.past == Past::Finished;
+        let mut doubtful = replayed.clone();
+        doubtful.retain(|one| !is_covered(one) || !confirmation.holds_for(setup, log, one.question));
         let missing = without_record(setup, doubtful).await?;
-        if let Some(one) = missing.iter().find(|one| one.past == Past::Finished) {
+        if let Some(one) = missing.iter().find(|one| is_covered(one)) {
             return Err(disagreement(setup, &one.question.position));
         }
         if !self.may_run(setup, resharding, &confirmation, missing)? {
             return Ok(None);
         }
+        // Also those that only a record confirms, because a purge could delete that before their claim.
+        let finished: Vec<_> = replayed.into_iter().filter(is_covered).collect();
         if let Some(first) = finished
             .first()
             .filter(|_| !mem::replace(&mut self.has_warned_of_skips, true))
@@ -169,6 +170,7 @@ impl Replays {
 }
 
 /// A delivery that is not [new](Past::New).
+#[derive(Clone, Copy)]
 struct Replayed<'r> {
     /// Among the questions.
     place: usize,

@@ -8,12 +8,12 @@ use inbox_core::{Checkpoint, Result};
 
 use super::hidden_gap::records_needed_since;
 use super::look::Look;
-use super::notes;
 use super::other_shards::unless_without_checkpoints;
 use super::replay::is_finished;
 use super::servers::{Failure, Reader};
 use super::setup::Setup;
 use super::shards::{Placed, Shard, has_failed};
+use super::{Checkpointing, notes};
 
 /// Lasts for one round, and reads each table at most once. If the shards have a version, there are no witnesses.
 pub(super) struct Witnesses<'s> {
@@ -79,6 +79,7 @@ impl<'s> Witnesses<'s> {
     /// Returns the position below which a message of this shard may have been processed, here or in another one.
     pub(super) async fn passed_until(&mut self, look: &Look<'_>, own: &Checkpoint) -> Result<u64, Failure> {
         let mut end = own.passed.end;
+        let needs_all = look.has_moved(own) || self.setup.mode == Checkpointing::StopAtLoss;
         for (index, _) in self.all() {
             match self.table(index).await {
                 Ok(table) => {
@@ -86,7 +87,7 @@ impl<'s> Witnesses<'s> {
                     let other = table.and_then(|table| table.checkpoint(&own.subscription, &own.partition).ok()?);
                     end = end.max(other.map_or(0, |other| other.passed.end));
                 }
-                Err(failure) if look.has_moved(own) || look.progress.floor < end => return Err(failure),
+                Err(failure) if needs_all || look.progress.floor < end => return Err(failure),
                 // Nothing points to a replay, and shards continue while another one is down.
                 Err(_) => self.warn_of_absence(index),
             }
@@ -99,7 +100,7 @@ impl<'s> Witnesses<'s> {
             tracing::warn!(
                 group = %self.setup.store.group(), shard,
                 "cannot ask a shard how far it has got; if messages have just moved from it to a restored shard, a replay \
-                 repeats those whose records are purged. Set `Consumer::shard_version` to rule that out"
+                 repeats those whose records are purged. Set `Consumer::shard_version` to let the shards agree on each move"
             );
         }
     }

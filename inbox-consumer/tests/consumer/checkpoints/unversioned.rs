@@ -138,6 +138,30 @@ async fn backup_does_not_cover_what_another_shard_has_left_out_and_a_replay_has_
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn covered_message_that_only_its_record_confirms_is_skipped_before_a_purge_can_delete_that() {
+    let mut world = just_restored(Kind::Owned).await;
+    world.shard_version = None;
+    let finished = world.tally()[1] as u64;
+    world.broker.lock().move_to(0);
+    assert_eq!((world.run().await.skipped, world.tally()), (finished, [0, 60, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn careful_consumer_runs_nothing_before_it_has_heard_all_shards() {
+    for (kind, is_log) in KINDS.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
+        let mut world = restored_after_a_purge(kind).await;
+        let before = world.tally();
+        reshard(&mut world, Change::UnversionedFunction);
+        world.checkpointing = Checkpointing::StopAtLoss;
+        world.broker.lock().move_to(0);
+        world.broker.lock().read_refusal = is_log.then_some(ErrorKind::Unavailable);
+        world.inboxes[1].store().server.lock().refusal = (!is_log).then_some(ErrorKind::Unavailable);
+        let _ = tokio::time::timeout(30 * SECOND, world.consume(&CancellationToken::new())).await;
+        assert_eq!(world.tally(), before, "{kind:?}, {is_log}");
+    }
+}
+
 /// A last replay leaves no message without an effect. A repetition takes a purge after a restored backup and a move, and must be
 /// announced.
 #[tokio::test(start_paused = true)]
