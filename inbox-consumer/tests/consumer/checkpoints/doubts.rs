@@ -246,11 +246,7 @@ async fn consumer_notices_what_a_purge_has_deleted_behind_a_released_checkpoint(
     let day = 24 * 3_600 * SECOND;
     for kind in KINDS {
         let mut world = World::new(kind);
-        world.broker.lock().drops_acks = true;
-        world.publish(5);
-        let process = world.start();
-        sleep(SECOND / 2).await;
-        process.crash().await;
+        world.lose_acks_and_crash(5, SECOND / 2).await;
         sleep(2 * day).await;
         assert_eq!(warnings("inbox checkpoints release", world.purge()).await.len(), 1);
         world.inbox().release_checkpoints(day).await.unwrap();

@@ -225,11 +225,7 @@ async fn short_job_purges_but_spares_a_record_whose_ack_was_lost_before_a_long_p
         world.checkpointing = checkpointing;
         world.bill(30).await;
         sleep(2 * RETENTION).await;
-        world.broker.lock().drops_acks = true;
-        world.publish(1);
-        let process = world.start();
-        sleep(SECOND).await;
-        process.crash().await;
+        world.lose_acks_and_crash(1, SECOND).await;
         sleep(100 * RETENTION).await;
 
         world.retention = Some(RETENTION);

@@ -199,6 +199,15 @@ impl World {
         process.crash().await;
     }
 
+    /// Publishes messages, and runs a consumer that crashes `after` a time. The broker drops acks from now on.
+    async fn lose_acks_and_crash(&mut self, count: usize, after: Duration) {
+        self.broker.lock().drops_acks = true;
+        self.publish(count);
+        let process = self.start();
+        sleep(after).await;
+        process.crash().await;
+    }
+
     /// Lets the retention pass, and purges.
     async fn purge(&self) {
         sleep(2 * RETENTION).await;

@@ -94,11 +94,7 @@ async fn new_message_at_the_position_of_a_truncated_marker_is_not_skipped() {
     world.bill(10).await;
     world.broker.lock().log.truncate(1);
     world.broker.lock().move_to(1);
-    world.broker.lock().drops_acks = true;
-    world.publish(1);
-    let process = world.start();
-    sleep(2 * SECOND).await;
-    process.crash().await;
+    world.lose_acks_and_crash(1, 2 * SECOND).await;
     let [checkpoint] = &world.inbox().checkpoints().await.unwrap()[..] else {
         panic!("one partition")
     };

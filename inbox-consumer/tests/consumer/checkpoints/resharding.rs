@@ -322,11 +322,7 @@ async fn messages_whose_acks_were_lost_in_a_crash_before_the_move_are_not_repeat
     for (kind, change) in cases() {
         let mut world = World::with_shards(kind, 2);
         world.bill(10).await;
-        world.broker.lock().drops_acks = true;
-        world.publish(8);
-        let process = world.start();
-        sleep(SECOND / 2).await;
-        process.crash().await;
+        world.lose_acks_and_crash(8, SECOND / 2).await;
         assert_eq!(world.tally(), [0, 18, 0]);
         world.purge().await;
         reshard(&mut world, change);

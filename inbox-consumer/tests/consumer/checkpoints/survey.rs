@@ -197,11 +197,7 @@ async fn purges_spare_first_deliveries_although_the_checkpoint_could_not_be_open
         world.bill(10).await;
         world.database().server.lock().failing_swaps = u32::from(!is_log);
         world.broker.lock().read_refusal = is_log.then_some(ErrorKind::Unavailable);
-        world.broker.lock().drops_acks = true;
-        world.publish(5);
-        let process = world.start();
-        sleep(SECOND / 2).await;
-        process.crash().await;
+        world.lose_acks_and_crash(5, SECOND / 2).await;
         assert_eq!(world.tally(), [0, 15, 0]);
 
         world.purge().await;
@@ -259,11 +255,7 @@ async fn deliveries_wait_for_a_checkpoint_that_keeps_failing_its_comparison() {
         let mut world = World::new(kind);
         world.bill(10).await;
         world.database().server.lock().failing_swaps = 30;
-        world.broker.lock().drops_acks = true;
-        world.publish(5);
-        let process = world.start();
-        sleep(5 * SECOND).await;
-        process.crash().await;
+        world.lose_acks_and_crash(5, 5 * SECOND).await;
 
         world.purge().await;
         world.broker.lock().drops_acks = false;
@@ -294,11 +286,7 @@ async fn consumer_waits_and_says_why_while_the_database_takes_no_checkpoint() {
 async fn purges_spare_the_records_of_lost_acks_however_long_the_group_rests() {
     for kind in KINDS {
         let mut world = World::new(kind);
-        world.broker.lock().drops_acks = true;
-        world.publish(5);
-        let process = world.start();
-        sleep(SECOND / 2).await;
-        process.crash().await;
+        world.lose_acks_and_crash(5, SECOND / 2).await;
         sleep(30 * 24 * 3_600 * SECOND).await;
         world.purge().await;
 
