@@ -41,10 +41,15 @@ impl Connections {
         new
     }
 
+    /// Returns whether the pool seems to have a connection for the next caller.
+    pub(crate) fn has_room(&self) -> bool {
+        self.pool.num_idle() > 0 || self.pool.size() < self.pool.options().get_max_connections()
+    }
+
     /// Returns a connection, even if handlers occupy the whole pool.
     pub(crate) async fn acquire_urgently(&self) -> sqlx::Result<PoolConnection<MySql>> {
         let spare = async {
-            if self.pool.num_idle() > 0 || self.pool.size() < self.pool.options().get_max_connections() {
+            if self.has_room() {
                 tokio::time::sleep(HEAD_START).await;
             }
             acquire_to_the_end(self.spares()).await

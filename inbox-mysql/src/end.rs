@@ -5,7 +5,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_core::{EarlyEnd, Error, ErrorKind, Result};
 use sqlx::{Connection, MySqlConnection};
@@ -37,7 +37,9 @@ const COMMIT_WITH_REPLICA: &str = "\
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
-pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
+/// Returns the transaction if its connection can serve the next one. Otherwise, that returns to the pool.
+pub(crate) async fn commit(mut tx: MySqlTx) -> Result<Option<MySqlTx>> {
+    let is_kept = tx.session.can_continue(Instant::now()) && tx.session.shared.connections.has_room();
     let was_lent = tx.state == State::Lent;
     // Never kill a commit: it would stop waiting for the replicas.
     tx.state = State::Open;
@@ -53,12 +55,14 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
     });
     let awaited = match replication {
         // The caller need not wait for the statements after COMMIT.
-        Replication::None | Replication::Async => statements.len(),
-        Replication::SemiSync | Replication::Galera => usize::MAX,
+        Replication::None | Replication::Async if !is_kept => statements.len(),
+        _ => usize::MAX,
     };
-    // In the same request as the commit.
-    let last = statements.len() - 1;
-    statements[last] = format!("{}; {}", statements[last], tx.session.restore());
+    if !is_kept {
+        // In the same request as the commit.
+        let last = statements.len() - 1;
+        statements[last] = format!("{}; {}", statements[last], tx.session.restore());
+    }
     let committed = async {
         for request in script::requests(statements) {
             replies.collect_until(&mut tx.conn, request, awaited).await?;
@@ -66,9 +70,10 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
         Ok(())
     };
     let error = match committed.await {
+        Ok(()) if is_kept => return Ok(Some(tx)),
         Ok(()) => {
             tokio::spawn(return_connection(tx));
-            return require_replica(&replies);
+            return require_replica(&replies).map(|()| None);
         }
         Err(error) if replies.changed.is_empty() && may_have_rolled_back(number(&error)) => error,
         Err(error) => return Err(error::of_commit(error)),
@@ -106,6 +111,13 @@ async fn dismiss_witnesses(tx: &mut MySqlTx) -> Result<()> {
 /// Returns the connection of a committed transaction to the pool, if the server confirms that it has its settings back.
 async fn return_connection(mut tx: MySqlTx) {
     if let Ok(Ok(())) = timeout(RESTORE_TIME, tx.conn.flush()).await {
+        tx.set_ended().await;
+    }
+}
+
+/// The same for a connection that was kept in vain.
+pub(crate) async fn restore_and_return(mut tx: MySqlTx) {
+    if let Ok(Ok(_)) = timeout(RESTORE_TIME, tx.script(vec![tx.session.restore()])).await {
         tx.set_ended().await;
     }
 }

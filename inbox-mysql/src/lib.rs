@@ -70,6 +70,7 @@ mod end;
 mod error;
 #[cfg(feature = "http")]
 mod http;
+mod kept;
 mod pending;
 mod purge;
 mod random;
