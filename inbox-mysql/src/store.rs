@@ -258,7 +258,7 @@ impl Builder {
     }
 
     /// Sets whether a commit passes its connection on to the store's next transaction, if that begins within 5 ms. This
-    /// makes small transactions of a busy store about a fifth shorter. The default is `false`.
+    /// saves a busy store two round trips and two statements per transaction. The default is `false`.
     ///
     /// **The pool's hooks `before_acquire` and `after_release` do not run between these transactions.** Leave it off if they
     /// choose a tenant, or undo what a handler has set.

@@ -46,7 +46,8 @@ const KILL_TIME: Duration = Duration::from_secs(10);
 /// Dropping the transaction stops a running statement and closes the connection. The server then rolls back.
 pub struct MySqlTx {
     pub(crate) conn: PoolConnection<MySql>,
-    pub(crate) session: Session,
+    /// Boxed, because the future of `process` has room for the transaction many times.
+    pub(crate) session: Box<Session>,
     /// The records that this transaction has written, by claiming or settling their messages.
     pub(crate) written: HashMap<ConsumerGroup, Vec<Uuid>>,
     /// `None` if no handler can commit the transaction.
@@ -80,7 +81,7 @@ impl MySqlTx {
     /// Returns a transaction that is ready to [`open`](Self::open).
     pub(crate) async fn on(sessions: &Arc<Sessions>, conn: PoolConnection<MySql>) -> Result<Self> {
         let mut tx = Self {
-            session: Session::new(sessions),
+            session: Box::new(Session::new(sessions)),
             conn,
             written: HashMap::new(),
             traces: None,

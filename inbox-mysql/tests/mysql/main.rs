@@ -10,6 +10,7 @@ mod consumer;
 mod database;
 mod early_ends;
 mod gateway;
+mod kept;
 mod limits;
 mod messages;
 mod migration;

@@ -131,7 +131,11 @@ impl Ledger for PostgresInbox {
 
 impl Ledger for MySqlInbox {
     async fn open_shards(url: &str, _: Option<Settings>) -> Result<Vec<Self>, BoxError> {
-        Ok(vec![Self::new(MySqlPool::connect(url).await?)])
+        // About half of the processes use each setting.
+        let store = Self::builder(MySqlPool::connect(url).await?);
+        Ok(vec![
+            store.keep_connections(std::process::id().is_multiple_of(2)).build()?,
+        ])
     }
 
     async fn create_tables(&self) -> Result<(), BoxError> {
