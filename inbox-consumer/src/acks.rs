@@ -1,6 +1,5 @@
 //! [`Acknowledger`]: keeps the receipts of open deliveries, and answers the broker off the workers' path.
 
-use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use tracing::Span;
 
 use crate::broker::{Broker, Committed};
 use crate::counts::LiveCounts;
-use crate::job::DeliveryNumber;
+use crate::receipts::{DeliveryNumber, Receipts};
 
 /// How long acks wait for more acks, if other messages are being processed.
 const LINGER: Duration = Duration::from_millis(2);
@@ -54,27 +53,22 @@ pub(crate) struct Acknowledger<B: Broker> {
 }
 
 struct State<R> {
-    last_number: u64,
-    open: BTreeMap<DeliveryNumber, R>,
-    /// Messages that were read again. The broker has their acks already, so these go to whoever has read them.
-    rereads: BTreeMap<DeliveryNumber, oneshot::Sender<()>>,
+    open: Receipts<Open<R>>,
     acks: Vec<(Committed<R>, Span)>,
     nacks: Vec<(R, Duration, Span)>,
 }
 
-impl<R> State<R> {
-    const fn next_number(&mut self) -> DeliveryNumber {
-        self.last_number += 1;
-        DeliveryNumber(self.last_number)
-    }
+/// Who waits for the reply to a delivery.
+enum Open<R> {
+    Broker(R),
+    /// The message was read again. The broker has its ack already, so this one goes to whoever has read it.
+    Reread(oneshot::Sender<()>),
 }
 
 impl<B: Broker> Acknowledger<B> {
     pub(crate) fn new(broker: Arc<B>, counts: LiveCounts) -> Self {
         let state = State {
-            last_number: 0,
-            open: BTreeMap::new(),
-            rereads: BTreeMap::new(),
+            open: Receipts::new(),
             acks: Vec::new(),
             nacks: Vec::new(),
         };
@@ -91,26 +85,19 @@ impl<B: Broker> Acknowledger<B> {
 
     /// Keeps the receipt of a delivery until its reply.
     pub(crate) fn open(&self, receipt: B::Receipt) -> DeliveryNumber {
-        let mut state = self.state.lock();
-        let number = state.next_number();
-        state.open.insert(number, receipt);
-        number
+        self.state.lock().open.insert(Open::Broker(receipt))
     }
 
     /// Tells `acked` of the message's ack. Drops it after any other reply.
     pub(crate) fn open_reread(&self, acked: oneshot::Sender<()>) -> DeliveryNumber {
-        let mut state = self.state.lock();
-        let number = state.next_number();
-        state.rereads.insert(number, acked);
-        number
+        self.state.lock().open.insert(Open::Reread(acked))
     }
 
     pub(crate) fn is_current(&self, number: DeliveryNumber) -> bool {
-        let state = self.state.lock();
-        match state.open.get(&number) {
-            Some(receipt) => self.broker.is_current(receipt),
-            None => state.rereads.contains_key(&number),
-        }
+        self.state.lock().open.get(number).is_some_and(|open| match open {
+            Open::Broker(receipt) => self.broker.is_current(receipt),
+            Open::Reread(_) => true,
+        })
     }
 
     pub(crate) fn has_room(&self) -> bool {
@@ -126,16 +113,13 @@ impl<B: Broker> Acknowledger<B> {
     /// Queues replies, and returns at once.
     pub(crate) fn reply(&self, replies: Vec<(DeliveryNumber, Reply, Span)>) {
         let mut state = self.state.lock();
+        state.acks.reserve(replies.len());
         for (number, reply, span) in replies {
-            match (state.open.remove(&number), reply) {
-                (Some(receipt), Reply::Ack) => state.acks.push((Committed::new(receipt), span)),
-                (Some(receipt), Reply::Nack(delay)) => state.nacks.push((receipt, delay, span)),
-                (Some(_), Reply::None) => {}
-                (None, _) => {
-                    if let (Some(acked), Reply::Ack) = (state.rereads.remove(&number), reply) {
-                        let _ = acked.send(());
-                    }
-                }
+            match (state.open.remove(number), reply) {
+                (Some(Open::Broker(receipt)), Reply::Ack) => state.acks.push((Committed::new(receipt), span)),
+                (Some(Open::Broker(receipt)), Reply::Nack(delay)) => state.nacks.push((receipt, delay, span)),
+                (Some(Open::Reread(acked)), Reply::Ack) => drop(acked.send(())),
+                (Some(Open::Reread(_)) | None, _) | (_, Reply::None) => {}
             }
         }
         if state.acks.len() + state.nacks.len() > 0 {
@@ -211,7 +195,7 @@ impl<B: Broker> Acknowledger<B> {
         loop {
             // Skip the newest deliveries. A fast consumer has thousands, and finishes them long before their deadline.
             sleep(pause / 10 * 9).await;
-            let newest = DeliveryNumber(self.state.lock().last_number);
+            let newest = self.state.lock().open.newest();
             sleep(pause / 10).await;
             let open = self.open_up_to(newest);
             let extended = timeout(pause, join_all(open.iter().map(|receipt| self.broker.extend(receipt)))).await;
@@ -223,17 +207,19 @@ impl<B: Broker> Acknowledger<B> {
 
     fn open_up_to(&self, newest: DeliveryNumber) -> Vec<B::Receipt> {
         let state = self.state.lock();
-        state
-            .open
-            .range(..=newest)
-            .map(|(_, receipt)| receipt.clone())
-            .collect()
+        let receipts = state.open.up_to(newest).filter_map(|open| match open {
+            Open::Broker(receipt) => Some(receipt.clone()),
+            Open::Reread(_) => None,
+        });
+        receipts.collect()
     }
 
     /// Sends the last replies, returns all open deliveries to the broker, and closes it.
     pub(crate) async fn close(&self) {
-        let open = mem::take(&mut self.state.lock().open);
-        let returned = join_all(open.values().map(|receipt| self.broker.nack(receipt, Duration::ZERO)));
+        let newest = self.state.lock().open.newest();
+        let open = self.open_up_to(newest);
+        self.state.lock().open.clear();
+        let returned = join_all(open.iter().map(|receipt| self.broker.nack(receipt, Duration::ZERO)));
         join(self.flush(), returned).await;
         if let Err(error) = self.broker.close().await {
             tracing::warn!(

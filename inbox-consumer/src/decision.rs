@@ -152,14 +152,15 @@ mod tests {
     use inbox_core::{ConsumerGroup, Message, MessageId, PendingMessage, PendingState};
 
     use super::*;
-    use crate::job::{DeliveryNumber, Origin};
+    use crate::job::{JobState, Origin};
+    use crate::receipts::DeliveryNumber;
 
     /// Describes the decision for a new message from the broker, in a batch of `size`.
     fn decision(progress: &Progress, ending: Ending, size: usize, change: impl FnOnce(&mut Job<()>)) -> String {
         let mut message = Message::new(MessageId::new("order-17").unwrap(), "");
         message.attempt = 1;
         let pending = PendingMessage::new(ConsumerGroup::new("billing").unwrap(), message, PendingState::Waiting);
-        let mut job = Job::new(pending, Origin::Broker(DeliveryNumber(0)), size);
+        let mut job = JobState::new(pending, Origin::Broker(DeliveryNumber::default()), size);
         job.progress = progress.clone();
         change(&mut job);
         let context = Context {

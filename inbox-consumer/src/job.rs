@@ -7,10 +7,16 @@ use inbox_core::{Delivery, Error, Message, PendingMessage};
 use tokio::time::Instant;
 use tracing::Span;
 
+use crate::receipts::DeliveryNumber;
+
 /// A message that the consumer works on. `T` is the result of the step before the transaction.
-pub(crate) struct Job<T> {
+///
+/// It is boxed, because it moves through several queues.
+pub(crate) type Job<T> = Box<JobState<T>>;
+
+pub(crate) struct JobState<T> {
     /// The message, as the store keeps it or would keep it.
-    pub(crate) pending: Box<PendingMessage>,
+    pub(crate) pending: PendingMessage,
     /// The [size](Message::size) of the message.
     pub(crate) bytes: usize,
     pub(crate) origin: Origin,
@@ -45,10 +51,6 @@ pub(crate) enum Origin {
     /// The consumer has the [lease](Message::lease) of a pending message.
     Store,
 }
-
-/// Identifies an unacknowledged delivery within this consumer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct DeliveryNumber(pub(crate) u64);
 
 /// What a worker has to do with a message.
 #[derive(Debug)]
@@ -126,12 +128,12 @@ impl Progress {
     }
 }
 
-impl<T> Job<T> {
-    pub(crate) fn new(pending: PendingMessage, origin: Origin, batch: usize) -> Self {
-        Self {
+impl<T> JobState<T> {
+    pub(crate) fn new(pending: PendingMessage, origin: Origin, batch: usize) -> Job<T> {
+        Box::new(Self {
             span: pending.message.span(&pending.group),
             bytes: pending.message.size(),
-            pending: Box::new(pending),
+            pending,
             origin,
             shard: 0,
             arrival: 0,
@@ -144,7 +146,7 @@ impl<T> Job<T> {
             conflicts: 0,
             interruptions: 0,
             outage: None,
-        }
+        })
     }
 
     pub(crate) const fn message(&self) -> &Message {

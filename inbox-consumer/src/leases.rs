@@ -1,10 +1,11 @@
 //! [`Leases`]: renews the leases on the messages that the consumer has taken from one store.
 
-use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use inbox_core::{Inbox, Lease, MessageId, Result, Transactions, for_consumers};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct Leases<S> {
     inbox: Inbox<S>,
     duration: Duration,
-    held: Mutex<BTreeMap<MessageId, Held>>,
+    held: Mutex<HashMap<MessageId, Held>>,
     /// Wakes those that wait for the loss of a lease.
     changed: Notify,
 }
@@ -34,34 +35,38 @@ impl<S: Transactions> Leases<S> {
         }
     }
 
-    /// Renews a lease from now on, instead of an earlier one on the same message.
-    pub(crate) fn hold(&self, lease: Lease) {
-        let ends = Instant::now() + self.duration;
-        if self.held.lock().insert(lease.id, Held { lease, ends }).is_some() {
-            self.changed.notify_waiters();
+    /// Renews leases from now on, instead of earlier ones on the same messages.
+    pub(crate) fn hold(&self, leases: impl Iterator<Item = Lease>) {
+        let (ends, mut held) = (Instant::now() + self.duration, self.held.lock());
+        for lease in leases {
+            if held.insert(lease.id, Held { lease, ends }).is_some() {
+                self.changed.notify_waiters();
+            }
         }
     }
 
     /// Stops renewing a lease.
     pub(crate) fn forget(&self, lease: Lease) {
-        let mut held = self.held.lock();
-        if held.get(&lease.id).is_some_and(|held| held.lease == lease) {
-            held.remove(&lease.id);
+        match self.held.lock().entry(lease.id) {
+            Entry::Occupied(held) if held.get().lease == lease => drop(held.remove()),
+            _ => {}
         }
     }
 
     /// Returns when a lease ends, or `None` if another consumer may have the message already.
-    pub(crate) fn ends(&self, lease: Lease) -> Option<Instant> {
+    pub(crate) fn ends(&self, lease: Lease, now: Instant) -> Option<Instant> {
         let held = self.held.lock();
         let held = held.get(&lease.id)?;
-        (held.lease == lease && Instant::now() < held.ends).then_some(held.ends)
+        (held.lease == lease && now < held.ends).then_some(held.ends)
     }
 
     /// Waits until another consumer may have the message.
     pub(crate) async fn lost(&self, lease: Lease) {
         loop {
             let changed = self.changed.notified();
-            let Some(ends) = self.ends(lease) else { return };
+            let Some(ends) = self.ends(lease, Instant::now()) else {
+                return;
+            };
             let _ = timeout_at(ends, changed).await;
         }
     }
@@ -97,7 +102,9 @@ impl<S: Transactions> Leases<S> {
     }
 
     async fn renew(&self) -> Result<()> {
-        let leases: Vec<Lease> = self.held.lock().values().map(|held| held.lease).collect();
+        let mut leases: Vec<Lease> = self.held.lock().values().map(|held| held.lease).collect();
+        // Stores lock the messages in this order.
+        leases.sort_unstable_by_key(|lease| lease.id);
         let Some(store) = self.inbox.store().pending().filter(|_| !leases.is_empty()) else {
             return Ok(());
         };

@@ -50,6 +50,7 @@ mod outbox;
 mod parts;
 mod pause;
 mod publisher;
+mod receipts;
 mod retention;
 mod routes;
 mod run;

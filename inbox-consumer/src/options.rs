@@ -138,7 +138,7 @@ impl Options {
         if self.step == Step::None { self.batch } else { 1 }
     }
 
-    /// Returns the most messages in one request to the store, unless the workers turn out to be fast.
+    /// Returns the most messages in one request to the store, unless the workers are idle or turn out to be fast.
     pub(crate) fn take_size(&self) -> usize {
         if self.blames_crashes {
             self.batch.max(self.concurrency)

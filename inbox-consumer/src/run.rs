@@ -53,10 +53,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         let shared = Arc::new((Arc::clone(&self.parts), application));
         let spawn = |batch| {
             let shared = Arc::clone(&shared);
-            // A set, because that cancels its task when it is dropped.
-            let mut task = JoinSet::new();
-            task.spawn(async move { worker::process(&shared.0, &shared.1, batch).await });
-            async { task.join_all().await.remove(0) }
+            in_own_task(async move { worker::process(&shared.0, &shared.1, batch).await })
         };
         Box::pin(self.run(spawn)).await
     }
@@ -129,6 +126,15 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         let _ = timeout(tenth, join(close, background.release_leases())).await;
         error.into_inner().map_or_else(|| Ok(parts.counts.get()), Err)
     }
+}
+
+/// Spawns `work`. Dropping the returned future cancels it.
+pub(crate) fn in_own_task<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> impl Future<Output = T> {
+    let mut task = JoinSet::new();
+    task.spawn(work);
+    async { task.join_all().await.remove(0) }
 }
 
 /// With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.

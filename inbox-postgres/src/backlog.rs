@@ -1,11 +1,10 @@
 //! What a store remembers about its table of pending messages between calls. None of it affects correctness.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use inbox_core::ConsumerGroup;
+use parking_lot::Mutex;
 
 /// The result of a cheap look at a group.
 #[derive(Clone, Copy)]
@@ -17,21 +16,10 @@ pub(crate) struct Glance {
 
 #[derive(Default)]
 pub(crate) struct Backlog {
-    size_class: AtomicU32,
     groups: Mutex<HashMap<ConsumerGroup, Group>>,
 }
 
 impl Backlog {
-    /// Returns a number that changes whenever the table grows or shrinks by a factor of 8.
-    pub(crate) fn size_class(&self) -> u32 {
-        self.size_class.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_size(&self, bytes: i64) {
-        const SMALL: i64 = 32 * 1024;
-        self.size_class.store((bytes / SMALL).max(1).ilog(8), Ordering::Relaxed);
-    }
-
     /// Returns what the next take can assume, or `None` if it should begin with a glance.
     pub(crate) fn guess(&self, group: &ConsumerGroup) -> Option<Glance> {
         self.with(group, |group| {
@@ -74,7 +62,7 @@ impl Backlog {
     }
 
     fn with<T>(&self, group: &ConsumerGroup, action: impl FnOnce(&mut Group) -> T) -> T {
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.lock();
         action(groups.entry(group.clone()).or_default())
     }
 }

@@ -10,9 +10,11 @@ use sqlx::PgPool;
 use crate::backlog::Backlog;
 use crate::driver::Pool;
 use crate::guard::{self, Guard};
+use crate::places::Places;
 use crate::spares::Spares;
 use crate::sql::{Names, PLAN_WITH_INDEXES, Statements};
 use crate::store::{PostgresInbox, Shared};
+use crate::table_size::TableSize;
 
 impl<P: Pool> PostgresInbox<P> {
     /// Creates a store that uses the table `inbox_events` in the first schema of the connection's `search_path`.
@@ -204,6 +206,9 @@ impl<P> Builder<P> {
                 spares: self.spares,
                 has_wakeups: self.has_wakeups,
                 backlog: Backlog::default(),
+                records_size: TableSize::default(),
+                pending_size: TableSize::default(),
+                places: Places::default(),
                 forecast: self.is_optimistic.then(Default::default),
                 row_security_warning: Once::new(),
             }),

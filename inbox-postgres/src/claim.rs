@@ -223,7 +223,7 @@ impl<P: Pool> PostgresInbox<P> {
         choose: fn(&Inserts) -> &str,
     ) -> Query<'g> {
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
-        let query = |inserts| self.query(choose(inserts)).bind(group.as_str()).bind(ids);
+        let query = |inserts| self.on_records(choose(inserts), group).bind(ids);
         if deliveries.iter().all(|delivery| delivery.fingerprint().is_none()) {
             return query(&self.sql.claim.plain);
         }
@@ -266,8 +266,8 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         Ok(claim)
     }
 
-    /// Takes one round trip if all messages are new, and two otherwise. One more guards the batch against a handler's
-    /// `COMMIT`.
+    /// Takes one round trip if all messages are new, and usually two otherwise. One more guards the batch against a
+    /// handler's `COMMIT`.
     async fn try_claim_batch(
         &self,
         tx: &mut PostgresTx<P>,
@@ -284,10 +284,13 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
     async fn write_answer(&self, tx: &mut PostgresTx<P>, key: &Key, answer: &[u8]) -> Result<()> {
         let written = tx
             .conn()
-            .execute(self.keyed(&self.sql.claim.write_answer, key).bind(answer))
+            .query(self.keyed(&self.sql.claim.write_answer, key).bind(answer))
             .await;
         let written = written.map_err(|error| error::of_answer::<P::Connection>(error, &self.sql.names.table));
-        tx.close_if_broken(written.map(drop))
+        for mut row in tx.close_if_broken(written)? {
+            self.shared.records_size.set(row.take(0)?);
+        }
+        Ok(())
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {

@@ -3,11 +3,12 @@
 //! A plain `INSERT` costs the server a third less than one with `ON CONFLICT`, but a single duplicate makes it fail, and the
 //! server logs that. So the store only tries it while the forecast has been right. No answer depends on a guess.
 
-use std::collections::HashSet;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::BuildHasher;
 use std::mem;
 use std::time::{Duration, Instant};
 
+use foldhash::HashSet;
+use foldhash::quality::RandomState;
 use inbox_core::{ConsumerGroup, Delivery};
 
 /// At least this many of the last messages are remembered, because most second copies follow the first one closely. Whole fetches

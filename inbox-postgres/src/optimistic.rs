@@ -1,14 +1,16 @@
 //! Claims a large batch with a plain `INSERT`, if the [`Forecast`] knows its duplicates.
 
-use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use foldhash::HashMap;
+use inbox_core::uuid::Uuid;
 use inbox_core::{Claim, ConsumerGroup, Delivery, Result};
+use parking_lot::Mutex;
 
 use crate::driver::Pool;
 use crate::error;
 use crate::forecast::Forecast;
+use crate::identity::Identity;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -26,7 +28,7 @@ pub(crate) struct Guess<'g> {
 
 impl<'g> Guess<'g> {
     pub(crate) fn new(forecast: &'g Mutex<Forecast>, group: &'g ConsumerGroup, deliveries: &'g [Delivery]) -> Self {
-        let is_known = lock(forecast).recognize(group, deliveries);
+        let is_known = forecast.lock().recognize(group, deliveries);
         Self {
             forecast,
             group,
@@ -43,28 +45,33 @@ impl<'g> Guess<'g> {
         tx: &mut PostgresTx<P>,
     ) -> Result<Option<Vec<Claim>>> {
         let new: Vec<Delivery> = self.select(self.deliveries, false).copied().collect();
-        if new.len() < SMALLEST_BATCH || tx.is_used() || !lock(self.forecast).is_reliable(Instant::now()) {
+        if new.len() < SMALLEST_BATCH || tx.is_used() || !self.forecast.lock().is_reliable(Instant::now()) {
             return Ok(None);
         }
-        let mut records = HashMap::new();
-        if new.len() < self.deliveries.len() {
-            let known = self.select(self.deliveries, true).map(|one| one.id().as_uuid());
-            let found = store.find_durable(tx.conn(), self.group, known.collect()).await?;
-            records.extend(found.into_iter().map(|found| (found.id, found.processed)));
-        }
-        // The others may be in flight.
-        if records.len() + new.len() != self.deliveries.len() {
-            return Ok(None);
-        }
+        let known: Vec<Uuid> = self
+            .select(self.deliveries, true)
+            .map(|one| one.id().as_uuid())
+            .collect();
         let insert = store.insert_query(self.group, &new, |inserts| &inserts.batch_of_new);
-        let inserted = match tx.row_with_identity(insert).await {
-            Err(error) if error::is_unique_violation::<P::Connection>(&error) => 0,
-            row => row?.take::<i64>(3)?,
+        let rows = match tx.rows(insert.bind(known)).await {
+            Err(error) if error::is_unique_violation::<P::Connection>(&error) => return self.undo(tx).await,
+            rows => rows?,
         };
-        if usize::try_from(inserted) != Ok(new.len()) {
-            lock(self.forecast).note_failure(Instant::now());
-            return tx.start_over().await.map(|()| None);
+        let (mut inserted, mut found) = (0_i64, Vec::new());
+        for mut row in rows {
+            Identity::remember(tx.parts().1, &mut row)?;
+            inserted = row.take(3)?;
+            found.extend(store.read_record(&mut row, 4)?);
         }
+        // Nothing is inserted then. The others may be in flight.
+        if found.len() + new.len() != self.deliveries.len() {
+            return Ok(None);
+        }
+        if usize::try_from(inserted) != Ok(new.len()) {
+            return self.undo(tx).await;
+        }
+        store.wait_until_durable(tx.conn(), &found).await?;
+        let records: HashMap<_, _> = found.into_iter().map(|found| (found.id, found.processed)).collect();
         let record = |one: &Delivery| records.get(&one.id().as_uuid()).copied();
         Ok(Some(
             self.deliveries
@@ -74,9 +81,14 @@ impl<'g> Guess<'g> {
         ))
     }
 
+    async fn undo<P: Pool>(&self, tx: &mut PostgresTx<P>) -> Result<Option<Vec<Claim>>> {
+        self.forecast.lock().note_failure(Instant::now());
+        tx.start_over().await.map(|()| None)
+    }
+
     /// Tells the forecast the answers.
     pub(crate) fn compare_with(&self, claims: &[Claim]) {
-        let mut forecast = lock(self.forecast);
+        let mut forecast = self.forecast.lock();
         self.select(claims, false)
             .for_each(|claim| forecast.learn(claim.is_new()));
     }
@@ -85,8 +97,4 @@ impl<'g> Guess<'g> {
         let all = items.iter().zip(&self.is_known);
         all.filter_map(move |(item, its)| (*its == is_known).then_some(item))
     }
-}
-
-fn lock(forecast: &Mutex<Forecast>) -> MutexGuard<'_, Forecast> {
-    forecast.lock().unwrap_or_else(PoisonError::into_inner)
 }

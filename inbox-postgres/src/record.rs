@@ -6,7 +6,7 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Fingerprint, Key, Processed, Result, from_ticks};
 
 use crate::connection::rows;
-use crate::driver::{Connection, Pool};
+use crate::driver::{Connection, Pool, Row};
 use crate::error;
 use crate::store::PostgresInbox;
 
@@ -19,26 +19,33 @@ pub(crate) struct Found {
 }
 
 impl<P: Pool> PostgresInbox<P> {
+    /// Reads the columns of `find` from `first` on. Returns `None` if they are NULL.
+    pub(crate) fn read_record(&self, row: &mut Row, first: usize) -> Result<Option<Found>> {
+        let Some(id) = row.take(first)? else { return Ok(None) };
+        let time: Option<i64> = row.take(first + 1)?;
+        let fingerprint: Option<Uuid> = row.take(first + 2)?;
+        let processed = Processed::new(
+            time.and_then(|time| from_ticks(time, Duration::from_micros(1))),
+            fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
+        );
+        self.shared.records_size.set(row.take(first + 4)?);
+        Ok(Some(Found {
+            id,
+            processed,
+            has_standbys: row.take::<i64>(first + 3)? != 0,
+        }))
+    }
+
     pub(crate) async fn find_records<C: Connection>(
         &self,
         conn: &mut C,
         group: &ConsumerGroup,
         ids: Vec<Uuid>,
     ) -> Result<Vec<Found>> {
-        let find = self.query(&self.sql.claim.find).bind(group.as_str()).bind(ids);
+        let find = self.on_records(&self.sql.claim.find, group).bind(ids);
         let mut records = Vec::new();
         for mut row in rows(conn, find).await? {
-            let time: Option<i64> = row.take(1)?;
-            let fingerprint: Option<Uuid> = row.take(2)?;
-            let processed = Processed::new(
-                time.and_then(|time| from_ticks(time, Duration::from_micros(1))),
-                fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
-            );
-            records.push(Found {
-                id: row.take(0)?,
-                processed,
-                has_standbys: row.take::<i64>(3)? != 0,
-            });
+            records.extend(self.read_record(&mut row, 0)?);
         }
         Ok(records)
     }
@@ -51,10 +58,15 @@ impl<P: Pool> PostgresInbox<P> {
         ids: Vec<Uuid>,
     ) -> Result<Vec<Found>> {
         let records = self.find_records(conn, group, ids).await?;
+        self.wait_until_durable(conn, &records).await?;
+        Ok(records)
+    }
+
+    pub(crate) async fn wait_until_durable<C: Connection>(&self, conn: &mut C, records: &[Found]) -> Result<()> {
         if records.iter().any(|record| record.has_standbys) {
             self.shared.spares.standbys.confirm(self.pool(), conn).await?;
         }
-        Ok(records)
+        Ok(())
     }
 
     /// Returns an answer that is as durable as a commit.

@@ -4,7 +4,9 @@ use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{RefUnwindSafe, UnwindSafe};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use crate::connection::Spare;
 use crate::driver::Pool;
@@ -37,7 +39,7 @@ impl Spares {
         let Some(address) = pool.shared_address() else {
             return new;
         };
-        let mut known = OF_POOLS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = OF_POOLS.lock();
         known.retain(|_, spares| spares.strong_count() > 0);
         let spares = known.entry((TypeId::of::<P>(), address)).or_default();
         spares.upgrade().unwrap_or_else(|| {

@@ -2,13 +2,14 @@
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::sync::{Arc, Mutex, Once, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use inbox_core::{
     ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, Pending, PendingMessage, Result, Transactions,
     async_trait,
 };
+use parking_lot::Mutex;
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
@@ -20,8 +21,10 @@ use crate::forecast::Forecast;
 use crate::guard::Guard;
 use crate::identity::HAS_STANDBYS;
 use crate::interrupt::Interrupter;
+use crate::places::Places;
 use crate::spares::Spares;
 use crate::sql::Statements;
+use crate::table_size::TableSize;
 use crate::tx::PostgresTx;
 
 /// A store that keeps its records in a PostgreSQL table. Cheap to clone.
@@ -90,6 +93,9 @@ pub(crate) struct Shared {
     pub(crate) spares: Arc<Spares>,
     pub(crate) has_wakeups: bool,
     pub(crate) backlog: Backlog,
+    pub(crate) records_size: TableSize,
+    pub(crate) pending_size: TableSize,
+    pub(crate) places: Places,
     /// `None` without optimistic batches.
     pub(crate) forecast: Option<Mutex<Forecast>>,
     pub(crate) row_security_warning: Once,
@@ -108,9 +114,14 @@ impl<P: Pool> PostgresInbox<P> {
         }
     }
 
+    /// Creates a query on the records of a group.
+    pub(crate) fn on_records<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
+        self.query(self.shared.records_size.mark(sql)).bind(group.as_str())
+    }
+
     /// Creates a query whose first arguments are the group and the id.
     pub(crate) fn keyed<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
-        self.query(sql).bind(key.group().as_str()).bind(key.id().as_uuid())
+        self.on_records(sql, key.group()).bind(key.id().as_uuid())
     }
 
     /// Opens a transaction for a task of the store itself. Each of its statements sees what was committed before.

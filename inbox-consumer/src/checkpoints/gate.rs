@@ -1,8 +1,9 @@
 //! [`Gate`]: holds a delivery back if it may be a replay, or if lost messages have to come first.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use inbox_core::operators::Anchor;
 use inbox_core::{Checkpoint, Message};
 use parking_lot::Mutex;

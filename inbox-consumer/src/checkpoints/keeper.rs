@@ -254,7 +254,7 @@ impl Keeper {
                 &self.questions,
             );
             if let Some(answers) = answers.await? {
-                self.setup.lanes.lock().open = round.settled;
+                self.setup.lanes.lock().open = round.settled.into_iter().collect();
                 if !self.questions.is_empty() {
                     self.answer(answers);
                 }

@@ -122,10 +122,10 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
     /// Returns the jobs that may be published, as the broker gets them.
     fn by_subject(&self, round: Vec<Job<()>>, sending: &mut Sending) -> BTreeMap<String, Vec<Job<()>>> {
         let mut subjects: BTreeMap<String, Vec<Job<()>>> = BTreeMap::new();
-        let is_running = !self.parts.shutdown.is_cancelled();
+        let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());
         for mut job in round {
             // After a lost lease, another relay may be publishing the same key.
-            let is_leased = self.parts.shards[0].leases.ends(job.message().lease()).is_some();
+            let is_leased = self.parts.shards[0].leases.ends(job.message().lease(), now).is_some();
             if !is_running || !is_leased || job.key().is_some_and(|key| sending.stopped_keys.contains(key)) {
                 sending.stop_key_of(&job);
                 sending.answers.unsent.push(job);
@@ -185,7 +185,9 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
         let this = Arc::clone(self);
         Box::pin(async move {
             let started = Instant::now();
-            let results = this.publish(&jobs.iter().map(Job::message).collect::<Vec<_>>()).await;
+            let results = this
+                .publish(&jobs.iter().map(|job| job.message()).collect::<Vec<_>>())
+                .await;
             let failures = results
                 .iter()
                 .map(|result| result.as_ref().err().filter(|error| !is_rejection(error)));

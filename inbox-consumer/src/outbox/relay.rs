@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
 use inbox_core::{Inbox, Result, Transactions, Upkeep};
+use tracing::Instrument;
 
 use super::publish::Sender;
 use crate::consumer::Consumer;
@@ -13,6 +14,7 @@ use crate::counts::{ConsumerCounts, LiveCounts};
 use crate::no_broker::NoBroker;
 use crate::options::{GroupUse, YEAR};
 use crate::publisher::Publisher;
+use crate::run::in_own_task;
 use crate::status::LiveStatus;
 
 /// Publishes the messages of an [`Outbox`](crate::Outbox). Create it with [`Outbox::relay`](crate::Outbox::relay).
@@ -56,7 +58,9 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         self
     }
 
-    /// Works on up to this many batches at the same time, and takes as many more in advance. The default is 2.
+    /// Works on up to this many batches at the same time. The default is 2.
+    ///
+    /// The relay takes as many more in advance, and up to five times as many while the broker confirms quickly.
     pub fn concurrency(mut self, batches: usize) -> Self {
         self.consumer = self.consumer.concurrency(batches);
         self
@@ -121,7 +125,9 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         let run = self.consumer.start()?;
         let _running = meter::relay(run.parts.shards[0].inbox.group());
         let sender = Arc::new(Sender::new(Arc::clone(&run.parts), self.publisher));
-        Box::pin(run.run(|batch| Arc::clone(&sender).send(batch))).await
+        // In tasks, so that the round trips of the next take do not wait while a batch is encoded.
+        let send = |batch| in_own_task(Arc::clone(&sender).send(batch).in_current_span());
+        Box::pin(run.run(send)).await
     }
 }
 

@@ -3,8 +3,7 @@
 //! Its claim would wait for the first one's commit, and so would its whole batch. With a few copies in each batch, the
 //! workers would run one after another.
 
-use std::collections::HashSet;
-
+use foldhash::HashSet;
 use inbox_core::MessageId;
 
 use crate::job::{Job, Origin};
@@ -19,7 +18,7 @@ impl<T> Copies<T> {
     pub(super) fn new(batch: usize, workers: usize) -> Self {
         Self {
             is_needed: batch > 1 && workers > 1,
-            running: HashSet::new(),
+            running: HashSet::default(),
             waiting: Vec::new(),
         }
     }

@@ -7,7 +7,8 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use super::*;
-use crate::job::{DeliveryNumber, Origin, Parking};
+use crate::job::{JobState, Origin, Parking};
+use crate::receipts::DeliveryNumber;
 
 const LARGEST: usize = 40;
 
@@ -18,10 +19,10 @@ fn job(source: Source, key: Option<usize>, bytes: usize, batch: usize) -> Job<()
     let mut pending = PendingMessage::new("billing".try_into().unwrap(), message, PendingState::Waiting);
     pending.ordering_key = key.map(|key| key.to_string());
     let origin = match source {
-        Source::Broker => Origin::Broker(DeliveryNumber(0)),
+        Source::Broker => Origin::Broker(DeliveryNumber::default()),
         Source::Store => Origin::Store,
     };
-    Job::new(pending, origin, batch)
+    JobState::new(pending, origin, batch)
 }
 
 fn options(batch: usize, concurrency: usize) -> Options {
@@ -110,7 +111,7 @@ impl Model {
             .running
             .iter()
             .flat_map(|batch| &batch.jobs)
-            .filter_map(Job::key)
+            .filter_map(|job| job.key())
             .collect();
         let claimed = self.running.iter().filter(|batch| batch.turn.source == Source::Broker);
         let claimed: HashSet<_> = claimed

@@ -13,9 +13,10 @@ use crate::acks::Reply;
 use crate::broker::{Broker, DeliveryOrder, FetchLimit, Fetched};
 use crate::checkpoints::{Gate, News};
 use crate::handler::guard::without_panic;
-use crate::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
+use crate::job::{Company, Job, JobState, Origin, Parking, Task};
 use crate::options::Sources;
 use crate::parts::Parts;
+use crate::receipts::DeliveryNumber;
 use crate::retention::AgeCheck;
 use crate::scheduler::{Scheduler, Source};
 
@@ -215,7 +216,7 @@ fn job<B: Broker, S: Transactions, T, R>(
     );
     pending.ordering_key = key.unwrap_or_default().flatten();
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
-    let mut job = Job::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
+    let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
     job.shard = shard;
 
     let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;

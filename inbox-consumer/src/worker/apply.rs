@@ -12,9 +12,10 @@ use super::{Worked, early_end};
 use crate::acks::Reply;
 use crate::broker::Broker;
 use crate::decision::{Again, Decision, Done};
-use crate::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
+use crate::job::{Company, Job, Origin, Parking, Task};
 use crate::options::YEAR;
 use crate::parts::{Parts, Shard};
+use crate::receipts::DeliveryNumber;
 use crate::scheduler::{Finished, Place, Turn};
 use crate::source::store::Outlook;
 

@@ -9,6 +9,7 @@ use inbox_core::{
     Claim, Delivery, Error, ErrorKind, FailedAt, Fingerprint, Inbox, Message, MessageId, PendingMessage, PendingState,
     Transactions,
 };
+use tokio::time::Instant;
 
 use crate::broker::Broker;
 use crate::commits::HeadStart;
@@ -75,7 +76,7 @@ async fn run_step<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared 
 ) {
     let lease = job.message().lease();
     let is_leased = job.origin == Origin::Store;
-    if is_leased && shard.leases.ends(lease).is_none() {
+    if is_leased && shard.leases.ends(lease, Instant::now()).is_none() {
         job.progress = Progress::LeaseLost;
         return;
     }
@@ -188,7 +189,7 @@ fn keys_to_check<T>(jobs: &[Job<T>]) -> Vec<String> {
             (Origin::Broker(_), Task::Handle, Progress::Claimed)
         )
     };
-    let keys: HashSet<&str> = jobs.iter().filter(is_new).filter_map(Job::key).collect();
+    let keys: HashSet<&str> = jobs.iter().filter(is_new).filter_map(|job| job.key()).collect();
     keys.into_iter().map(str::to_owned).collect()
 }
 

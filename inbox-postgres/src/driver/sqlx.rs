@@ -87,8 +87,8 @@ impl Listener for Listening {
 
 impl Connection for PgConnection {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
-        let rows = prepare(query).fetch_all(self).await?;
-        Ok(rows.iter().map(read).collect::<sqlx::Result<_>>()?)
+        // Each row is converted while it is in the processor's cache, and the driver can use its buffer again.
+        Ok(prepare(query).try_map(|row| read(&row)).fetch_all(self).await?)
     }
 
     async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {

@@ -73,7 +73,7 @@ impl<P: Pool> PostgresInbox<P> {
             Identity::remember(identity, &mut row)?;
             let new: HashSet<Uuid> = row.take::<Vec<Uuid>>(3)?.into_iter().collect();
             let leased: Vec<Uuid> = row.take(4)?;
-            self.shared.backlog.set_size(row.take(5)?);
+            self.shared.pending_size.set(row.take(5)?);
             if open
                 .iter()
                 .any(|(pending, delay)| delay.is_zero() && new.contains(&id(pending)))

@@ -5,9 +5,10 @@ mod operators;
 mod park;
 mod renew;
 pub(crate) mod row;
+mod settle;
 mod take;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use inbox_core::store::Blocker;
@@ -21,11 +22,10 @@ use inbox_core::{
 
 use self::row::{attempt, read, state, stored_key, text, ticks, time};
 use crate::driver::{Pool, Query, Row};
-use crate::identity::Identity;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
-/// Each method for batches runs one statement, however many messages there are.
+/// Each method for batches runs one or two statements, however many messages there are.
 #[async_trait]
 impl<P: Pool> Pending for PostgresInbox<P> {
     async fn park(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<bool> {
@@ -83,14 +83,7 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn settle(&self, tx: &mut PostgresTx<P>, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        let settle = self.on_message(&self.sql.pending.settle_one, key).bind(token);
-        let Some(mut row) = tx.rows(settle).await?.pop() else {
-            return Ok(None);
-        };
-        Identity::remember(tx.parts().1, &mut row)?;
-        let previous = state(&mut row, 3)?;
-        tx.add_messages((previous == PendingState::Running).into()).await?;
-        Ok(Some(previous))
+        self.settle_one(tx, key, token).await
     }
 
     async fn settle_batch(
@@ -99,22 +92,7 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         group: &ConsumerGroup,
         leases: &[Lease],
     ) -> Result<Vec<Option<PendingState>>> {
-        if let [lease] = leases {
-            return Ok(vec![
-                self.settle(tx, &Key::new(group.clone(), lease.id), lease.token).await?,
-            ]);
-        }
-        let mut row = tx
-            .row_with_identity(self.on_leases(&self.sql.pending.settle, group, leases))
-            .await?;
-        let mut states = HashMap::new();
-        for (column, state) in [(3, PendingState::Running), (4, PendingState::Leased)] {
-            states.extend(row.take::<Vec<Uuid>>(column)?.into_iter().map(|id| (id, state)));
-        }
-        // A leased message is counted when it is claimed.
-        let running = states.values().filter(|state| **state == PendingState::Running).count();
-        tx.add_messages(running).await?;
-        Ok(leases.iter().map(|lease| states.remove(&lease.id.as_uuid())).collect())
+        self.settle_all(tx, group, leases).await
     }
 
     async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
@@ -251,13 +229,8 @@ impl<P: Pool> Pending for PostgresInbox<P> {
 
 impl<P: Pool> PostgresInbox<P> {
     /// Creates a query on the pending messages of a group.
-    ///
-    /// The server keeps the plan of a prepared statement, and one for an empty table reads all rows. So the text
-    /// changes with the size of the table, which makes it a new statement.
     fn on_pending<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
-        let size_class = self.shared.backlog.size_class();
-        self.query(format!("{sql} /* size {size_class} */"))
-            .bind(group.as_str())
+        self.query(self.shared.pending_size.mark(sql)).bind(group.as_str())
     }
 
     fn on_message<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
@@ -269,14 +242,6 @@ impl<P: Pool> PostgresInbox<P> {
         // Drivers only have to support arrays of ids and of texts.
         let tokens: Vec<String> = leases.iter().map(|lease| lease.token.to_string()).collect();
         self.on_pending(sql, group).bind(ids).bind(tokens)
-    }
-
-    /// Does not wait for the disk. If the commit is lost, a relay only publishes the messages again.
-    pub(crate) async fn delete_finished(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        let setup = format!("{}; SET LOCAL synchronous_commit = off", self.shared.with_indexes);
-        self.run_with(&setup, self.on_leases(&self.sql.pending.finish, group, leases))
-            .await
-            .map(drop)
     }
 
     /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.

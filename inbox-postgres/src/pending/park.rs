@@ -60,7 +60,7 @@ impl<P: Pool> PostgresInbox<P> {
         let query = bind_all(self.on_pending(&self.sql.pending.park, group), messages);
         let mut row = one(rows(conn, query).await?)?;
         Identity::remember(identity, &mut row)?;
-        self.shared.backlog.set_size(row.take(4)?);
+        self.shared.pending_size.set(row.take(4)?);
         let parked: Vec<Uuid> = row.take(3)?;
         if parked.len() < messages.len() && messages.iter().any(|(pending, _)| pending.ordering_key.is_some()) {
             // Others may have got their hint behind a message that was refused.

@@ -36,15 +36,17 @@ struct Search {
 struct Round {
     /// The leased messages with their positions, in that order.
     taken: Vec<(i64, PendingMessage)>,
+    places: Vec<(Lease, String)>,
     /// Whether another round can find what this one could not.
     may_have_missed: bool,
 }
 
 impl Round {
-    /// Adds a whole message that is followed by its position.
+    /// Adds a whole message that is followed by its position and place.
     fn add(&mut self, mut row: Row, group: &ConsumerGroup, previous_state: PendingState) -> Result<()> {
-        let (position, mut pending) = (row.take(14)?, read(row, group)?);
+        let (position, place, mut pending) = (row.take(14)?, row.take(15)?, read(row, group)?);
         pending.state = previous_state;
+        self.places.push((pending.message.lease(), place));
         self.taken.push((position, pending));
         Ok(())
     }
@@ -62,6 +64,7 @@ impl<P: Pool> PostgresInbox<P> {
             if round.taken.is_empty() && !round.may_have_missed {
                 return Ok(Vec::new());
             }
+            self.shared.places.remember(round.places);
             let keys = self.give_way(group, &round.taken).await;
             let mut taken: Vec<_> = round.taken.into_iter().map(|(_, pending)| pending).collect();
             if keys.is_err() {
@@ -163,8 +166,9 @@ impl<P: Pool> PostgresInbox<P> {
             .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX));
         let (mut round, mut rows) = (Round::default(), tx.rows(query).await?);
         if let Some(first) = rows.first_mut() {
-            self.shared.backlog.set_size(first.take(15)?);
+            self.shared.pending_size.set(first.take(16)?);
         }
+        round.taken.reserve(rows.len());
         for row in rows {
             round.add(row, group, PendingState::Waiting)?;
         }
@@ -185,16 +189,16 @@ impl<P: Pool> PostgresInbox<P> {
         let mut round = Round::default();
         let (mut looked_at, mut unhinted, mut size) = (0, 0, 0);
         for mut row in tx.rows(query).await? {
-            (looked_at, unhinted, size) = (row.take(16)?, row.take(17)?, row.take(18)?);
+            (looked_at, unhinted, size) = (row.take(17)?, row.take(18)?, row.take(19)?);
             if let Some(previous_state) = row
-                .take::<Option<String>>(15)?
+                .take::<Option<String>>(16)?
                 .as_deref()
                 .and_then(PendingState::from_name)
             {
                 round.add(row, group, previous_state)?;
             }
         }
-        self.shared.backlog.set_size(size);
+        self.shared.pending_size.set(size);
 
         let mut hinted = 0;
         if unhinted >= WORTH_HINTS {

@@ -3,7 +3,7 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Delivery};
 
-use super::names::{Names, literal};
+use super::names::{Names, literal, regclass};
 use crate::identity::{HAS_STANDBYS, IDENTITY};
 
 /// Names the conflict target, so that a violation of another unique index is an error and not a duplicate.
@@ -15,8 +15,9 @@ pub(crate) struct ClaimSql {
     pub(crate) plain: Inserts,
     /// `$3` is the fingerprint or the fingerprints. The nil UUID means none.
     pub(crate) with_fingerprint: Inserts,
-    /// Returns id, time, fingerprint, and whether the server has synchronous standbys.
+    /// Returns id, time, fingerprint, whether the server has synchronous standbys, and the size of the table.
     pub(crate) find: String,
+    /// Returns the size of the table.
     pub(crate) write_answer: String,
     pub(crate) find_answer: String,
 }
@@ -27,7 +28,10 @@ pub(crate) struct Inserts {
     pub(crate) one_with_identity: String,
     /// Returns one row: the transaction's identity, the number of new ids, and their bytes unless all are new.
     pub(crate) batch: String,
-    /// Fails unless all are new. Returns the transaction's identity, and the number of new records.
+    /// Fails unless all are new. Also takes further ids, and inserts nothing unless each of those has a record.
+    ///
+    /// Returns at least one row: the transaction's identity, the number of new records, and the columns of
+    /// [`ClaimSql::find`] or NULLs.
     pub(crate) batch_of_new: String,
 }
 
@@ -36,26 +40,25 @@ impl ClaimSql {
         Self {
             table: table.clone(),
             plain: Inserts::new(
-                &format!("{table} (consumer_group, event_id)"),
+                table,
+                "consumer_group, event_id",
                 "VALUES ($1, $2)",
                 "SELECT $1, unnest($2::uuid[])",
+                "$3",
             ),
             with_fingerprint: Inserts::new(
-                &format!("{table} (consumer_group, event_id, fingerprint)"),
+                table,
+                "consumer_group, event_id, fingerprint",
                 "VALUES ($1, $2, $3)",
                 "SELECT $1, a.event_id, nullif(a.fingerprint, '00000000-0000-0000-0000-000000000000')
                  FROM unnest($2::uuid[], $3::uuid[]) AS a (event_id, fingerprint)",
+                "$4",
             ),
-            // If the table has no column `fingerprint`, this name means the column of `missing`. LIMIT makes the
-            // planner look up each id, instead of reading a group that it expects to be small. The subquery hides the number
-            // of ids, so that one plan serves all calls.
-            find: format!(
-                "SELECT a.event_id, record.*, {HAS_STANDBYS}
-                 FROM unnest((SELECT $2::uuid[])) AS a (event_id), (SELECT NULL::uuid AS fingerprint) AS missing, LATERAL (
-                     SELECT (extract(epoch FROM t.processed_at) * 1000000)::bigint, fingerprint FROM {table} t
-                     WHERE t.event_id = a.event_id AND t.consumer_group = (SELECT $1) LIMIT 1) AS record"
+            find: find(table, "$2"),
+            write_answer: format!(
+                "UPDATE {table} SET answer = $3 WHERE consumer_group = $1 AND event_id = $2 RETURNING {}",
+                size(table)
             ),
-            write_answer: format!("UPDATE {table} SET answer = $3 WHERE consumer_group = $1 AND event_id = $2"),
             find_answer: format!(
                 "SELECT answer, {HAS_STANDBYS} FROM {table} WHERE consumer_group = $1 AND event_id = $2"
             ),
@@ -79,7 +82,8 @@ impl ClaimSql {
 }
 
 impl Inserts {
-    fn new(target: &str, one_row: &str, many_rows: &str) -> Self {
+    fn new(table: &str, columns: &str, one_row: &str, many_rows: &str, known_ids: &str) -> Self {
+        let target = format!("{table} ({columns})");
         let one = format!("INSERT INTO {target} {one_row} {UNLESS_IT_EXISTS}");
         Self {
             one_with_identity: format!("{one} RETURNING {IDENTITY}"),
@@ -90,14 +94,35 @@ impl Inserts {
                  SELECT {IDENTITY}, count(*), CASE WHEN count(*) < cardinality($2::uuid[])
                      THEN (SELECT string_agg(uuid_send(event_id), '') FROM claimed) END FROM claimed"
             ),
-            // The first part inserts nothing. It fails if the primary key is gone, without which each id would be new.
+            // `has_key` inserts nothing. It fails if the primary key is gone, without which each id would be new.
             batch_of_new: format!(
-                "WITH has_key AS (INSERT INTO {target} {many_rows} WHERE false {UNLESS_IT_EXISTS}),
-                     claimed AS (INSERT INTO {target} {many_rows} RETURNING 1)
-                 SELECT {IDENTITY}, count(*) FROM claimed"
+                "WITH known AS MATERIALIZED ({find}),
+                     has_key AS (INSERT INTO {target} {many_rows} WHERE false {UNLESS_IT_EXISTS}),
+                     claimed AS (
+                         INSERT INTO {target} {many_rows}
+                         WHERE (SELECT count(*) = cardinality({known_ids}::uuid[]) FROM known) RETURNING 1)
+                 SELECT summary.*, known.* FROM (SELECT {IDENTITY}, count(*) FROM claimed) AS summary LEFT JOIN known ON true",
+find = find(table, known_ids),
             ),
         }
     }
+}
+
+/// If the table has no column `fingerprint`, this name means the column of `missing`. LIMIT makes the planner look up each
+/// id, instead of reading a group that it expects to be small. The subquery hides the number of ids, so that one plan serves all
+/// calls.
+fn find(table: &str, ids: &str) -> String {
+    format!(
+        "SELECT a.event_id, record.*, {HAS_STANDBYS}, {size}
+         FROM unnest((SELECT {ids}::uuid[])) AS a (event_id), (SELECT NULL::uuid AS fingerprint) AS missing, LATERAL (
+             SELECT (extract(epoch FROM t.processed_at) * 1000000)::bigint, fingerprint FROM {table} t
+             WHERE t.event_id = a.event_id AND t.consumer_group = (SELECT $1) LIMIT 1) AS record",
+        size = size(table),
+    )
+}
+
+fn size(table: &str) -> String {
+    format!("(SELECT coalesce(pg_relation_size({}), 0))", regclass(table))
 }
 
 /// Returns a fingerprint as the table stores it.

@@ -65,8 +65,9 @@ impl Enqueues {
             // see the pending message. At SERIALIZABLE, looking for it would make transactions with different ids conflict.
             let looks =
                 format!("(SELECT {skips_pending} = 1 AND current_setting('transaction_isolation') <> 'serializable')");
-            let row =
-                |fact: &str| format!("(SELECT {fact} FROM {pending} p WHERE p.event_id = new.event_id AND {IN_GROUP})");
+            let row = |fact: &str| {
+                format!("(SELECT {fact} FROM {pending} p WHERE p.event_id = ANY (ARRAY[new.event_id]) AND {IN_GROUP})")
+            };
             format!(
                 "WITH looked AS (
                      -- NULL if the id has no pending message.

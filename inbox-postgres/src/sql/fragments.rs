@@ -7,12 +7,20 @@ p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.or
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
     (date_part('epoch', p.available_at) * 1000000)::bigint";
 
+/// The time in microseconds since 1970, as in [`NEXT_TOKEN`].
+pub(super) const CLOCK: &str = "(date_part('epoch', clock_timestamp()) * 1000000)::bigint";
+
 /// A token that is greater than all earlier tokens of the message, even if its row was deleted in between.
 pub(super) const NEXT_TOKEN: &str = "greatest(p.token + 1, (date_part('epoch', clock_timestamp()) * 1000000)::bigint)";
 
-/// Compares the group of a message that is looked up by its id. `IS TRUE` keeps the planner from using an index for
-/// this condition: with statistics from before a backlog, it would expect a tiny group, and read all of it.
-pub(super) const IN_GROUP: &str = "(p.consumer_group = $1) IS TRUE";
+/// Compares the group of a message that is looked up by `p.event_id = ANY (..)`, so that the primary key is used even with
+/// statistics from before a backlog. These can say that the table is empty, and then reading a whole index seems free.
+///
+/// - `IS TRUE` keeps the planner from reading the whole group.
+/// - The second condition always holds. It makes the index `list`, whose last column is the id, seem dearer.
+/// - With a plain `=` for the id, the planner could leave that condition out, or read the whole primary key for a join.
+pub(super) const IN_GROUP: &str =
+    "(p.consumer_group = $1) IS TRUE AND p.created_at <= ANY (ARRAY['infinity', now(), now()])";
 
 /// Orders bytes like the collation "C", but only the indexes of ready and of queued messages have it. With it, a
 /// condition cannot use another index, whatever the statistics say.

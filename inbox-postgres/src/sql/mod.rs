@@ -11,6 +11,7 @@ mod pending;
 mod positions;
 mod purge;
 mod schema;
+mod settle;
 mod take;
 mod upkeep;
 
@@ -19,6 +20,7 @@ pub(crate) use enqueue::{Enqueues, REFUSAL_CODE};
 pub(crate) use names::Names;
 pub(crate) use pending::PARKED_TEXTS;
 pub(crate) use schema::{SETUP_LOCK, Step};
+pub(crate) use settle::Deletion;
 
 /// Settings for transactions that change pending messages. A backlog grows faster than the table's statistics follow,
 /// and reading indexes in their order is right at every size.
@@ -37,6 +39,7 @@ pub(crate) struct Statements {
     pub(crate) operators: operators::OperatorsSql,
     pub(crate) positions: positions::PositionsSql,
     pub(crate) purge: purge::PurgeSql,
+    pub(crate) settle: settle::SettleSql,
     pub(crate) take: take::TakeSql,
     pub(crate) schema: schema::SchemaSql,
     pub(crate) upkeep: upkeep::UpkeepSql,
@@ -53,6 +56,7 @@ impl Statements {
             operators: operators::OperatorsSql::new(&names),
             positions: positions::PositionsSql::new(&names),
             purge: purge::PurgeSql::new(&names),
+            settle: settle::SettleSql::new(&names),
             take: take::TakeSql::new(&names),
             schema: schema::SchemaSql::new(&names, partitions),
             upkeep: upkeep::UpkeepSql::new(&names),

@@ -52,7 +52,7 @@ impl OperatorsSql {
                          available_at = CASE WHEN $5 <> 'dead' THEN clock_timestamp() END
                      FROM (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::text[]), (SELECT $4::text[]))
                            LIMIT (SELECT cardinality($2))) AS seen (event_id, state, token)
-                     WHERE p.event_id = seen.event_id AND {IN_GROUP}
+                     WHERE p.event_id = ANY (ARRAY[seen.event_id]) AND {IN_GROUP}
                          AND ({STATE} = seen.state AND seen.token IN ('', p.token::text)) IS TRUE
                      RETURNING p.event_id
                  )
@@ -64,7 +64,8 @@ impl OperatorsSql {
             repair: format!(
                 "UPDATE {pending} p SET state = 'waiting', attempts = 0, available_at = clock_timestamp(),
                      is_behind = false, token = p.token + 1, headers = $5, payload = $6
-                 WHERE p.event_id = $2 AND {IN_GROUP} AND ({STATE} = $3 AND p.token = $4) IS TRUE RETURNING p.event_id"
+                 WHERE p.event_id = ANY (ARRAY[$2]) AND {IN_GROUP}
+                     AND ({STATE} = $3 AND p.token = $4) IS TRUE RETURNING p.event_id"
             ),
             queues: format!(
                 "SELECT (array_agg(q.event_id ORDER BY q.position))[1], count(*) FROM {queued}

@@ -13,11 +13,14 @@ pub(super) const LEASES: &str = "\
 (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) \
 AS lease (event_id, token)";
 
-/// Joins a message to its lease. With `=`, statistics of an empty table would make the planner read the whole primary key.
+/// Joins a message to its lease. See [`IN_GROUP`] for the form.
 pub(super) const HAS_LEASED_ID: &str = "p.event_id = ANY (ARRAY[lease.event_id])";
 
+/// Whether the lease on a message is still valid.
+pub(super) const HAS_LEASE: &str = "(p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE";
+
 /// The lease with the id `$2` and the token `$3`.
-const LEASE: &str = "(SELECT $2, $3) AS lease (event_id, token)";
+pub(super) const LEASE: &str = "(SELECT $2, $3) AS lease (event_id, token)";
 
 /// Lets a new pending message replace the row `p`, unless someone else holds a lease on it.
 pub(super) const REPLACE_UNLESS_LEASED: &str = "\
@@ -36,14 +39,8 @@ pub(crate) struct PendingSql {
     pub(crate) clear_hints: String,
     pub(crate) acquire: String,
     pub(crate) remaining: String,
-    /// Returns the transaction's identity, and the bytes of the ids that were running and of those that were leased.
-    pub(crate) settle: String,
-    /// Takes one id and token. Returns the transaction's identity and the previous state, unless the lease is lost.
-    pub(crate) settle_one: String,
-    pub(crate) finish: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
-    /// Takes the same arguments as `fail`.
     /// Like `fail`, and also takes the state to store.
     pub(crate) block: String,
     /// Takes the leases, the new error or NULL, and the delay.
@@ -55,25 +52,9 @@ pub(crate) struct PendingSql {
 }
 
 impl PendingSql {
-    pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
-        let is_this = format!("p.event_id = $2 AND {IN_GROUP}");
-        let is_leased = format!(
-            "{HAS_LEASED_ID} AND {IN_GROUP} \
-             AND (p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE"
-        );
-        // A running message has a record since it was parked. Its time becomes that of this attempt. Unlike an UPDATE,
-        // ON CONFLICT always finds it by the primary key.
-        let settle = |leases: &str, order: &str| {
-            format!(
-                "WITH settled AS (
-                     DELETE FROM {pending} p USING {leases} WHERE {is_leased} RETURNING p.event_id, p.state
-                 ), processed AS (
-                     INSERT INTO {table} (consumer_group, event_id)
-                     SELECT $1, event_id FROM settled WHERE state = 'running' {order}
-                     ON CONFLICT (event_id, consumer_group) DO UPDATE SET processed_at = clock_timestamp()
-                 )"
-            )
-        };
+    pub(super) fn new(Names { pending, .. }: &Names) -> Self {
+        let is_this = format!("p.event_id = ANY (ARRAY[$2]) AND {IN_GROUP}");
+        let is_leased = format!("{HAS_LEASED_ID} AND {IN_GROUP} AND {HAS_LEASE}");
         let fail = |final_state: &str| {
             format!(
                 "UPDATE {pending} p SET error = $4, token = {NEXT_TOKEN},
@@ -95,14 +76,6 @@ impl PendingSql {
                 "SELECT (extract(epoch FROM available_at - clock_timestamp()) * 1000000)::bigint
                  FROM {pending} p WHERE {is_this}"
             ),
-            settle: format!(
-                "{} SELECT {IDENTITY}, string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'running'),
-                     string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased')
-                 FROM settled",
-                settle(LEASES, "ORDER BY event_id")
-            ),
-            settle_one: format!("{} SELECT {IDENTITY}, state FROM settled", settle(LEASE, "")),
-            finish: format!("DELETE FROM {pending} p USING {LEASES} WHERE {is_leased}"),
             // Skips a row if an open transaction has locked it to settle the message. The old version of the row is
             // still visible, so the lease counts as valid.
             renew: format!(

@@ -36,8 +36,9 @@ pub(crate) struct PurgeSql {
 impl PurgeSql {
     pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
         // Unlike NOT EXISTS, this cannot become a join that reads all pending messages.
-        let is_free =
-            format!("(SELECT true FROM {pending} p WHERE p.event_id = record.event_id AND {IN_GROUP}) IS NULL");
+        let is_free = format!(
+            "(SELECT true FROM {pending} p WHERE p.event_id = ANY (ARRAY[record.event_id]) AND {IN_GROUP}) IS NULL"
+        );
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
         // The minute uses the index, and the time is exact. A `ctid` saves a search in the primary key.
         let delete = |which: &str| {

@@ -21,7 +21,7 @@
 //!
 //! Older versions of this library do not keep the rule, nor does a handwritten `DELETE`. `sweep` repairs what they leave.
 
-use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, POSIX, clear_hints, next_waiting, queue};
+use super::fragments::{CLOCK, COLUMNS, IN_GROUP, POSIX, clear_hints, next_waiting, queue};
 use super::names::{Names, regclass};
 use super::pending::{HAS_LEASED_ID, LEASES};
 
@@ -31,11 +31,12 @@ pub(crate) struct TakeSql {
     /// Takes the group, the limit, the limit per key, the lease, keys to skip, the limit in bytes, whether to isolate
     /// interrupted messages (0 or 1), and how many waiting messages to look at.
     ///
-    /// Returns whole messages with their position and previous state, or one row of NULLs. Each row ends with the number
-    /// of messages that it looked at, how many of those lack a hint, and the size of the table.
+    /// Returns whole messages with their position, place and previous state, or one row of NULLs. Each row ends with the
+    /// number of messages that it looked at, how many of those lack a hint, and the size of the table.
     pub(crate) take: String,
     /// Takes the group, the limit, the lease, and the limit in bytes. Leases the next waiting messages if the group has no
-    /// keys, all fit, and no message is interrupted. Returns whole messages with their position, and the size of the table.
+    /// keys, all fit, and no message is interrupted. Returns whole messages with their position and place, and the size of
+    /// the table.
     pub(crate) take_without_keys: String,
     /// Takes the group, and how many waiting messages to look at. Returns the number of new hints.
     pub(crate) set_hints: String,
@@ -205,12 +206,14 @@ fn take_without_keys(pending: &str) -> String {
     )
 }
 
-/// Returns a statement that leases the locked rows at `places`, and returns whole messages with their position.
+/// Returns a statement that leases the locked rows at `places`, and returns whole messages with their position and new place.
+///
+/// It reads the clock only once, because it has all locks by then.
 fn lease(pending: &str, micros: &str, places: &str) -> String {
     format!(
-        "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {NEXT_TOKEN},
+        "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = greatest(p.token + 1, (SELECT {CLOCK})),
              available_at = (SELECT clock_timestamp() + {micros} * interval '1 microsecond'), is_behind = false
-         WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position"
+         WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position, p.ctid::text"
     )
 }
 

@@ -1,11 +1,12 @@
 //! Receives notifications on one connection per pool, which is open while a consumer listens.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -69,7 +70,7 @@ impl Listeners {
 
     /// Returns the running session, or starts one.
     fn join<P: Pool>(&self, pool: &P) -> Arc<Session> {
-        let mut slot = lock(&self.session);
+        let mut slot = self.session.lock();
         if let Some(session) = slot.upgrade().filter(|session| session.is_running()) {
             return session;
         }
@@ -103,15 +104,11 @@ impl Session {
     }
 
     fn subscribe(&self, topic: Topic) -> watch::Receiver<()> {
-        let mut subscribers = lock(&self.subscribers);
+        let mut subscribers = self.subscribers.lock();
         subscribers.retain(|_, sender| !sender.is_closed());
         let sender = subscribers.entry(topic.to_string());
         sender.or_insert_with(|| watch::Sender::new(())).subscribe()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns a connection that listens, or `None` if there can be none.
@@ -150,7 +147,7 @@ async fn receive<P: Pool>(conn: &mut dyn Listener, subscribers: &Subscribers) ->
     loop {
         match next::<P>(conn, SILENCE).await {
             Ok(Some(payload)) => {
-                if let Some(sender) = lock(subscribers).get(&payload) {
+                if let Some(sender) = subscribers.lock().get(&payload) {
                     sender.send_replace(());
                 }
             }

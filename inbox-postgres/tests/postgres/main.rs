@@ -17,6 +17,8 @@ mod moved;
 mod optimistic;
 mod outages;
 mod pending;
+mod places;
+mod plans;
 mod pooler;
 mod privileges;
 mod purge;

@@ -26,7 +26,7 @@ impl<D: Driver> Stores<D> {
         // A sequence also counts what is rolled back.
         const COUNT_PLAIN_INSERTS: &str = "
             CREATE SEQUENCE plain; CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-                IF current_query() LIKE 'WITH has_key%' THEN PERFORM nextval('plain'); END IF; RETURN NULL; END $$;
+                IF current_query() LIKE '%has_key AS%' THEN PERFORM nextval('plain'); END IF; RETURN NULL; END $$;
             CREATE TRIGGER note BEFORE INSERT ON inbox_events EXECUTE FUNCTION note()";
         let database = Database::new(1).await;
         let options = [format!("search_path={}", database.schema)];

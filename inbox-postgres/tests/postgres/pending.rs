@@ -252,7 +252,10 @@ async fn settling_a_batch_takes_one_round_trip() {
     let (proxy, options) = proxy(&database);
     let store = Store::new(pool(options, 1).await);
     let mut tx = store.begin().await.unwrap();
-    store.settle_batch(&mut tx, inbox.group(), &[]).await.unwrap(); // prepares the statement
+    store
+        .settle_batch(&mut tx, inbox.group(), &[leases[7]; 2])
+        .await
+        .unwrap(); // prepares the statement
     proxy.round_trips();
     let settled = store.settle_batch(&mut tx, inbox.group(), &leases).await.unwrap();
     assert_eq!(proxy.round_trips(), 2, "one to settle, and one for the guard");

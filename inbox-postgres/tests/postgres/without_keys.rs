@@ -4,14 +4,14 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use inbox_core::{Inbox, Message, Pending, PendingMessage, PendingState, Take, Transactions};
+use inbox_core::{Inbox, Lease, Message, Pending, PendingMessage, PendingState, Take, Transactions};
 
 use crate::database::{Database, Store, id};
 
-const HOUR: Duration = Duration::from_hours(1);
+pub(crate) const HOUR: Duration = Duration::from_hours(1);
 const SIZE: u32 = 200;
 
-async fn park(inbox: &Inbox<Store>, numbers: Range<u32>, key: Option<&str>, payload: &[u8]) {
+pub(crate) async fn park(inbox: &Inbox<Store>, numbers: Range<u32>, key: Option<&str>, payload: &[u8]) {
     let message = |number: u32| {
         let message = Message::new(id(number.to_string()), payload);
         let mut pending = PendingMessage::new(inbox.group().clone(), message, PendingState::Waiting);
@@ -29,11 +29,17 @@ async fn take(inbox: &Inbox<Store>, take: Take) -> Vec<PendingMessage> {
     inbox.store().take_batch(inbox.group(), take).await.unwrap()
 }
 
+pub(crate) async fn leases(inbox: &Inbox<Store>, count: u32) -> Vec<Lease> {
+    let taken = take(inbox, Take::new(count, HOUR)).await;
+    assert_eq!(taken.len(), count as usize);
+    taken.iter().map(|pending| pending.message.lease()).collect()
+}
+
 /// Returns an inbox whose last take has found messages without keys, so that it expects more.
 async fn in_a_backlog(database: &Database) -> Inbox<Store> {
     let inbox = database.inbox().await;
     park(&inbox, 10_000..10_000 + SIZE, None, b"").await;
-    assert_eq!(take(&inbox, Take::new(SIZE, HOUR)).await.len(), SIZE as usize);
+    leases(&inbox, SIZE).await;
     inbox
 }
 

@@ -8,8 +8,11 @@ use crate::options::{Options, Step};
 /// A take lasts the workers about this long.
 const SUPPLY: Duration = Duration::from_millis(40);
 
-/// No take grows beyond this, because a crash costs each of its messages an attempt.
+/// Speed lets no take for handlers grow beyond this, because a crash costs each of its messages an attempt.
 const LARGEST_TAKE: usize = 128;
+
+/// Where a crash costs no attempts, a take grows to this many times its usual size.
+const HARMLESS_GROWTH: usize = 3;
 
 pub(super) struct Appetite {
     /// How many messages the workers have at a time.
@@ -26,7 +29,11 @@ impl Appetite {
         Self {
             at_once: options.batch.saturating_mul(options.concurrency),
             smallest: options.take_size(),
-            largest: if is_free { LARGEST_TAKE } else { 0 },
+            largest: match (is_free, options.blames_crashes) {
+                (false, _) => 0,
+                (true, true) => LARGEST_TAKE,
+                (true, false) => LARGEST_TAKE.max(options.take_size().saturating_mul(HARMLESS_GROWTH)),
+            },
             per_batch: Duration::ZERO,
         }
     }

@@ -22,7 +22,7 @@ pub(crate) use self::schedule::Outlook;
 use self::schedule::{Cause, Schedule};
 use super::shard_of;
 use crate::broker::Broker;
-use crate::job::{Company, Job, Origin, Task};
+use crate::job::{Company, Job, JobState, Origin, Task};
 use crate::options::Sources;
 use crate::parts::Parts;
 use crate::scheduler::{Draining, Scheduler, Source};
@@ -173,7 +173,9 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
             1
         };
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
-        let take = Take::new(count(room.messages.min(size)), options.lease)
+        // Takes run one after another, so workers would starve if each got a take of its own.
+        let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
+        let take = Take::new(count(room.messages.min(size.max(for_idle_workers))), options.lease)
             .per_key(count(options.store_batch()))
             .bytes(room.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT))
             .isolates_interrupted(options.blames_crashes);
@@ -206,7 +208,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
 fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, mut pending: PendingMessage) -> Job<T> {
     let options = &parts.options;
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
-    let mut job = Job::new(pending, Origin::Store, options.store_batch());
+    let mut job = JobState::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
     let mut attempts = options.retry.attempts();
     if job.pending.state == PendingState::Running && options.blames_crashes {

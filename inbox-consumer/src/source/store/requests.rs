@@ -83,9 +83,8 @@ fn hold<B: Broker, S: Transactions>(
     shard: usize,
     messages: Vec<PendingMessage>,
 ) -> Result<Vec<PendingMessage>> {
-    for pending in &messages {
-        parts.shards[shard].leases.hold(pending.message.lease());
-    }
+    let leases = messages.iter().map(|pending| pending.message.lease());
+    parts.shards[shard].leases.hold(leases);
     if parts.options.group == GroupUse::Handlers {
         messages.iter().try_for_each(mark::refuse)?;
     }

@@ -1,0 +1,87 @@
+//! The store deletes a batch at the places where its take has left the rows. No answer depends on these places.
+
+use inbox_core::{Inbox, Lease, Pending, Transactions};
+
+use crate::database::{Database, Store, eventually};
+use crate::without_keys::{leases, park};
+
+const LEFT: &str = "SELECT count(*) FROM inbox_pending";
+
+/// Returns the number of leases that were valid.
+async fn settle(inbox: &Inbox<Store>, leases: &[Lease]) -> usize {
+    let mut tx = inbox.store().begin().await.unwrap();
+    let states = inbox.store().settle_batch(&mut tx, inbox.group(), leases).await;
+    inbox.store().commit(tx).await.unwrap();
+    states.unwrap().into_iter().flatten().count()
+}
+
+#[tokio::test]
+async fn rows_in_their_places_need_no_index() {
+    const SEARCHES: &str = "SELECT idx_scan FROM pg_stat_user_tables WHERE relid = 'inbox_pending'::regclass";
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    park(&inbox, 0..2_000, None, b"").await;
+    let leases = leases(&inbox, 100).await;
+    let before = database.statistic(SEARCHES).await;
+    assert_eq!(settle(&inbox, &leases[..50]).await, 50);
+    inbox.store().finish_batch(inbox.group(), &leases[50..]).await.unwrap();
+    assert_eq!(database.statistic(SEARCHES).await, before);
+    assert_eq!(database.number(LEFT).await, 1_900);
+}
+
+#[tokio::test]
+async fn only_valid_leases_are_settled_whatever_is_in_their_places() {
+    const ODD: &str = "WHERE position % 2 = 1";
+    // The messages of one take have the same token. These copies of them fill all places that the table has had.
+    let crowd = |id: &str, group: &str| {
+        format!(
+            "CREATE TABLE old AS SELECT * FROM inbox_pending; TRUNCATE inbox_pending;
+             INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token)
+             SELECT {id}, {group}, state, attempts, token FROM generate_series(1, 2) n, old ORDER BY n, position;
+             INSERT INTO inbox_pending SELECT * FROM old"
+        )
+    };
+    for (change, valid, left) in [
+        (format!("UPDATE inbox_pending SET error = '' {ODD}"), 4, 0),
+        (format!("UPDATE inbox_pending SET token = token + 1 {ODD}"), 2, 4),
+        ("VACUUM FULL inbox_pending".into(), 4, 0),
+        (crowd("md5(n || event_id::text)::uuid", "consumer_group"), 4, 16),
+        (crowd("event_id", "n::text"), 4, 16),
+    ] {
+        let database = Database::new(1).await;
+        let inbox = database.inbox().await;
+        park(&inbox, 0..8, None, b"").await;
+        let leases = leases(&inbox, 8).await;
+        database.run(&change).await;
+        assert_eq!(settle(&inbox, &leases[..4]).await, valid, "{change}");
+        inbox.store().finish_batch(inbox.group(), &leases[4..]).await.unwrap();
+        assert_eq!(database.number(LEFT).await, left, "{change}");
+        let originals = database.number(&format!("{LEFT} WHERE message_id <> ''")).await;
+        assert_eq!(usize::try_from(originals), Ok(8 - 2 * valid), "{change}");
+    }
+}
+
+#[tokio::test]
+async fn renewal_or_takeover_during_the_statement_is_seen() {
+    const WAITING: &str = "SELECT count(*) FROM pg_locks waiting JOIN pg_locks held USING (pid) \
+        WHERE NOT waiting.granted AND held.relation = 'inbox_pending'::regclass";
+    for (change, valid) in [
+        (
+            "UPDATE inbox_pending SET available_at = now() WHERE state = 'running'",
+            4,
+        ),
+        ("UPDATE inbox_pending SET token = token + 1 WHERE state = 'running'", 0),
+    ] {
+        let database = Database::new(3).await;
+        let inbox = database.inbox().await;
+        park(&inbox, 0..2_000, None, b"").await;
+        let leases = leases(&inbox, 4).await;
+        let mut rival = database.pool.begin().await.unwrap();
+        sqlx::raw_sql(change).execute(&mut *rival).await.unwrap();
+        let commit = async {
+            eventually("the batch waits", async || database.number(WAITING).await > 0).await;
+            rival.commit().await.unwrap();
+        };
+        assert_eq!(tokio::join!(settle(&inbox, &leases), commit).0, valid, "{change}");
+    }
+}

@@ -1,0 +1,101 @@
+//! A message is found by its primary key, although the server's statistics are those of an empty table.
+
+use inbox_core::{InboxStore, NewMessage, Outcome, Pending, Transactions};
+
+use crate::database::{Database, id, process};
+use crate::without_keys::{HOUR, leases, park};
+
+/// A search in the wrong index returns no more rows than one in the right index, so only its pages show it.
+const PAGES_READ: &str =
+    "SELECT idx_blks_hit + idx_blks_read FROM pg_statio_user_tables WHERE relid = 'inbox_pending'::regclass";
+
+const MESSAGES: u32 = 50;
+
+/// The index `list` has about 150 pages here.
+const PAGES_PER_MESSAGE: u32 = 30;
+
+#[tokio::test]
+async fn sudden_backlog_is_not_searched_for_each_message() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    let (store, group) = (inbox.store(), inbox.group());
+    park(&inbox, 0..1, None, b"").await;
+    database.run("ALTER TABLE inbox_pending SET (autovacuum_enabled = off); DELETE FROM inbox_pending; ANALYZE inbox_pending").await;
+    park(&inbox, 1..10_000, None, b"").await;
+
+    for step in ["postpone", "fail", "settle", "finish", "enqueue"] {
+        let leases = leases(&inbox, MESSAGES).await;
+        // This moves the rows, so that their places do not help.
+        database
+            .run("UPDATE inbox_pending SET error = '' WHERE state = 'running'")
+            .await;
+        let before = database.statistic(PAGES_READ).await;
+        match step {
+            "postpone" => drop(store.postpone_batch(group, &leases, "full", HOUR).await.unwrap()),
+            "finish" => store.finish_batch(group, &leases).await.unwrap(),
+            "fail" => {
+                for lease in leases {
+                    assert!(store.fail(&inbox.key(lease.id), lease.token, "no", None).await.unwrap());
+                    assert!(inbox.find_pending(lease.id).await.unwrap().is_some());
+                }
+            }
+            "settle" => {
+                let mut tx = store.begin().await.unwrap();
+                assert!(
+                    !store
+                        .settle_batch(&mut tx, group, &leases)
+                        .await
+                        .unwrap()
+                        .contains(&None)
+                );
+                store.commit(tx).await.unwrap();
+            }
+            _ => {
+                let new = (0..MESSAGES).map(|number| NewMessage::new(format!("new-{number}"), "").unwrap());
+                let mut tx = store.begin().await.unwrap();
+                inbox.enqueue_batch(&mut tx, new.collect::<Vec<_>>()).await.unwrap();
+                store.commit(tx).await.unwrap();
+            }
+        }
+        let pages = database.statistic(PAGES_READ).await - before;
+        assert!(
+            (1..i64::from(PAGES_PER_MESSAGE * MESSAGES)).contains(&pages),
+            "{step}: {pages} pages"
+        );
+    }
+}
+
+#[tokio::test]
+async fn plans_for_an_empty_table_of_records_end_when_it_grows() {
+    const SCANS: &str = "SELECT seq_scan FROM pg_stat_user_tables WHERE relid = 'inbox_events'::regclass";
+    const GROW: &str = "INSERT INTO inbox_events (event_id, consumer_group) \
+                        SELECT md5(n::text)::uuid, 'billing' FROM generate_series(1, 10000) n";
+    for has_answers in [false, true] {
+        let database = Database::new(1).await;
+        let inbox = database.inbox().await;
+        let look_up = async |times| {
+            for _ in 0..times {
+                if has_answers {
+                    let mut tx = inbox.store().begin().await.unwrap();
+                    inbox
+                        .store()
+                        .write_answer(&mut tx, &inbox.key(id("a")), b"ok")
+                        .await
+                        .unwrap();
+                    inbox.store().commit(tx).await.unwrap();
+                } else {
+                    assert!(matches!(process(&inbox, "a").await.unwrap(), Outcome::Duplicate(_)));
+                }
+            }
+            database.statistic(SCANS).await
+        };
+        assert_eq!(process(&inbox, "a").await.unwrap(), Outcome::Processed(()));
+        database
+            .run("ALTER TABLE inbox_events SET (autovacuum_enabled = off); ANALYZE inbox_events")
+            .await;
+        assert!(look_up(10).await >= 10);
+        database.run(GROW).await;
+        let after_first = look_up(1).await;
+        assert_eq!(look_up(10).await, after_first);
+    }
+}
