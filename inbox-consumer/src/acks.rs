@@ -58,6 +58,23 @@ struct State<R> {
     nacks: Vec<(R, Duration, Span)>,
 }
 
+impl<R: Clone> State<R> {
+    fn open_up_to(&self, newest: DeliveryNumber) -> Vec<R> {
+        let receipts = self.open.up_to(newest).filter_map(|open| match open {
+            Open::Broker(receipt) => Some(receipt.clone()),
+            Open::Reread(_) => None,
+        });
+        receipts.collect()
+    }
+
+    /// Ends all deliveries in one step, so that none also gets the reply of a worker that is being cancelled.
+    fn take_open(&mut self) -> Vec<R> {
+        let receipts = self.open_up_to(self.open.newest());
+        self.open.clear();
+        receipts
+    }
+}
+
 /// Who waits for the reply to a delivery.
 enum Open<R> {
     Broker(R),
@@ -197,7 +214,7 @@ impl<B: Broker> Acknowledger<B> {
             sleep(pause / 10 * 9).await;
             let newest = self.state.lock().open.newest();
             sleep(pause / 10).await;
-            let open = self.open_up_to(newest);
+            let open = self.state.lock().open_up_to(newest);
             let extended = timeout(pause, join_all(open.iter().map(|receipt| self.broker.extend(receipt)))).await;
             if let Some(error) = extended.into_iter().flatten().find_map(Result::err) {
                 tracing::debug!(%error, "cannot extend the deadline of a message");
@@ -205,20 +222,9 @@ impl<B: Broker> Acknowledger<B> {
         }
     }
 
-    fn open_up_to(&self, newest: DeliveryNumber) -> Vec<B::Receipt> {
-        let state = self.state.lock();
-        let receipts = state.open.up_to(newest).filter_map(|open| match open {
-            Open::Broker(receipt) => Some(receipt.clone()),
-            Open::Reread(_) => None,
-        });
-        receipts.collect()
-    }
-
     /// Sends the last replies, returns all open deliveries to the broker, and closes it.
     pub(crate) async fn close(&self) {
-        let newest = self.state.lock().open.newest();
-        let open = self.open_up_to(newest);
-        self.state.lock().open.clear();
+        let open = self.state.lock().take_open();
         let returned = join_all(open.iter().map(|receipt| self.broker.nack(receipt, Duration::ZERO)));
         join(self.flush(), returned).await;
         if let Err(error) = self.broker.close().await {

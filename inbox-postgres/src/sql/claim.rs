@@ -101,8 +101,9 @@ impl Inserts {
                      claimed AS (
                          INSERT INTO {target} {many_rows}
                          WHERE (SELECT count(*) = cardinality({known_ids}::uuid[]) FROM known) RETURNING 1)
-                 SELECT summary.*, known.* FROM (SELECT {IDENTITY}, count(*) FROM claimed) AS summary LEFT JOIN known ON true",
-find = find(table, known_ids),
+                 SELECT summary.*, known.* FROM (SELECT {IDENTITY}, count(*) FROM claimed) AS summary
+                 LEFT JOIN known ON true",
+                find = find(table, known_ids),
             ),
         }
     }
