@@ -34,17 +34,6 @@ fn main() {
     let pool = runtime.block_on(connect(&server));
     runtime.block_on(sql::run(&pool, "CREATE TABLE effects (id BINARY(16)) ENGINE = InnoDB"));
     sql::compare_with_handwritten(&runtime, &pool);
-    if support::is_wanted("process") {
-        let store = Store::builder(pool.clone()).table("ours").keep_connections(true);
-        let inbox = inbox::Inbox::new(store.build().unwrap(), "billing").unwrap();
-        sql::process(
-            "process one message, with `keep_connections`",
-            3 << 32,
-            &runtime,
-            &pool,
-            &inbox,
-        );
-    }
 }
 
 async fn connect(server: &MySql) -> Pool {

@@ -17,7 +17,7 @@ pub(crate) fn compare_with_handwritten(runtime: &Runtime, pool: &Pool) {
         claim(runtime, pool, &ours);
     }
     if is_wanted("process") {
-        process("process one message", 1 << 32, runtime, pool, &ours);
+        process(runtime, pool, &ours);
     }
     if is_wanted("batch") {
         batch(runtime, pool, &ours);
@@ -59,9 +59,9 @@ fn claim(runtime: &Runtime, pool: &Pool, inbox: &Inbox<Store>) {
     compare("one claim", 60, 200, ours, by_hand);
 }
 
-/// Measures a transaction with one message and its effect. Its ids begin at `first_id`.
-pub(crate) fn process(title: &str, first_id: u128, runtime: &Runtime, pool: &Pool, inbox: &Inbox<Store>) {
-    let (mut our_ids, mut their_ids) = (Ids::starting_at(first_id), Ids::starting_at(first_id));
+/// Measures a transaction with one message and its effect.
+fn process(runtime: &Runtime, pool: &Pool, inbox: &Inbox<Store>) {
+    let (mut our_ids, mut their_ids) = (Ids::starting_at(1 << 32), Ids::starting_at(1 << 32));
     let ours = |times| {
         timed(times, || {
             let id = our_ids.next();
@@ -81,7 +81,7 @@ pub(crate) fn process(title: &str, first_id: u128, runtime: &Runtime, pool: &Poo
             });
         })
     };
-    compare(title, 60, 50, ours, by_hand);
+    compare("process one message", 60, 50, ours, by_hand);
 }
 
 /// Measures a transaction with 100 messages and their effects.

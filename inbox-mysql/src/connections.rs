@@ -41,15 +41,10 @@ impl Connections {
         new
     }
 
-    /// Returns whether the pool seems to have a connection for the next caller.
-    pub(crate) fn has_room(&self) -> bool {
-        self.pool.num_idle() > 0 || self.pool.size() < self.pool.options().get_max_connections()
-    }
-
     /// Returns a connection, even if handlers occupy the whole pool.
     pub(crate) async fn acquire_urgently(&self) -> sqlx::Result<PoolConnection<MySql>> {
         let spare = async {
-            if self.has_room() {
+            if self.pool.num_idle() > 0 || self.pool.size() < self.pool.options().get_max_connections() {
                 tokio::time::sleep(HEAD_START).await;
             }
             acquire_to_the_end(self.spares()).await

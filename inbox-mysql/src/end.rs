@@ -5,7 +5,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_core::{EarlyEnd, Error, ErrorKind, Result};
 use sqlx::{Connection, MySqlConnection};
@@ -37,9 +37,7 @@ const COMMIT_WITH_REPLICA: &str = "\
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
-/// Returns the transaction if its connection can serve the next one. Otherwise, that returns to the pool.
-pub(crate) async fn commit(mut tx: MySqlTx) -> Result<Option<MySqlTx>> {
-    let is_kept = tx.session.can_continue(Instant::now()) && tx.session.shared.connections.has_room();
+pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
     let was_lent = tx.state == State::Lent;
     // Never kill a commit: it would stop waiting for the replicas.
     tx.state = State::Open;
@@ -55,14 +53,12 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<Option<MySqlTx>> {
     });
     let awaited = match replication {
         // The caller need not wait for the statements after COMMIT.
-        Replication::None | Replication::Async if !is_kept => statements.len(),
-        _ => usize::MAX,
+        Replication::None | Replication::Async => statements.len(),
+        Replication::SemiSync | Replication::Galera => usize::MAX,
     };
-    if !is_kept {
-        // In the same request as the commit.
-        let last = statements.len() - 1;
-        statements[last] = format!("{}; {}", statements[last], tx.session.restore());
-    }
+    // In the same request as the commit.
+    let last = statements.len() - 1;
+    statements[last] = format!("{}; {}", statements[last], tx.session.restore());
     let committed = async {
         for request in script::requests(statements) {
             replies.collect_until(&mut tx.conn, request, awaited).await?;
@@ -70,10 +66,9 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<Option<MySqlTx>> {
         Ok(())
     };
     let error = match committed.await {
-        Ok(()) if is_kept => return Ok(Some(tx)),
         Ok(()) => {
             tokio::spawn(return_connection(tx));
-            return require_replica(&replies).map(|()| None);
+            return require_replica(&replies);
         }
         Err(error) if replies.changed.is_empty() && may_have_rolled_back(number(&error)) => error,
         Err(error) => return Err(error::of_commit(error)),
@@ -111,13 +106,6 @@ async fn dismiss_witnesses(tx: &mut MySqlTx) -> Result<()> {
 /// Returns the connection of a committed transaction to the pool, if the server confirms that it has its settings back.
 async fn return_connection(mut tx: MySqlTx) {
     if let Ok(Ok(())) = timeout(RESTORE_TIME, tx.conn.flush()).await {
-        tx.set_ended().await;
-    }
-}
-
-/// The same for a connection that was kept in vain.
-pub(crate) async fn restore_and_return(mut tx: MySqlTx) {
-    if let Ok(Ok(_)) = timeout(RESTORE_TIME, tx.script(vec![tx.session.restore()])).await {
         tx.set_ended().await;
     }
 }

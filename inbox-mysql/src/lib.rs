@@ -70,7 +70,6 @@ mod end;
 mod error;
 #[cfg(feature = "http")]
 mod http;
-mod kept;
 mod pending;
 mod purge;
 mod random;

@@ -113,7 +113,7 @@ impl Replicas {
         if Primary(parse(&tx.script(change).await?.rows[0], 0)?) != primary {
             return Err(unconfirmed());
         }
-        end::commit(tx).await.map(drop)
+        end::commit(tx).await
     }
 }
 

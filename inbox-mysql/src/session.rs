@@ -16,9 +16,6 @@ use crate::sql::{Qualified, Statements, witness_variables};
 /// How often a server with a binary log is asked for its features, because its replication can change at any time.
 const FEATURES_LIFETIME: Duration = Duration::from_secs(10);
 
-const SAVE_SETTINGS: &str = "\
-@inbox_autocommit = @@autocommit, @inbox_wait = @@innodb_lock_wait_timeout, @inbox_table_wait = @@lock_wait_timeout, ";
-
 /// What all transactions of a store share.
 pub(crate) struct Sessions {
     pub(crate) connections: Arc<Connections>,
@@ -112,10 +109,6 @@ pub(crate) struct Session {
     pub(crate) lock: Uuid,
     /// Whether the connection returns to the pool's database afterwards, in case a handler has sent `USE`.
     pub(crate) restores_database: bool,
-    /// Until when the connection may be [kept](crate::kept) for further transactions.
-    pub(crate) kept_until: Option<Instant>,
-    /// The lock of the previous transaction on a kept connection. That has saved the connection's own settings.
-    pub(crate) inherited_lock: Option<Uuid>,
 }
 
 impl Session {
@@ -125,17 +118,7 @@ impl Session {
             features: Features::default(),
             lock: Uuid::new_v4(),
             restores_database: false,
-            kept_until: None,
-            inherited_lock: None,
         }
-    }
-
-    /// Returns whether another transaction may follow on this connection.
-    pub(crate) fn can_continue(&self, now: Instant) -> bool {
-        self.kept_until.is_some_and(|end| now < end)
-            && !self.restores_database
-            // The others wait for the network anyway, and judge a commit by the replies after it.
-            && matches!(self.features.replication, Replication::None | Replication::Async)
     }
 
     /// Returns the statements that begin the transaction, and run `first` in it.
@@ -148,21 +131,15 @@ impl Session {
         // because they have different names for it. Without autocommit, nothing is stored if the handler ignores a
         // deadlock: the server then begins another transaction.
         let mut sql = format!(
-            "SET /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ = 'READ-COMMITTED', {save}\
-                 autocommit = {off}, innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}",
-            save = if self.inherited_lock.is_none() {
-                SAVE_SETTINGS
-            } else {
-                ""
-            },
+            "SET /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ = 'READ-COMMITTED', \
+                 @inbox_autocommit = @@autocommit, autocommit = {off}, \
+                 @inbox_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = {wait}, \
+                 @inbox_table_wait = @@lock_wait_timeout, lock_wait_timeout = {wait}"
         );
         if !features.uses_xa {
             sql = format!("{sql}, {}", witness_variables(self.lock));
         }
         if features.has_named_locks {
-            if let Some(inherited) = self.inherited_lock {
-                sql = format!("{sql}, @inbox_lock = RELEASE_LOCK('{inherited}')");
-            }
             sql = format!("{sql}, @inbox_lock = GET_LOCK('{}', 0)", self.lock);
         }
         if features.replication == Replication::Galera {
@@ -187,9 +164,7 @@ impl Session {
                 format!("XA COMMIT '{}' ONE PHASE", self.lock),
             ]
         } else {
-            // With `completion_type = CHAIN`, a kept connection would be in a transaction.
-            let chain = if self.kept_until.is_some() { " AND NO CHAIN" } else { "" };
-            vec![format!("COMMIT{chain}")]
+            vec!["COMMIT".into()]
         }
     }
 

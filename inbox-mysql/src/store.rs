@@ -3,7 +3,7 @@
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_core::{
     ConsumerGroup, Delivery, Enqueued, ErrorKind, Lease, Pending, PendingMessage, Result, Transactions, async_trait,
@@ -12,7 +12,6 @@ use inbox_core::{
 use sqlx::MySqlPool;
 use sqlx::mysql::MySqlRow;
 
-use crate::kept::{Kept, LONGEST_ABSENCE};
 use crate::replicas::Replicas;
 use crate::session::Sessions;
 use crate::sql::{MySqlQuery, Statements};
@@ -60,8 +59,6 @@ pub struct MySqlInbox {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sweeps: Arc<Sweeps>,
-    kept: Arc<Kept>,
-    keeps_connections: bool,
 }
 
 impl MySqlInbox {
@@ -79,24 +76,12 @@ impl MySqlInbox {
             pool,
             table: "inbox_events".into(),
             longest_wait: Duration::from_secs(5),
-            keeps_connections: false,
         }
     }
 
     /// Returns the connection pool.
     pub const fn pool(&self) -> &MySqlPool {
         &self.pool
-    }
-
-    /// Returns a transaction that is ready to open.
-    async fn acquire(&self) -> Result<MySqlTx> {
-        if let Some(committed) = self.kept.take() {
-            return Ok(committed.into_next());
-        }
-        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
-        let mut tx = MySqlTx::on(&self.sessions, conn).await?;
-        tx.session.kept_until = self.keeps_connections.then(|| Instant::now() + LONGEST_ABSENCE);
-        Ok(tx)
     }
 
     /// Runs a query in a separate transaction.
@@ -139,30 +124,24 @@ where
 #[async_trait]
 impl Transactions for MySqlInbox {
     async fn begin(&self) -> Result<MySqlTx> {
-        Ok(self.acquire().await?.open(None).await?.0)
+        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
+        MySqlTx::open(&self.sessions, conn).await
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(MySqlTx, bool)> {
-        let tx = self.acquire().await?;
-        match tx.open(Some((&self.sql.records, group, delivery))).await {
+        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
+        match MySqlTx::open_with(&self.sessions, conn, Some((&self.sql.records, group, delivery))).await {
             // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
             Err(error) if error::is_from_server(&error) => Ok((self.begin().await?, false)),
             opened => opened,
         }
     }
 
-    async fn commit(&self, mut tx: MySqlTx) -> Result<()> {
+    async fn commit(&self, tx: MySqlTx) -> Result<()> {
         if let Err(refusal) = tx.enqueues.check() {
             return self.rollback(tx).await.and(Err(refusal));
         }
-        // Another store's connection can belong to another database.
-        if !Arc::ptr_eq(&tx.session.shared, &self.sessions) {
-            tx.session.kept_until = None;
-        }
-        if let Some(committed) = end::commit(tx).await? {
-            self.kept.offer(committed);
-        }
-        Ok(())
+        end::commit(tx).await
     }
 
     async fn rollback(&self, tx: MySqlTx) -> Result<()> {
@@ -233,7 +212,6 @@ pub struct Builder {
     pool: MySqlPool,
     table: String,
     longest_wait: Duration,
-    keeps_connections: bool,
 }
 
 impl Builder {
@@ -254,19 +232,6 @@ impl Builder {
     /// It also takes this long, and ten seconds more, to notice that a connection is lost.
     pub const fn longest_wait(mut self, longest: Duration) -> Self {
         self.longest_wait = longest;
-        self
-    }
-
-    /// Sets whether a commit passes its connection on to the store's next transaction, if that begins within 5 ms. This
-    /// saves a busy store two round trips and two statements per transaction. The default is `false`.
-    ///
-    /// **The pool's hooks `before_acquire` and `after_release` do not run between these transactions.** Leave it off if they
-    /// choose a tenant, or undo what a handler has set.
-    ///
-    /// A connection is passed on for up to 100 ms, and only while the pool has room for others. The option has no effect with
-    /// Galera or semi-synchronous replication.
-    pub const fn keep_connections(mut self, keeps_connections: bool) -> Self {
-        self.keeps_connections = keeps_connections;
         self
     }
 
@@ -293,8 +258,6 @@ impl Builder {
             pool: self.pool,
             replicas: Arc::new(Replicas::new(Arc::clone(&sessions), Arc::clone(&sql))?),
             sweeps: Arc::default(),
-            kept: Arc::default(),
-            keeps_connections: self.keeps_connections,
             sessions,
             sql,
         })

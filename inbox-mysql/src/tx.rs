@@ -46,8 +46,7 @@ const KILL_TIME: Duration = Duration::from_secs(10);
 /// Dropping the transaction stops a running statement and closes the connection. The server then rolls back.
 pub struct MySqlTx {
     pub(crate) conn: PoolConnection<MySql>,
-    /// Boxed, because the future of `process` has room for the transaction many times.
-    pub(crate) session: Box<Session>,
+    pub(crate) session: Session,
     /// The records that this transaction has written, by claiming or settling their messages.
     pub(crate) written: HashMap<ConsumerGroup, Vec<Uuid>>,
     /// `None` if no handler can commit the transaction.
@@ -71,17 +70,27 @@ pub(crate) enum State {
 }
 
 impl MySqlTx {
+    /// Begins a transaction.
+    pub(crate) async fn open(sessions: &Arc<Sessions>, conn: PoolConnection<MySql>) -> Result<Self> {
+        let (tx, _) = Self::open_with(sessions, conn, None).await?;
+        Ok(tx)
+    }
+
     /// Begins a transaction, even if handlers occupy the whole pool.
     pub(crate) async fn open_urgently(sessions: &Arc<Sessions>) -> Result<Self> {
         let conn = sessions.connections.acquire_urgently().await;
-        let tx = Self::on(sessions, conn.map_err(error::of_begin)?).await?;
-        Ok(tx.open(None).await?.0)
+        Self::open(sessions, conn.map_err(error::of_begin)?).await
     }
 
-    /// Returns a transaction that is ready to [`open`](Self::open).
-    pub(crate) async fn on(sessions: &Arc<Sessions>, conn: PoolConnection<MySql>) -> Result<Self> {
+    /// Begins a transaction, and claims a message in it. Returns `false` if that has changed nothing, because there is
+    /// a record.
+    pub(crate) async fn open_with(
+        sessions: &Arc<Sessions>,
+        conn: PoolConnection<MySql>,
+        claim: Option<(&Records, &ConsumerGroup, Delivery)>,
+    ) -> Result<(Self, bool)> {
         let mut tx = Self {
-            session: Box::new(Session::new(sessions)),
+            session: Session::new(sessions),
             conn,
             written: HashMap::new(),
             traces: None,
@@ -95,49 +104,25 @@ impl MySqlTx {
             .find_database(&mut tx.conn, None)
             .await
             .map_err(error::of_begin)?;
-        Ok(tx)
-    }
-
-    /// Turns a committed transaction into the next one on its connection, which is ready to [`open`](Self::open).
-    pub(crate) fn into_next(mut self) -> Self {
-        self.session.inherited_lock = Some(std::mem::replace(&mut self.session.lock, Uuid::new_v4()));
-        self.written.clear();
-        self.unfinished.clear();
-        self.enqueues = UnfinishedEnqueues::default();
-        self
-    }
-
-    /// Begins the transaction, and claims a message in it. Returns `false` if that has changed nothing, because there is
-    /// a record.
-    pub(crate) async fn open(mut self, claim: Option<(&Records, &ConsumerGroup, Delivery)>) -> Result<(Self, bool)> {
-        self.traces = (!self.session.features.uses_xa).then(|| Traces::new(self.session.lock));
-        let first = claim.map(|(sql, group, delivery)| self.claim_script(sql, group, delivery));
-        let mut begun = self
-            .send_beginning(self.session.begin(first.transpose()?.as_deref()))
-            .await;
-        let is_new = !begun.as_ref().is_err_and(error::is_duplicate);
+        tx.traces = (!tx.session.features.uses_xa).then(|| Traces::new(tx.session.lock));
+        let first = claim.map(|(sql, group, delivery)| tx.claim_script(sql, group, delivery));
+        let begin = tx.session.begin(first.transpose()?.as_deref());
+        let mut guard = tx.conn.begin_with(AssertSqlSafe(begin)).await;
+        let is_new = !matches!(&guard, Err(error) if error::is_duplicate(error));
         if !is_new {
-            begun = self.send_beginning("SAVEPOINT inbox".into()).await;
+            drop(guard);
+            guard = tx.conn.begin_with("SAVEPOINT inbox").await;
         }
-        if begun.as_ref().is_err_and(error::has_other_features) {
-            self.session.shared.forget_features();
+        if guard.as_ref().is_err_and(error::has_other_features) {
+            sessions.forget_features();
         }
-        begun.map_err(error::of_begin)?;
+        // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard
+        // would return the connection to the pool in any state, so `MySqlTx` takes over from it.
+        std::mem::forget(guard.map_err(error::of_begin)?);
         if let Some((_, group, delivery)) = claim.filter(|_| is_new) {
-            self.remember_claim(group, delivery);
+            tx.remember_claim(group, delivery);
         }
-        Ok((self, is_new))
-    }
-
-    /// Afterwards, sqlx counts one transaction on the connection, so that `begin` in a handler sets a savepoint.
-    async fn send_beginning(&mut self, statements: String) -> sqlx::Result<()> {
-        let statements = AssertSqlSafe(statements);
-        if self.session.inherited_lock.is_some() {
-            // It still counts the previous one.
-            return sqlx::raw_sql(statements).execute(&mut *self.conn).await.map(drop);
-        }
-        // sqlx's guard would return the connection to the pool in any state, so `MySqlTx` takes over from it.
-        self.conn.begin_with(statements).await.map(std::mem::forget)
+        Ok((tx, is_new))
     }
 
     pub(crate) const fn clock(&self) -> Clock {
@@ -227,7 +212,6 @@ impl MySqlTx {
     /// primary, or that a privilege is missing: only a new connection gets what is granted on a database.
     pub(crate) fn close_if_broken<T>(&mut self, result: Result<T>) -> Result<T> {
         if matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Denied)) {
-            self.session.kept_until = None;
             self.conn.close_on_drop();
         }
         result

@@ -10,7 +10,6 @@ mod consumer;
 mod database;
 mod early_ends;
 mod gateway;
-mod kept;
 mod limits;
 mod messages;
 mod migration;

@@ -131,9 +131,7 @@ impl Ledger for PostgresInbox {
 
 impl Ledger for MySqlInbox {
     async fn open_shards(url: &str, _: Option<Settings>) -> Result<Vec<Self>, BoxError> {
-        // About half of the processes use each setting.
-        let store = Self::builder(MySqlPool::connect(url).await?);
-        Ok(vec![store.keep_connections(std::process::id() % 2 == 0).build()?])
+        Ok(vec![Self::new(MySqlPool::connect(url).await?)])
     }
 
     async fn create_tables(&self) -> Result<(), BoxError> {
