@@ -3,20 +3,40 @@
 //! The server keeps the plan of a prepared statement, and one for an empty table reads all rows. So statements return the size
 //! of their table, and their text changes with it, which makes them new statements.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use parking_lot::Mutex;
 
-/// A number that changes whenever the table grows or shrinks by a factor of 8.
+/// Changes whenever the table has grown by a factor of 8, or has shrunk by much.
 #[derive(Default)]
-pub(crate) struct TableSize(AtomicU32);
+pub(crate) struct TableSize(Mutex<Mark>);
+
+#[derive(Clone, Copy, Default)]
+struct Mark {
+    class: u32,
+    /// The statement that finds a table emptied has just been planned for that, so its text must not return when the table grows
+    /// again. A few eras are enough, because the server drops all plans each time. Some drivers never drop a statement.
+    era: u8,
+}
+
+const ERAS: u8 = 3;
+
+fn class(bytes: i64) -> u32 {
+    const SMALL: i64 = 32 * 1024;
+    (bytes / SMALL).max(1).ilog(8)
+}
 
 impl TableSize {
     pub(crate) fn set(&self, bytes: i64) {
-        const SMALL: i64 = 32 * 1024;
-        self.0.store((bytes / SMALL).max(1).ilog(8), Ordering::Relaxed);
+        let mut mark = self.0.lock();
+        // A size that is only a little lower can be from a slower statement.
+        if class(bytes.saturating_mul(4)) < mark.class {
+            (mark.class, mark.era) = (0, (mark.era + 1) % ERAS);
+        }
+        mark.class = mark.class.max(class(bytes));
     }
 
     /// Returns the text of a statement for the current size.
     pub(crate) fn mark(&self, sql: &str) -> String {
-        format!("{sql} /* size {} */", self.0.load(Ordering::Relaxed))
+        let Mark { class, era } = *self.0.lock();
+        format!("{sql} /* size {class}, era {era} */")
     }
 }

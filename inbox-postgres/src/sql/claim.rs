@@ -122,8 +122,13 @@ fn find(table: &str, ids: &str) -> String {
     )
 }
 
+/// A partitioned table has no size of its own. Its partitions grow evenly, so any one stands for all.
 fn size(table: &str) -> String {
-    format!("(SELECT coalesce(pg_relation_size({}), 0))", regclass(table))
+    format!(
+        "(SELECT coalesce(nullif(pg_relation_size({table}), 0),
+             (SELECT pg_relation_size(relid) FROM pg_partition_tree({table}) WHERE isleaf LIMIT 1), 0))",
+        table = regclass(table)
+    )
 }
 
 /// Returns a fingerprint as the table stores it.

@@ -67,12 +67,25 @@ async fn sudden_backlog_is_not_searched_for_each_message() {
 
 #[tokio::test]
 async fn plans_for_an_empty_table_of_records_end_when_it_grows() {
-    const SCANS: &str = "SELECT seq_scan FROM pg_stat_user_tables WHERE relid = 'inbox_events'::regclass";
+    const SCANS: &str = "SELECT sum(seq_scan)::bigint FROM pg_stat_user_tables \
+                         WHERE schemaname = current_schema() AND relname LIKE 'inbox_events%'";
     const GROW: &str = "INSERT INTO inbox_events (event_id, consumer_group) \
-                        SELECT md5(n::text)::uuid, 'billing' FROM generate_series(1, 10000) n";
-    for has_answers in [false, true] {
+                        SELECT md5(n::text)::uuid, 'billing' FROM generate_series(1, 20000) n";
+    let partitions: &[&str] = &["inbox_events_part_0", "inbox_events_part_1"];
+    for (has_answers, tables) in [
+        (false, &["inbox_events"][..]),
+        (true, &["inbox_events"]),
+        (false, partitions),
+    ] {
         let database = Database::new(1).await;
-        let inbox = database.inbox().await;
+        let inbox = database
+            .inbox_with(|builder| builder.hash_partitions(tables.len().try_into().unwrap()))
+            .await;
+        for table in tables {
+            database
+                .run(&format!("ALTER TABLE {table} SET (autovacuum_enabled = off)"))
+                .await;
+        }
         let look_up = async |times| {
             for _ in 0..times {
                 if has_answers {
@@ -89,13 +102,15 @@ async fn plans_for_an_empty_table_of_records_end_when_it_grows() {
             }
             database.statistic(SCANS).await
         };
-        assert_eq!(process(&inbox, "a").await.unwrap(), Outcome::Processed(()));
-        database
-            .run("ALTER TABLE inbox_events SET (autovacuum_enabled = off); ANALYZE inbox_events")
-            .await;
-        assert!(look_up(10).await >= 10);
-        database.run(GROW).await;
-        let after_first = look_up(1).await;
-        assert_eq!(look_up(10).await, after_first);
+        for growth in ["first", "second"] {
+            database.run("TRUNCATE inbox_events").await;
+            assert_eq!(process(&inbox, "a").await.unwrap(), Outcome::Processed(()));
+            database.run("ANALYZE inbox_events").await;
+            let before = database.statistic(SCANS).await;
+            assert!(look_up(10).await >= before + 10);
+            database.run(GROW).await;
+            let after_first = look_up(1).await;
+            assert_eq!(look_up(10).await, after_first, "the {growth} growth of {tables:?}");
+        }
     }
 }
