@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use inbox_core::ConsumerGroup;
+use inbox_core::{ConsumerGroup, PendingState};
 use parking_lot::Mutex;
 
 /// The result of a cheap look at a group.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Glance {
-    pub(crate) is_due: bool,
+    /// The state of the messages to take next, if any may be due.
+    pub(crate) due: Option<PendingState>,
     /// Whether a waiting or running message has an ordering key.
     pub(crate) has_keys: bool,
 }
@@ -25,7 +26,7 @@ impl Backlog {
         self.with(group, |group| {
             group.busy_since.filter(|start| start.elapsed() < Sweep::PAUSE)?;
             Some(Glance {
-                is_due: true,
+                due: Some(PendingState::Waiting),
                 has_keys: group.has_keys,
             })
         })
@@ -33,7 +34,7 @@ impl Backlog {
 
     pub(crate) fn note_glance(&self, group: &ConsumerGroup, glance: Glance) {
         self.with(group, |group| {
-            (group.busy_since, group.has_keys) = (glance.is_due.then(Instant::now), glance.has_keys);
+            (group.busy_since, group.has_keys) = (glance.due.map(|_| Instant::now()), glance.has_keys);
         });
     }
 

@@ -126,14 +126,14 @@ impl<P: Pool> PostgresInbox<P> {
             Some(guess) => guess,
             None => self.glance(&mut tx, group).await?,
         };
-        let mut round = Round::default();
-        if glance.is_due && !glance.has_keys {
-            round = self.lease_without_keys(&mut tx, group, search.take).await?;
-            if round.taken.is_empty() && guess.is_some() {
-                glance = self.glance(&mut tx, group).await?;
+        let mut round = self.lease_without_keys(&mut tx, group, glance, search.take).await?;
+        if round.taken.is_empty() && guess.is_some_and(|guess| !guess.has_keys) {
+            glance = self.glance(&mut tx, group).await?;
+            if Some(glance) != guess {
+                round = self.lease_without_keys(&mut tx, group, glance, search.take).await?;
             }
         }
-        if glance.is_due && round.taken.is_empty() {
+        if glance.due.is_some() && round.taken.is_empty() {
             round = self.lease_due(&mut tx, group, search).await?;
             backlog.set_busy(group, !round.taken.is_empty());
         }
@@ -150,7 +150,7 @@ impl<P: Pool> PostgresInbox<P> {
     async fn glance(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<Glance> {
         let mut row = one(tx.rows(self.on_pending(&self.sql.take.glance, group)).await?)?;
         let glance = Glance {
-            is_due: row.take(0)?,
+            due: optional_state(&mut row, 0)?,
             has_keys: row.take(1)?,
         };
         self.shared.backlog.note_glance(group, glance);
@@ -158,9 +158,22 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     /// Can lease nothing although messages are due.
-    async fn lease_without_keys(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, take: Take) -> Result<Round> {
+    async fn lease_without_keys(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        glance: Glance,
+        take: Take,
+    ) -> Result<Round> {
+        let (state, sql) = match glance.due.filter(|_| !glance.has_keys) {
+            Some(state @ PendingState::Waiting) => (state, &self.sql.take.waiting_without_keys),
+            Some(state @ PendingState::Running) if !take.isolates_interrupted => {
+                (state, &self.sql.take.interrupted_without_keys)
+            }
+            _ => return Ok(Round::default()),
+        };
         let query = self
-            .on_pending(&self.sql.take.take_without_keys, group)
+            .on_pending(sql, group)
             .bind(i64::from(take.limit))
             .bind(duration_to_micros(take.lease))
             .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX));
@@ -170,7 +183,7 @@ impl<P: Pool> PostgresInbox<P> {
         }
         round.taken.reserve(rows.len());
         for row in rows {
-            round.add(row, group, PendingState::Waiting)?;
+            round.add(row, group, state)?;
         }
         Ok(round)
     }
@@ -190,11 +203,7 @@ impl<P: Pool> PostgresInbox<P> {
         let (mut looked_at, mut unhinted, mut size) = (0, 0, 0);
         for mut row in tx.rows(query).await? {
             (looked_at, unhinted, size) = (row.take(17)?, row.take(18)?, row.take(19)?);
-            if let Some(previous_state) = row
-                .take::<Option<String>>(16)?
-                .as_deref()
-                .and_then(PendingState::from_name)
-            {
+            if let Some(previous_state) = optional_state(&mut row, 16)? {
                 round.add(row, group, previous_state)?;
             }
         }
@@ -223,4 +232,9 @@ impl<P: Pool> PostgresInbox<P> {
             .end_sweep(group, next_key.unwrap_or_default(), has_repaired);
         Ok(has_repaired)
     }
+}
+
+fn optional_state(row: &mut Row, column: usize) -> Result<Option<PendingState>> {
+    let name: Option<String> = row.take(column)?;
+    Ok(name.as_deref().and_then(PendingState::from_name))
 }

@@ -7,11 +7,13 @@ p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.or
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
     (date_part('epoch', p.available_at) * 1000000)::bigint";
 
-/// The time in microseconds since 1970, as in [`NEXT_TOKEN`].
+/// The time in microseconds since 1970.
 pub(super) const CLOCK: &str = "(date_part('epoch', clock_timestamp()) * 1000000)::bigint";
 
-/// A token that is greater than all earlier tokens of the message, even if its row was deleted in between.
-pub(super) const NEXT_TOKEN: &str = "greatest(p.token + 1, (date_part('epoch', clock_timestamp()) * 1000000)::bigint)";
+/// Returns a token that is greater than all earlier tokens of the message, even if its row was deleted in between.
+pub(super) fn next_token(clock: &str) -> String {
+    format!("greatest(p.token + 1, {clock})")
+}
 
 /// Compares the group of a message that is looked up by `p.event_id = ANY (..)`, so that the primary key is used even with
 /// statistics from before a backlog. These can say that the table is empty, and then reading a whole index seems free.

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::fragments::{COLUMNS, IN_GROUP, NEXT_TOKEN, STATE, clear_hints, queue};
+use super::fragments::{CLOCK, COLUMNS, IN_GROUP, STATE, clear_hints, next_token, queue};
 use super::names::{Names, regclass};
 use crate::identity::IDENTITY;
 
@@ -55,9 +55,10 @@ impl PendingSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
         let is_this = format!("p.event_id = ANY (ARRAY[$2]) AND {IN_GROUP}");
         let is_leased = format!("{HAS_LEASED_ID} AND {IN_GROUP} AND {HAS_LEASE}");
+        let token = next_token(CLOCK);
         let fail = |final_state: &str| {
             format!(
-                "UPDATE {pending} p SET error = $4, token = {NEXT_TOKEN},
+                "UPDATE {pending} p SET error = $4, token = {token},
                      available_at = clock_timestamp() + $5 * interval '1 microsecond',
                      state = CASE WHEN $5 IS NULL THEN {final_state} WHEN state = 'running' THEN 'waiting' ELSE state END
                  FROM {LEASE} WHERE {is_leased} RETURNING p.event_id"
@@ -89,7 +90,7 @@ impl PendingSql {
             fail: fail("'dead'"),
             block: fail("CASE WHEN ordering_key IS NULL THEN 'dead' ELSE $6 END"),
             release: format!(
-                "UPDATE {pending} p SET attempts = attempts - 1, token = {NEXT_TOKEN}, error = coalesce($4, error),
+                "UPDATE {pending} p SET attempts = attempts - 1, token = {token}, error = coalesce($4, error),
                      available_at = clock_timestamp() + $5 * interval '1 microsecond',
                      state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
                  FROM {LEASES} WHERE {is_leased} RETURNING p.event_id"
@@ -159,12 +160,13 @@ pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -
 /// Does not lock or wait for an existing row, except to take over a lease that has ended. Otherwise, other consumers
 /// that try to acquire the message could stop its holder from renewing or settling the lease.
 fn acquire(pending: &str, is_this: &str) -> String {
+    let token = next_token(CLOCK);
     format!(
         "WITH ended AS MATERIALIZED (
              SELECT FROM {pending} p WHERE {is_this} AND state = 'leased' AND available_at <= clock_timestamp()
              FOR UPDATE SKIP LOCKED
          ), taken_over AS (
-             UPDATE {pending} p SET attempts = p.attempts + 1, token = {NEXT_TOKEN},
+             UPDATE {pending} p SET attempts = p.attempts + 1, token = {token},
                  available_at = clock_timestamp() + $3 * interval '1 microsecond'
              FROM ended WHERE {is_this} RETURNING p.attempts, p.token
          ), created AS (

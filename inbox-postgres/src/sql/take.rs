@@ -21,12 +21,13 @@
 //!
 //! Older versions of this library do not keep the rule, nor does a handwritten `DELETE`. `sweep` repairs what they leave.
 
-use super::fragments::{CLOCK, COLUMNS, IN_GROUP, POSIX, clear_hints, next_waiting, queue};
+use super::fragments::{CLOCK, COLUMNS, IN_GROUP, POSIX, clear_hints, next_token, next_waiting, queue};
 use super::names::{Names, regclass};
 use super::pending::{HAS_LEASED_ID, LEASES};
 
 pub(crate) struct TakeSql {
-    /// Takes the group. Returns whether a message may be due, and whether any has an ordering key.
+    /// Takes the group. Returns the state of a message that may be due, where `running` comes first, and whether any has
+    /// an ordering key.
     pub(crate) glance: String,
     /// Takes the group, the limit, the limit per key, the lease, keys to skip, the limit in bytes, whether to isolate
     /// interrupted messages (0 or 1), and how many waiting messages to look at.
@@ -37,7 +38,9 @@ pub(crate) struct TakeSql {
     /// Takes the group, the limit, the lease, and the limit in bytes. Leases the next waiting messages if the group has no
     /// keys, all fit, and no message is interrupted. Returns whole messages with their position and place, and the size of
     /// the table.
-    pub(crate) take_without_keys: String,
+    pub(crate) waiting_without_keys: String,
+    /// The same for interrupted messages.
+    pub(crate) interrupted_without_keys: String,
     /// Takes the group, and how many waiting messages to look at. Returns the number of new hints.
     pub(crate) set_hints: String,
     /// Takes the group, the ids and tokens of new leases, their distinct keys, the last leased position of each key, and
@@ -53,7 +56,8 @@ impl TakeSql {
         Self {
             glance: glance(pending),
             take: take(pending),
-            take_without_keys: take_without_keys(pending),
+            waiting_without_keys: take_without_keys(pending, "waiting", &is_any_due(pending, "running")),
+            interrupted_without_keys: take_without_keys(pending, "running", "NULL"),
             set_hints: set_hints(pending),
             give_way: give_way(pending),
             sweep: sweep(pending),
@@ -119,7 +123,7 @@ fn has_keys(pending: &str) -> String {
 fn glance(pending: &str) -> String {
     let [waiting, running] = ["waiting", "running"].map(|state| is_any_due(pending, state));
     format!(
-        "SELECT coalesce({waiting}, {running}, false)::text, coalesce({}, false)::text",
+        "SELECT CASE WHEN {running} THEN 'running' WHEN {waiting} THEN 'waiting' END, coalesce({}, false)::text",
         has_keys(pending)
     )
 }
@@ -187,20 +191,21 @@ fn take(pending: &str) -> String {
     )
 }
 
+/// Leases nothing unless the expression `others_come_first` is NULL.
+///
 /// A row that has changed since the statement began can have got a key, so the locked rows are checked too.
-fn take_without_keys(pending: &str) -> String {
+fn take_without_keys(pending: &str, state: &str, others_come_first: &str) -> String {
     let places = format!(
-        "SELECT place FROM due WHERE CASE WHEN coalesce({}, {}) IS NULL
+        "SELECT place FROM due WHERE CASE WHEN coalesce({}, {others_come_first}) IS NULL
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END",
         has_keys(pending),
-        is_any_due(pending, "running"),
     );
     format!(
         "WITH due AS MATERIALIZED (
-             SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM {waiting}
+             SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM {ready}
              LIMIT $2 FOR UPDATE SKIP LOCKED
          ) {lease}, (SELECT pg_relation_size({relation}))",
-        waiting = ready(pending, "waiting"),
+        ready = ready(pending, state),
         lease = lease(pending, "$3", &places),
         relation = regclass(pending),
     )
@@ -210,8 +215,9 @@ fn take_without_keys(pending: &str) -> String {
 ///
 /// It reads the clock only once, because it has all locks by then.
 fn lease(pending: &str, micros: &str, places: &str) -> String {
+    let token = next_token(&format!("(SELECT {CLOCK})"));
     format!(
-        "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = greatest(p.token + 1, (SELECT {CLOCK})),
+        "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {token},
              available_at = (SELECT clock_timestamp() + {micros} * interval '1 microsecond'), is_behind = false
          WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position, p.ctid::text"
     )

@@ -93,6 +93,29 @@ async fn interrupted_message_comes_first_and_alone() {
 }
 
 #[tokio::test]
+async fn interrupted_messages_without_isolation_come_together_and_their_old_leases_end() {
+    let database = Database::new(2).await;
+    // These leases last.
+    let inbox = in_a_backlog(&database).await;
+    park(&inbox, 0..SIZE + 5, None, b"").await;
+    let expired = take(&inbox, Take::new(SIZE, Duration::ZERO)).await;
+    let together = Take::new(SIZE, HOUR).isolates_interrupted(false);
+    for (count, expected) in [
+        (expired.len(), (PendingState::Running, 2)),
+        (5, (PendingState::Waiting, 1)),
+    ] {
+        let taken = take(&inbox, together).await;
+        let found: Vec<_> = taken.iter().map(|one| (one.state, one.message.attempt)).collect();
+        assert_eq!(found, vec![expected; count]);
+    }
+    assert!(take(&inbox, together).await.is_empty());
+    let old: Vec<_> = expired.iter().map(|pending| pending.message.lease()).collect();
+    let mut tx = inbox.store().begin().await.unwrap();
+    let settled = inbox.store().settle_batch(&mut tx, inbox.group(), &old).await;
+    assert_eq!(settled.unwrap(), [None; SIZE as usize]);
+}
+
+#[tokio::test]
 async fn take_ends_at_its_limit_in_bytes() {
     let database = Database::new(2).await;
     let inbox = in_a_backlog(&database).await;
