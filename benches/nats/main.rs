@@ -5,7 +5,8 @@
 //! cargo bench --features nats,postgres --bench nats -- order retries # or: pipeline, loop, latency, memory, checkpoints
 //! ```
 //!
-//! The programs of a comparison take turns on the same servers. Each figure is the median over all rounds.
+//! The programs of a comparison take turns on the same servers. Each figure is the median over all rounds. The variable
+//! `ROUNDS` limits their number.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
@@ -134,8 +135,11 @@ async fn main() {
         println!("with 1 ms of latency to the database\n");
         let remote = Setup::connect(&nats.url(), &latency::url_of(&postgres)).await;
         compare(&remote, ROUNDS, 60_000, &pipelines).await;
-        compare(&remote, FEW_ROUNDS, 500, &loops(100)).await;
-        compare(&remote, FEW_ROUNDS, 100, &loops(1)).await;
+        // A consumer's start takes many round trips, so the short rounds show what that costs.
+        for (batch, messages) in [(100, 5_000), (1, 1_000), (100, 500), (1, 100)] {
+            println!("{messages} messages");
+            compare(&remote, FEW_ROUNDS, messages, &loops(batch)).await;
+        }
     }
     if is_wanted("memory") {
         memory::compare(&setup, &nats.url(), &postgres.url()).await;
@@ -144,6 +148,7 @@ async fn main() {
 
 /// Prints the rate of each program, and its ratio to that of the first one.
 async fn compare(setup: &Setup, rounds: usize, messages: u32, programs: &[Program]) {
+    let rounds = std::env::var("ROUNDS").map_or(rounds, |most| rounds.min(most.parse().unwrap()));
     setup.publish(messages).await;
     let mut rounds = vec![vec![0.0; programs.len()]; rounds];
     for (round, rates) in rounds.iter_mut().enumerate() {

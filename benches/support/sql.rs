@@ -81,7 +81,7 @@ fn process(runtime: &Runtime, pool: &Pool, inbox: &Inbox<Store>) {
             });
         })
     };
-    compare("process one message", 60, 50, ours, by_hand);
+    compare("process one message", 300, 50, ours, by_hand);
 }
 
 /// Measures a transaction with 100 messages and their effects.
