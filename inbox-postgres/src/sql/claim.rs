@@ -122,7 +122,8 @@ fn find(table: &str, ids: &str) -> String {
     )
 }
 
-/// A partitioned table has no size of its own. Its partitions grow evenly, so any one stands for all.
+/// Returns an expression for the size of the table in bytes. The server reports 0 for a partitioned table, so this then
+/// measures one partition. All partitions grow at about the same rate.
 fn size(table: &str) -> String {
     format!(
         "(SELECT coalesce(nullif(pg_relation_size({table}), 0),
