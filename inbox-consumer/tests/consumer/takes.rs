@@ -129,3 +129,22 @@ async fn runs_of_one_key_leave_no_worker_idle() {
     // 16 busy workers need 2 s, and two need 16 s.
     assert!(started.elapsed() < 5 * SECOND / 2, "{:?}", started.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn lone_message_starts_before_the_next_take_but_does_not_hold_it_up() {
+    let setup = Setup::new();
+    let (store, consumer) = (setup.store(), Consumer::from_store(setup.inbox.clone()));
+    let consumer = tokio::spawn(consumer.concurrency(2).poll_interval(9_999 * SECOND).run(work));
+    sleep(SECOND).await;
+    store.takes.lock().unwrap().clear();
+
+    enqueue_elsewhere(store, "slow").await;
+    store.notifications.notify_waiters();
+    sleep(SECOND / 1_000).await;
+    assert_eq!(*store.takes.lock().unwrap(), [1]);
+
+    enqueue_elsewhere(store, "fast").await;
+    sleep(SECOND / 200).await;
+    assert_eq!(store.effects(), ["fast"]);
+    consumer.abort();
+}

@@ -46,6 +46,9 @@ pub(crate) enum Cause {
 enum Next {
     /// It was empty. The next is at this time, or earlier after a hint.
     Poll(Instant),
+    /// It had one message, after an empty take. Most likely there is no other, and a take beside it would delay its
+    /// handler. So the next is at this time, or earlier after a hint.
+    AfterLoneMessage(Instant),
     /// It had some messages, so there may be more.
     Now,
     /// It had a suspect. If that crashes the process, other taken messages would lose an attempt.
@@ -84,12 +87,13 @@ impl Schedule {
 
     /// Returns the time of the next take, or `None` if that waits until the consumer has no messages from the store.
     pub(super) fn next_take(&self, has_messages: bool, now: Instant) -> Option<(Instant, Cause)> {
-        let poll = match self.next {
+        let after_quiet = |time: Instant| self.quiet_until.map_or(time, |end| end.max(time));
+        let (latest, cause) = match self.next {
             Next::AfterSuspect if has_messages => return None,
             Next::AfterSuspect | Next::Now => return Some((now, Cause::Hint)),
-            Next::Poll(poll) => poll,
+            Next::AfterLoneMessage(time) => (time, Cause::Hint),
+            Next::Poll(poll) => (after_quiet(poll), Cause::Poll),
         };
-        let after_quiet = |time: Instant| self.quiet_until.map_or(time, |end| end.max(time));
         let hint = self
             .due
             .first()
@@ -99,8 +103,8 @@ impl Schedule {
             .chain(self.woken_for)
             .min();
         Some(match hint {
-            Some(hint) if hint <= after_quiet(poll).max(now) => (hint, Cause::Hint),
-            _ => (after_quiet(poll), Cause::Poll),
+            Some(hint) if hint <= latest.max(now) => (hint, Cause::Hint),
+            _ => (latest, cause),
         })
     }
 
@@ -115,8 +119,9 @@ impl Schedule {
         if cause == Cause::Poll && messages > 0 {
             self.last_find = Some((now, self.last_find.map_or(YEAR, |(last, _)| now - last)));
         }
-        self.next = match messages {
-            0 => Next::Poll(now + self.pause(now)),
+        self.next = match (messages, self.next) {
+            (0, _) => Next::Poll(now + self.pause(now)),
+            (1, Next::Poll(_)) => Next::AfterLoneMessage(now + SHORTEST_PAUSE),
             _ => Next::Now,
         };
     }
