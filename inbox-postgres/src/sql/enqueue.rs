@@ -5,7 +5,6 @@
 
 use std::sync::OnceLock;
 
-use super::fragments::IN_GROUP;
 use super::names::{Names, regclass};
 use super::pending::{PARKED_TEXTS, REPLACE_UNLESS_LEASED, insert_messages};
 use crate::identity::IDENTITY;
@@ -29,8 +28,8 @@ pub(crate) struct EnqueueSql {
 /// These take the group first. Their last arguments are the *claims*: the ids in ascending order, their fingerprints (the nil
 /// UUID for none), and whether to leave out the ids of pending messages (0 or 1).
 ///
-/// They return the transaction's identity, the bytes of the new ids, those of the ids that were left out for their leases,
-/// and the size of the table.
+/// They return the transaction's identity, the bytes of the new ids, those of the ids that were leased, and the size of
+/// the table.
 pub(crate) struct Enqueues {
     /// Takes one message, and no arrays.
     pub(crate) one: String,
@@ -60,33 +59,22 @@ impl EnqueueSql {
 impl Enqueues {
     /// `column` and `value` complete the record.
     fn new(Names { table, pending, .. }: &Names, column: &str, value: &str) -> Self {
-        let statement = |claims: &str, count: &str, skips_pending: &str, parked: &str| {
+        let statement = |ids: &str, claims: &str, skips_pending: &str, parked: &str| {
             // A handler that has settled a message is updating its record, and the insert would wait for it. Others still
-            // see the pending message. At SERIALIZABLE, looking for it would make transactions with different ids conflict.
-            let looks =
-                format!("(SELECT {skips_pending} = 1 AND current_setting('transaction_isolation') <> 'serializable')");
-            let row = |fact: &str| {
-                format!("(SELECT {fact} FROM {pending} p WHERE p.event_id = ANY (ARRAY[new.event_id]) AND {IN_GROUP})")
-            };
+            // see the pending message.
             format!(
-                "WITH looked AS (
-                     -- NULL if the id has no pending message.
-                     SELECT *, CASE WHEN {looks} THEN {is_free} ELSE true END AS is_free
-                     FROM ({claims}) AS new (event_id, fingerprint)
-                 ), claimed AS (
+                "WITH found AS MATERIALIZED ({found}), claimed AS (
                      INSERT INTO {table} (consumer_group, event_id{column})
-                     SELECT $1, event_id{value} FROM looked WHERE is_free IS NOT FALSE
+                     SELECT $1, event_id{value} FROM ({claims}) AS new (event_id, fingerprint)
+                     WHERE event_id NOT IN (SELECT event_id FROM found WHERE state <> 'leased' OR NOT is_due)
                      ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id
                  ), {parked}
                  SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''),
-                     CASE WHEN count(*) < {count} AND {looks} THEN (
-                         SELECT string_agg(uuid_send(event_id), '') FROM ({claims}) AS new (event_id, fingerprint)
-                         WHERE {is_leased}) END,
+                     (SELECT string_agg(uuid_send(event_id), '') FROM found WHERE state = 'leased'),
                      pg_relation_size({relation}), {HOLD_LOCK},
                      CASE WHEN count(*) < (SELECT count(*) FROM claimed) THEN {REFUSE} END
                  FROM parked",
-                is_free = row("p.state = 'leased' AND p.available_at <= clock_timestamp()"),
-                is_leased = row("p.state = 'leased'"),
+                found = find_pending(pending, ids, &looks(skips_pending)),
                 relation = regclass(pending),
             )
         };
@@ -103,23 +91,47 @@ impl Enqueues {
 
         let [ids, fingerprints, skips_pending] = [4, 5, 6].map(|number| format!("${}", PARKED_TEXTS.len() + number));
         // The subqueries hide the number of ids, so that one plan serves all calls.
-        let claims = format!("SELECT unnest((SELECT {ids}::uuid[])), unnest((SELECT {fingerprints}::uuid[]))");
+        let ids = format!("(SELECT {ids}::uuid[])::uuid[]");
+        let claims = format!("SELECT unnest({ids}), unnest((SELECT {fingerprints}::uuid[]))");
         // This also makes all claims precede the first message. With a duplicate, a hint might lack its witness.
         let are_all_new = "(SELECT count(*) = cardinality($2::uuid[]) FROM claimed)";
         // `IS TRUE` prevents a join, which could change the order.
         let is_new = format!("({are_all_new} OR event_id IN (SELECT event_id FROM claimed)) IS TRUE");
-        let insert_if = |condition| insert_messages(pending, &format!("{condition} AND {is_new}"), are_all_new);
+        let insert_if = |condition: &str| insert_messages(pending, &format!("{condition} AND {is_new}"), are_all_new);
         // `ON CONFLICT` would look for each id again, and write twice to the log. A lease that has begun since the look
         // makes the plain statement fail.
+        let replaces_nothing = format!(
+            "({} AND NOT EXISTS (SELECT FROM found WHERE state = 'leased'))",
+            looks(&skips_pending)
+        );
         let batch = format!(
             "inserted AS ({} RETURNING p.event_id), replaced AS ({} {REPLACE_UNLESS_LEASED} RETURNING p.event_id),
              parked AS (SELECT event_id FROM inserted UNION ALL SELECT event_id FROM replaced)",
-            insert_if("NOT EXISTS (SELECT FROM looked WHERE is_free)"),
-            insert_if("EXISTS (SELECT FROM looked WHERE is_free)"),
+            insert_if(&replaces_nothing),
+            insert_if(&format!("NOT {replaces_nothing}")),
         );
         Self {
-            one: statement("SELECT $10::uuid, $11::uuid", "1", "$12", &one),
-            batch: statement(&claims, "cardinality($2::uuid[])", &skips_pending, &batch),
+            one: statement("ARRAY[$10::uuid]", "SELECT $10::uuid, $11::uuid", "$12", &one),
+            batch: statement(&ids, &claims, &skips_pending, &batch),
         }
     }
+}
+
+/// Returns the condition under which a statement looks for pending messages. At SERIALIZABLE, that would make transactions
+/// with different ids conflict.
+fn looks(skips_pending: &str) -> String {
+    format!("(SELECT {skips_pending} = 1 AND current_setting('transaction_isolation') <> 'serializable')")
+}
+
+/// Returns a query for the pending messages with the `ids`, which reads nothing unless `condition` holds.
+///
+/// It runs in the application's transaction, so no setting keeps the planner from reading the whole table. But the planner
+/// expects many rows of the series, and that the limit takes few. So it avoids a sort, and uses the primary key for all but the
+/// smallest tables, whatever the statistics say. Neither the series nor the limit changes the result.
+fn find_pending(pending: &str, ids: &str, condition: &str) -> String {
+    format!(
+        "SELECT p.event_id, p.state, p.available_at <= clock_timestamp() AS is_due, generate_series(1, (SELECT 1))
+         FROM {pending} p WHERE {condition} AND p.event_id = ANY ({ids}) AND (p.consumer_group = $1) IS TRUE
+         ORDER BY p.event_id LIMIT (SELECT cardinality({ids}))"
+    )
 }

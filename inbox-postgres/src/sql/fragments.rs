@@ -15,14 +15,34 @@ pub(super) fn next_token(clock: &str) -> String {
     format!("greatest(p.token + 1, {clock})")
 }
 
-/// Compares the group of a message that is looked up by `p.event_id = ANY (..)`, so that the primary key is used even with
-/// statistics from before a backlog. These can say that the table is empty, and then reading a whole index seems free.
+/// Returns the condition that `p` is the group's message with an `id`. It uses the primary key even with statistics from before a
+/// backlog. These can say that the table is empty, and then reading a whole index seems free.
 ///
 /// - `IS TRUE` keeps the planner from reading the whole group.
-/// - The second condition always holds. It makes the index `list`, whose last column is the id, seem dearer.
+/// - The last condition always holds. It makes the index `list`, whose last column is the id, seem dearer. It mentions the id, so
+///   that a join cannot begin with that index.
 /// - With a plain `=` for the id, the planner could leave that condition out, or read the whole primary key for a join.
-pub(super) const IN_GROUP: &str =
-    "(p.consumer_group = $1) IS TRUE AND p.created_at <= ANY (ARRAY['infinity', now(), now()])";
+pub(super) fn has_id(id: &str) -> String {
+    format!(
+        "p.event_id = ANY (ARRAY[{id}]) AND (p.consumer_group = $1) IS TRUE
+         AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN {id} IS NOT NULL THEN now() END])"
+    )
+}
+
+/// Returns a table and a `WHERE` that join `p` to the ids of a query. More conditions can follow.
+///
+/// With the unknown limit, the planner expects one id, and looks each up. For a list of ids and the statistics of an empty
+/// table, PostgreSQL 18 would read all of the index `list`.
+pub(super) fn by_id(query: &str) -> String {
+    let is_wanted = has_id("wanted.id");
+    format!("(SELECT unnest(ARRAY({query})) LIMIT (SELECT NULL::bigint)) AS wanted (id) WHERE {is_wanted}")
+}
+
+/// Returns a statement that changes the messages `p` that are not locked, among those that a `join` like [`by_id`] finds.
+pub(super) fn update_unlocked(pending: &str, assignments: &str, join: &str) -> String {
+    let locked = format!("SELECT p.event_id FROM {pending} p, {join} FOR UPDATE OF p SKIP LOCKED");
+    format!("UPDATE {pending} p SET {assignments} FROM {}", by_id(&locked))
+}
 
 /// Orders bytes like the collation "C", but only the indexes of ready and of queued messages have it. With it, a
 /// condition cannot use another index, whatever the statistics say.
@@ -45,11 +65,7 @@ pub(super) const STATE: &str =
 /// Returns a statement that clears the hint `is_behind` of the messages that the query `ids` returns. It skips locked
 /// messages.
 pub(super) fn clear_hints(pending: &str, ids: &str) -> String {
-    format!(
-        "UPDATE {pending} p SET is_behind = false WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(
-             SELECT p.event_id FROM {pending} p WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY({ids}))
-             FOR UPDATE SKIP LOCKED))"
-    )
+    update_unlocked(pending, "is_behind = false", &by_id(ids))
 }
 
 /// Returns a query for the first waiting message after `p` with its key, among those that meet `condition`.

@@ -1,6 +1,6 @@
 //! The statements with which operators read and change many pending messages. `$1` is the group.
 
-use super::fragments::{COLUMNS, IN_GROUP, STATE, next_waiting, queue};
+use super::fragments::{COLUMNS, STATE, by_id, has_id, next_waiting, queue};
 use super::names::{Names, regclass};
 
 pub(crate) struct OperatorsSql {
@@ -21,13 +21,15 @@ pub(crate) struct OperatorsSql {
 
 impl OperatorsSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
+        let (is_this, is_seen) = (has_id("$2"), has_id("seen.event_id"));
         let is_small = "octet_length(p.headers) + octet_length(p.payload) < $6";
         // Each search ends at the key's next discarded message, so that none passes over all of them.
         let next_in_line = format!(
             "SELECT next.event_id FROM (
                  SELECT p.ordering_key, p.position,
                      lead(p.position, 1, {last}) OVER (PARTITION BY p.ordering_key ORDER BY p.position) AS until
-                 FROM {pending} p WHERE p.event_id = ANY ($2) AND {IN_GROUP}) p, LATERAL ({next}) AS next",
+                 FROM {pending} p, {discarded}) p, LATERAL ({next}) AS next",
+            discarded = by_id("SELECT unnest($2::uuid[])"),
             last = i64::MAX,
             next = next_waiting(pending, "q.position < p.until"),
         );
@@ -52,20 +54,16 @@ impl OperatorsSql {
                          available_at = CASE WHEN $5 <> 'dead' THEN clock_timestamp() END
                      FROM (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::text[]), (SELECT $4::text[]))
                            LIMIT (SELECT cardinality($2))) AS seen (event_id, state, token)
-                     WHERE p.event_id = ANY (ARRAY[seen.event_id]) AND {IN_GROUP}
-                         AND ({STATE} = seen.state AND seen.token IN ('', p.token::text)) IS TRUE
+                     WHERE {is_seen} AND ({STATE} = seen.state AND seen.token IN ('', p.token::text)) IS TRUE
                      RETURNING p.event_id
                  )
                  SELECT string_agg(uuid_send(event_id), '') FROM changed"
             ),
-            unblock: format!(
-                "UPDATE {pending} p SET is_behind = false WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY({next_in_line}))"
-            ),
+            unblock: format!("UPDATE {pending} p SET is_behind = false FROM {}", by_id(&next_in_line)),
             repair: format!(
                 "UPDATE {pending} p SET state = 'waiting', attempts = 0, available_at = clock_timestamp(),
                      is_behind = false, token = p.token + 1, headers = $5, payload = $6
-                 WHERE p.event_id = ANY (ARRAY[$2]) AND {IN_GROUP}
-                     AND ({STATE} = $3 AND p.token = $4) IS TRUE RETURNING p.event_id"
+                 WHERE {is_this} AND ({STATE} = $3 AND p.token = $4) IS TRUE RETURNING p.event_id"
             ),
             queues: format!(
                 "SELECT (array_agg(q.event_id ORDER BY q.position))[1], count(*) FROM {queued}

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::fragments::{CLOCK, COLUMNS, IN_GROUP, STATE, clear_hints, next_token, queue};
+use super::fragments::{CLOCK, COLUMNS, STATE, clear_hints, has_id, next_token, queue, update_unlocked};
 use super::names::{Names, regclass};
 use crate::identity::IDENTITY;
 
@@ -12,9 +12,6 @@ use crate::identity::IDENTITY;
 pub(super) const LEASES: &str = "\
 (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) \
 AS lease (event_id, token)";
-
-/// Joins a message to its lease. See [`IN_GROUP`] for the form.
-pub(super) const HAS_LEASED_ID: &str = "p.event_id = ANY (ARRAY[lease.event_id])";
 
 /// Whether the lease on a message is still valid.
 pub(super) const HAS_LEASE: &str = "(p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE";
@@ -53,8 +50,8 @@ pub(crate) struct PendingSql {
 
 impl PendingSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
-        let is_this = format!("p.event_id = ANY (ARRAY[$2]) AND {IN_GROUP}");
-        let is_leased = format!("{HAS_LEASED_ID} AND {IN_GROUP} AND {HAS_LEASE}");
+        let is_this = has_id("$2");
+        let is_leased = format!("{} AND {HAS_LEASE}", has_id("lease.event_id"));
         let token = next_token(CLOCK);
         let fail = |final_state: &str| {
             format!(
@@ -80,12 +77,12 @@ impl PendingSql {
             // Skips a row if an open transaction has locked it to settle the message. The old version of the row is
             // still visible, so the lease counts as valid.
             renew: format!(
-                "WITH renewed AS (
-                     UPDATE {pending} p SET available_at = clock_timestamp() + $4 * interval '1 microsecond'
-                     WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(
-                         SELECT p.event_id FROM {pending} p, {LEASES} WHERE {is_leased} FOR UPDATE OF p SKIP LOCKED))
-                 )
-                 SELECT p.event_id FROM {pending} p, {LEASES} WHERE {is_leased}"
+                "WITH renewed AS ({}) SELECT p.event_id FROM {pending} p, {LEASES} WHERE {is_leased}",
+                update_unlocked(
+                    pending,
+                    "available_at = clock_timestamp() + $4 * interval '1 microsecond'",
+                    &format!("{LEASES} WHERE {is_leased}"),
+                ),
             ),
             fail: fail("'dead'"),
             block: fail("CASE WHEN ordering_key IS NULL THEN 'dead' ELSE $6 END"),

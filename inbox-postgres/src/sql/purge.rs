@@ -1,7 +1,7 @@
 //! Statements that delete old records. `$1` is the group, `$2` the age in microseconds, and `$3` the size of a step.
 //! Minutes count from 1970.
 
-use super::fragments::IN_GROUP;
+use super::fragments::{by_id, has_id};
 use super::names::{Names, regclass};
 
 /// The expression in the index for purging.
@@ -37,7 +37,8 @@ impl PurgeSql {
     pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
         // Unlike NOT EXISTS, this cannot become a join that reads all pending messages.
         let is_free = format!(
-            "(SELECT true FROM {pending} p WHERE p.event_id = ANY (ARRAY[record.event_id]) AND {IN_GROUP}) IS NULL"
+            "(SELECT true FROM {pending} p WHERE {}) IS NULL",
+            has_id("record.event_id")
         );
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
         // The minute uses the index, and the time is exact. A `ctid` saves a search in the primary key.
@@ -82,11 +83,12 @@ impl PurgeSql {
             // Deletes discarded messages, whose records can then be deleted, too. After them, deletes leases of
             // messages that were never redelivered.
             pending: format!(
-                "DELETE FROM {pending} p WHERE {IN_GROUP} AND event_id = ANY (ARRAY(
-                     SELECT event_id FROM {pending}
+                "DELETE FROM {pending} p USING {} RETURNING event_id",
+                by_id(&format!(
+                    "SELECT event_id FROM {pending}
                      WHERE consumer_group = $1 AND state IN ('discarded', 'leased') AND available_at < {CUTOFF}
-                     ORDER BY state LIMIT $3 FOR UPDATE SKIP LOCKED))
-                 RETURNING event_id"
+                     ORDER BY state LIMIT $3 FOR UPDATE SKIP LOCKED"
+                )),
             ),
             // With NOT IN instead of NOT EXISTS, a purge would take minutes if the pending messages do not fit into
             // `work_mem`.

@@ -1,8 +1,8 @@
 //! Statements that delete pending messages under their leases. `$1` is the group, `$2` the ids, and `$3` the tokens.
 
-use super::fragments::IN_GROUP;
+use super::fragments::has_id;
 use super::names::Names;
-use super::pending::{HAS_LEASE, HAS_LEASED_ID, LEASE, LEASES};
+use super::pending::{HAS_LEASE, LEASE, LEASES};
 use crate::identity::IDENTITY;
 
 /// Like [`LEASES`], with the places `$4`.
@@ -48,10 +48,10 @@ impl SettleSql {
                  ) SELECT {IDENTITY}, {columns} FROM settled"
             )
         };
-        let has_id = format!("{HAS_LEASED_ID} AND {IN_GROUP}");
-        let (by_id, by_place) = (delete(LEASES, &has_id), delete(PLACED_LEASES, IS_AT_PLACE));
+        let has_leased_id = has_id("lease.event_id");
+        let (by_id, by_place) = (delete(LEASES, &has_leased_id), delete(PLACED_LEASES, IS_AT_PLACE));
         Self {
-            one: settle(&delete(LEASE, &has_id), "", "state"),
+            one: settle(&delete(LEASE, &has_leased_id), "", "state"),
             batch: Deletion {
                 by_id: settle(&by_id, "ORDER BY event_id", IDS_BY_STATE),
                 by_place: settle(&by_place, "ORDER BY event_id", IDS_BY_STATE),

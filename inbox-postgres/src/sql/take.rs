@@ -21,9 +21,11 @@
 //!
 //! Older versions of this library do not keep the rule, nor does a handwritten `DELETE`. `sweep` repairs what they leave.
 
-use super::fragments::{CLOCK, COLUMNS, IN_GROUP, POSIX, clear_hints, next_token, next_waiting, queue};
+use super::fragments::{
+    CLOCK, COLUMNS, POSIX, by_id, clear_hints, has_id, next_token, next_waiting, queue, update_unlocked,
+};
 use super::names::{Names, regclass};
-use super::pending::{HAS_LEASED_ID, LEASES};
+use super::pending::LEASES;
 
 pub(crate) struct TakeSql {
     /// Takes the group. Returns the state of a message that may be due, where `running` comes first, and whether any has
@@ -250,28 +252,27 @@ fn set_hints(pending: &str) -> String {
 /// next one has the hint and is locked. Revokes the other leases of these keys, which have expired, by setting their
 /// token to 0.
 fn give_way(pending: &str) -> String {
+    let rivals = by_id("SELECT event_id FROM rivals");
+    let expired = format!("{rivals} AND (p.state = 'running' AND p.available_at <= now()) IS TRUE");
+    let revoke = update_unlocked(pending, "token = 0", &expired);
     format!(
         "WITH rivals AS MATERIALIZED (
              SELECT p.event_id, p.ordering_key FROM {pending} p
              WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = 'running' AND NOT p.is_behind AND p.token <> 0
                  AND p.event_id NOT IN (SELECT unnest($2::uuid[])) AND (p.ordering_key IN (SELECT unnest($4))) IS TRUE
          ), revoked AS (
-             UPDATE {pending} p SET token = 0 WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(
-                 SELECT p.event_id FROM {pending} p
-                 WHERE {IN_GROUP} AND p.event_id = ANY (ARRAY(SELECT event_id FROM rivals))
-                     AND (p.state = 'running' AND p.available_at <= now()) IS TRUE
-                 FOR UPDATE SKIP LOCKED))
-             RETURNING p.event_id
+             {revoke} RETURNING p.event_id
          ), successors AS MATERIALIZED ({successors}), cleared AS ({clear} RETURNING p.event_id), busy AS MATERIALIZED (
              SELECT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
              UNION SELECT ordering_key FROM successors WHERE event_id NOT IN (SELECT event_id FROM cleared)
          ), undone AS (
              UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = now(),
                  state = CASE WHEN p.event_id = ANY ($6::uuid[]) THEN 'running' ELSE 'waiting' END
-             FROM {LEASES} WHERE EXISTS (SELECT FROM busy) AND {HAS_LEASED_ID} AND {IN_GROUP}
+             FROM {LEASES} WHERE EXISTS (SELECT FROM busy) AND {has_leased_id}
                  AND (p.token = lease.token AND p.ordering_key IN (SELECT ordering_key FROM busy)) IS TRUE
          )
          SELECT ordering_key FROM busy",
+        has_leased_id = has_id("lease.event_id"),
         successors = hinted_successors(
             pending,
             "(SELECT unnest($4::text[]) COLLATE \"C\" AS ordering_key, unnest($5::bigint[]) AS position) p"

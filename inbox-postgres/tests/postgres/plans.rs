@@ -1,8 +1,8 @@
 //! A message is found by its primary key, although the server's statistics are those of an empty table.
 
-use inbox_core::{InboxStore, NewMessage, Outcome, Pending, Transactions};
+use inbox_core::{Inbox, InboxStore, NewMessage, Outcome, Pending, Transactions};
 
-use crate::database::{Database, id, process};
+use crate::database::{Database, Store, id, process};
 use crate::without_keys::{HOUR, leases, park};
 
 /// A search in the wrong index returns no more rows than one in the right index, so only its pages show it.
@@ -14,13 +14,21 @@ const MESSAGES: u32 = 50;
 /// The index `list` has about 150 pages here.
 const PAGES_PER_MESSAGE: u32 = 30;
 
+async fn with_empty_statistics(database: &Database) -> Inbox<Store> {
+    let inbox = database.inbox().await;
+    park(&inbox, 0..1, None, b"").await;
+    database
+        .run("ALTER TABLE inbox_pending SET (autovacuum_enabled = off)")
+        .await;
+    database.run("DELETE FROM inbox_pending; ANALYZE inbox_pending").await;
+    inbox
+}
+
 #[tokio::test]
 async fn sudden_backlog_is_not_searched_for_each_message() {
     let database = Database::new(1).await;
-    let inbox = database.inbox().await;
+    let inbox = with_empty_statistics(&database).await;
     let (store, group) = (inbox.store(), inbox.group());
-    park(&inbox, 0..1, None, b"").await;
-    database.run("ALTER TABLE inbox_pending SET (autovacuum_enabled = off); DELETE FROM inbox_pending; ANALYZE inbox_pending").await;
     park(&inbox, 1..10_000, None, b"").await;
 
     for step in ["postpone", "fail", "settle", "finish", "enqueue"] {
@@ -63,6 +71,39 @@ async fn sudden_backlog_is_not_searched_for_each_message() {
             "{step}: {pages} pages"
         );
     }
+}
+
+/// The planner finds it cheap to read a small table, but the server would compare each row with each id.
+#[tokio::test]
+async fn enqueue_reads_no_other_messages_of_a_short_queue() {
+    const ROWS_READ: &str = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relid = 'inbox_pending'::regclass";
+    let database = Database::new(1).await;
+    let inbox = with_empty_statistics(&database).await;
+    park(&inbox, 1..150, None, b"").await;
+    let before = database.statistic(ROWS_READ).await;
+    for batch in 0..20 {
+        let new = (0..MESSAGES).map(|number| NewMessage::new(format!("{batch} {number}"), "").unwrap());
+        let mut tx = database.pool.begin().await.unwrap();
+        inbox.enqueue_batch(&mut tx, new.collect::<Vec<_>>()).await.unwrap();
+        tx.commit().await.unwrap();
+    }
+    assert_eq!(database.statistic(ROWS_READ).await, before);
+}
+
+/// For a list of ids, PostgreSQL 18 would read all of the index `list` once. So this has a single message, and more others.
+#[tokio::test]
+async fn sudden_backlog_is_not_searched_to_hand_over_a_key_or_to_renew_a_lease() {
+    let database = Database::new(1).await;
+    let inbox = with_empty_statistics(&database).await;
+    park(&inbox, 1..30_000, Some("customer"), b"").await;
+    let (store, group) = (inbox.store(), inbox.group());
+
+    let at_start = database.statistic(PAGES_READ).await;
+    let leases = leases(&inbox, 1).await;
+    let after_take = database.statistic(PAGES_READ).await;
+    assert_eq!(store.renew_batch(group, &leases, HOUR).await.unwrap(), [true]);
+    let pages = [after_take - at_start, database.statistic(PAGES_READ).await - after_take];
+    assert!(pages.iter().all(|pages| (1..150).contains(pages)), "{pages:?}");
 }
 
 #[tokio::test]
