@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The programs of a comparison take turns on the same servers. Each figure is the median over all rounds. The variable
-//! `ROUNDS` limits their number.
+//! `ROUNDS` sets their number.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
@@ -148,7 +148,7 @@ async fn main() {
 
 /// Prints the rate of each program, and its ratio to that of the first one.
 async fn compare(setup: &Setup, rounds: usize, messages: u32, programs: &[Program]) {
-    let rounds = std::env::var("ROUNDS").map_or(rounds, |most| rounds.min(most.parse().unwrap()));
+    let rounds = std::env::var("ROUNDS").map_or(rounds, |rounds| rounds.parse().unwrap());
     setup.publish(messages).await;
     let mut rounds = vec![vec![0.0; programs.len()]; rounds];
     for (round, rates) in rounds.iter_mut().enumerate() {
