@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from random import Random
 from statistics import median
 
 ROUNDS = int(os.environ.get("ROUNDS", 3))
@@ -51,12 +52,11 @@ class Comparison:
 
 
 def in_turns(comparisons: list[Comparison]) -> None:
-    """Each round begins with another contender, so that other load affects all."""
-    start = time.monotonic()
+    """Shuffles each round, so that other load affects all, and so does what a contender leaves the machine to do."""
+    start, random = time.monotonic(), Random(0)
     for number in range(ROUNDS):
         for comparison in comparisons:
             contenders = comparison.ours + comparison.baselines
-            shift = number % len(contenders)
-            for contender in contenders[shift:] + contenders[:shift]:
+            for contender in random.sample(contenders, len(contenders)):
                 contender.figures += contender.measure()
         print(f"round {number + 1} ended after {time.monotonic() - start:.0f} s", file=sys.stderr)
