@@ -18,7 +18,7 @@ use rdkafka::{Message as _, TopicPartitionList};
 use crate::assignment::Tenure;
 use crate::context::Member;
 use crate::partition::Partition;
-use crate::received::Received;
+use crate::received::{Blocks, Received};
 use crate::shared::Shared;
 
 /// How long the thread waits for Kafka before it looks for other work.
@@ -44,6 +44,7 @@ pub(crate) struct Intake {
     /// The oldest pause is first. Includes revoked partitions, because the client keeps them paused when they come back.
     paused: VecDeque<(String, i32)>,
     resumed_at: Instant,
+    blocks: Blocks,
 }
 
 /// Messages that the client has returned in a row from one partition. They are passed on together, under one lock.
@@ -88,6 +89,7 @@ impl Intake {
             filled_at: None,
             paused: VecDeque::new(),
             resumed_at: Instant::now(),
+            blocks: Blocks::default(),
         }
     }
 
@@ -126,7 +128,7 @@ impl Intake {
         mut room: usize,
         mut wait: Duration,
     ) -> KafkaResult<()> {
-        let (shared, is_slow, mut scratch) = (&client.context().shared, self.filled_at.is_some(), Vec::new());
+        let (shared, is_slow) = (&client.context().shared, self.filled_at.is_some());
         for _ in 0..CHUNK {
             let Some(message) = client.poll(mem::take(&mut wait)).transpose()? else {
                 break;
@@ -135,7 +137,7 @@ impl Intake {
                 run.end(shared);
             }
             let run = last.get_or_insert_with(|| Run::begin(shared, &message));
-            let received = Received::new(&message, &mut scratch);
+            let received = Received::new(&message, &mut self.blocks);
             room = room.saturating_sub(received.memory());
             run.rest_of_share = run.rest_of_share.saturating_sub(received.memory());
             run.messages.push((message.offset(), received));

@@ -21,7 +21,7 @@ use crate::assignment::PartitionName;
 use crate::context::Member;
 use crate::error;
 use crate::oauth::Tokens;
-use crate::received::Received;
+use crate::received::{Blocks, Received};
 use crate::shared::spawn;
 
 /// How long Kafka may be silent during a read.
@@ -189,7 +189,7 @@ impl Client {
 
     /// Takes messages below `end`, and returns the offset up to which it has all.
     fn collect(&self, end: u64, limit: FetchLimit, messages: &mut Vec<(u64, Received)>) -> KafkaResult<u64> {
-        let (mut bytes, mut deadline, mut scratch) = (0, Instant::now() + TIMEOUT, Vec::new());
+        let (mut bytes, mut deadline, mut blocks) = (0, Instant::now() + TIMEOUT, Blocks::default());
         while let Some(wait) = deadline.checked_duration_since(Instant::now()) {
             let message = match self.client.poll(wait) {
                 Some(Ok(message)) => message,
@@ -198,7 +198,7 @@ impl Client {
                 Some(Err(error)) if !error::is_routine(&error) => return Err(error),
                 Some(Err(_)) | None => continue,
             };
-            let (offset, received) = (message.offset().unsigned_abs(), Received::new(&message, &mut scratch));
+            let (offset, received) = (message.offset().unsigned_abs(), Received::new(&message, &mut blocks));
             bytes += received.size();
             if offset >= end || (bytes > limit.bytes && !messages.is_empty()) {
                 return Ok(offset.min(end));

@@ -2,9 +2,9 @@
 
 use std::iter;
 use std::panic::catch_unwind;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use bytes::{Bytes, BytesMut};
 use inbox_consumer::{Fetched, IdSource};
 use inbox_core::{Error, ErrorKind, Message};
 use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
@@ -14,14 +14,51 @@ use crate::message::is_reserved;
 /// What a message counts against the buffer besides its payload and headers. This limits the number of small ones.
 const OVERHEAD_BYTES: usize = 1024;
 
-/// A message that has no id yet. Cheap to clone.
+/// Small messages share blocks of this size. One unfinished message keeps its whole block, so they must not be large.
+const BLOCK_BYTES: usize = 4096;
+
+/// How much of the room for a large message is kept for the next one.
+const KEPT_BYTES: usize = 1 << 20;
+
+/// The memory for received messages.
 ///
-/// It has one allocation, where a [`Message`] has five. That matters, because one thread makes them, another
-/// reads them, and a third frees them.
+/// One thread writes them, another reads them, and a third frees them. With an allocation each, all three would mostly wait for
+/// the processor's cache.
+#[derive(Default)]
+pub(crate) struct Blocks {
+    /// The message that is being written.
+    fields: Vec<u8>,
+    unused: BytesMut,
+}
+
+impl Blocks {
+    fn add(&mut self, field: &[u8]) {
+        self.fields.extend_from_slice(&field.len().to_ne_bytes());
+        self.fields.extend_from_slice(field);
+    }
+
+    /// Returns the fields that were added since the last call.
+    fn finish(&mut self) -> Bytes {
+        let fields = if self.fields.len() > BLOCK_BYTES / 4 {
+            Bytes::copy_from_slice(&self.fields)
+        } else {
+            if self.unused.capacity() < self.fields.len() {
+                self.unused = BytesMut::with_capacity(BLOCK_BYTES);
+            }
+            self.unused.extend_from_slice(&self.fields);
+            self.unused.split().freeze()
+        };
+        self.fields.clear();
+        self.fields.shrink_to(KEPT_BYTES);
+        fields
+    }
+}
+
+/// A message that has no id yet. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Received {
     /// The topic, the payload, and then the name and value of each header. Each field begins with its length.
-    fields: Arc<[u8]>,
+    fields: Bytes,
     partition: u32,
     offset: u64,
     size: usize,
@@ -30,17 +67,15 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    /// `fields` is only a buffer, which can be used again.
-    pub(crate) fn new(original: &BorrowedMessage<'_>, fields: &mut Vec<u8>) -> Self {
+    pub(crate) fn new(original: &BorrowedMessage<'_>, blocks: &mut Blocks) -> Self {
         let mut size = original.payload_len();
-        fields.clear();
-        pack(fields, original.topic().as_bytes());
-        pack(fields, original.payload().unwrap_or_default());
+        blocks.add(original.topic().as_bytes());
+        blocks.add(original.payload().unwrap_or_default());
 
         let mut add_header = |name: &str, value: &[u8]| {
             size += name.len() + value.len();
-            pack(fields, name.as_bytes());
-            pack(fields, value);
+            blocks.add(name.as_bytes());
+            blocks.add(value);
         };
         let mut has_unreadable_header = false;
         if let Some(headers) = original.headers() {
@@ -60,7 +95,7 @@ impl Received {
             add_header(Message::TOMBSTONE_HEADER, b"true");
         }
         Self {
-            fields: fields.as_slice().into(),
+            fields: blocks.finish(),
             partition: original.partition().unsigned_abs(),
             offset: original.offset().unsigned_abs(),
             size,
@@ -116,11 +151,6 @@ fn origin(topic: &str, numbers: [u64; 2]) -> String {
     origin
 }
 
-fn pack(fields: &mut Vec<u8>, field: &[u8]) {
-    fields.extend_from_slice(&field.len().to_ne_bytes());
-    fields.extend_from_slice(field);
-}
-
 fn unpack(mut fields: &[u8]) -> impl Iterator<Item = &[u8]> {
     iter::from_fn(move || {
         let (length, rest) = fields.split_first_chunk()?;
@@ -135,4 +165,24 @@ fn published_at(original: &BorrowedMessage<'_>) -> Option<SystemTime> {
     const YEAR_9999: u64 = 253_370_764_800_000;
     let millis = u64::try_from(original.timestamp().to_millis()?).ok()?;
     (millis < YEAR_9999).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(millis))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_keep_their_fields_whichever_block_they_are_in() {
+        let payloads: Vec<Vec<u8>> = (0..=u8::MAX).map(|n| vec![n; usize::from(n) * 37 % 5_000]).collect();
+        let mut blocks = Blocks::default();
+        let pack = |payload: &Vec<u8>| {
+            blocks.add(b"orders");
+            blocks.add(payload);
+            blocks.finish()
+        };
+        let packed: Vec<Bytes> = payloads.iter().map(pack).collect();
+        for (fields, payload) in packed.iter().zip(&payloads) {
+            assert!(unpack(fields).eq([b"orders", &payload[..]]));
+        }
+    }
 }

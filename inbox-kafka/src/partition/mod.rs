@@ -4,8 +4,10 @@ mod progress;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
+
+use slab::Slab;
 
 pub(crate) use self::progress::Progress;
 use crate::commit::Commit;
@@ -17,6 +19,8 @@ use crate::received::Received;
 pub(crate) struct Position {
     offset: i64,
     arrival: u64,
+    /// Where the message is kept. A later message gets the same slot.
+    slot: usize,
 }
 
 /// Offsets that the client has passed without a message: transaction markers, or compacted or deleted messages.
@@ -40,7 +44,7 @@ pub(crate) struct Delivery {
 #[derive(Debug, Default)]
 pub(crate) struct Partition {
     /// Each message from its arrival until its ack. Kafka has no nack, so redeliveries come from here.
-    unfinished: BTreeMap<Position, Unfinished>,
+    unfinished: Slab<Unfinished>,
     /// The messages that were never delivered, in the order of their arrival.
     fresh: VecDeque<Position>,
     /// The messages that wait after a nack, by the time at which they are due.
@@ -62,6 +66,7 @@ pub(crate) struct Partition {
 
 #[derive(Debug)]
 struct Unfinished {
+    position: Position,
     received: Received,
     deliveries: u32,
     /// Set while the message is in `returned`.
@@ -98,16 +103,16 @@ impl Partition {
         // The topic may have been created again.
         self.log_start.take_if(|start| *start > offset);
         self.arrivals += 1;
-        let arrival = self.arrivals;
-        let position = Position { offset, arrival };
+        let (arrival, slot) = (self.arrivals, self.unfinished.vacant_key());
+        let position = Position { offset, arrival, slot };
         self.buffered_bytes += received.memory();
-        let message = Unfinished {
+        self.unfinished.insert(Unfinished {
+            position,
             received,
             deliveries: 0,
             due: None,
             is_replaced: false,
-        };
-        self.unfinished.insert(position, message);
+        });
         self.fresh.push_back(position);
         self.read_up_to = Some(offset + 1);
     }
@@ -124,8 +129,8 @@ impl Partition {
     /// Notes that the log was truncated, or its topic created again.
     fn rewind(&mut self, offset: i64) {
         self.progress.rewind(offset);
-        for (_, message) in self.unfinished.range_mut(Position { offset, arrival: 0 }..) {
-            message.is_replaced = true;
+        for (_, message) in &mut self.unfinished {
+            message.is_replaced |= message.position.offset >= offset;
         }
     }
 
@@ -170,7 +175,7 @@ impl Partition {
     /// Returns the next message, unless it is larger than `max_size`.
     pub(crate) fn deliver(&mut self, now: Instant, max_size: usize) -> Option<Delivery> {
         let position = self.next(now)?;
-        let message = self.unfinished.get_mut(&position)?;
+        let message = self.unfinished.get_mut(position.slot)?;
         if message.received.size() > max_size {
             return None;
         }
@@ -197,9 +202,10 @@ impl Partition {
     }
 
     pub(crate) fn ack(&mut self, position: Position) {
-        let Some(message) = self.unfinished.remove(&position) else {
+        if self.find(position).is_none() {
             return;
-        };
+        }
+        let message = self.unfinished.remove(position.slot);
         if let Some(due) = message.due {
             self.returned.remove(&(due, position));
             self.buffered_bytes -= message.received.memory();
@@ -207,11 +213,17 @@ impl Partition {
     }
 
     pub(crate) fn nack(&mut self, position: Position, due: Instant) {
-        if let Some(message @ Unfinished { due: None, .. }) = self.unfinished.get_mut(&position) {
+        if let Some(message @ Unfinished { due: None, .. }) = self.find(position) {
             message.due = Some(due);
-            self.returned.insert((due, position));
             self.buffered_bytes += message.received.memory();
+            self.returned.insert((due, position));
         }
+    }
+
+    /// Returns `None` if the message is acknowledged.
+    fn find(&mut self, position: Position) -> Option<&mut Unfinished> {
+        let occupant = self.unfinished.get_mut(position.slot)?;
+        (occupant.position == position).then_some(occupant)
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
@@ -280,6 +292,10 @@ impl Partition {
 
     /// Call this when Kafka has confirmed a commit.
     pub(crate) fn confirm(&mut self, commit: Commit) {
+        // Otherwise, each partition would keep the room for its largest backlog.
+        if self.unfinished.len() < self.unfinished.capacity() / 8 {
+            self.unfinished.shrink_to_fit();
+        }
         self.confirmed = Some(commit);
         self.progress.confirm(commit);
         if let (Some(watch), Some(note)) = (&mut self.watch, commit.note) {
@@ -289,8 +305,7 @@ impl Partition {
 
     /// Returns the lowest offset that is unfinished or unread. It never counts acks, because offsets have gaps.
     fn safe_offset(&self) -> Option<i64> {
-        let unread = self.first_unread()?;
-        let first = self.unfinished.keys().next();
-        Some(first.map_or(unread, |first| first.offset.min(unread)))
+        let unfinished = self.unfinished.iter().map(|(_, message)| message.position.offset);
+        Some(unfinished.fold(self.first_unread()?, i64::min))
     }
 }

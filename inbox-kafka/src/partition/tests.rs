@@ -256,3 +256,26 @@ fn ack_from_before_a_truncation_does_not_finish_the_new_message_at_its_offset() 
     world.owner.ack(old.position);
     assert_eq!(world.owner.safe_offset(), Some(7));
 }
+
+#[test]
+fn late_reply_does_not_reach_the_next_message_in_its_slot() {
+    let mut world = World::new([7].into());
+    let old = world.next().unwrap().position;
+    world.owner.ack(old);
+    world.owner.receive(9, Received::default());
+    assert_eq!(world.deliver().unwrap().position.slot, old.slot);
+
+    world.owner.nack(old, world.now);
+    world.owner.ack(old);
+    assert_eq!((world.owner.buffered(), world.owner.safe_offset()), (0, Some(9)));
+}
+
+#[test]
+fn commit_frees_the_room_of_a_finished_backlog() {
+    let mut world = World::new((0..1_000).collect());
+    while let Some(delivery) = world.next() {
+        world.ack(delivery.position);
+    }
+    world.play(&Event::Commit);
+    assert_eq!(world.owner.unfinished.capacity(), 0);
+}
