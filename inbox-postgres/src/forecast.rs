@@ -34,6 +34,7 @@ pub(crate) struct Forecast {
 impl Forecast {
     /// Returns for each message whether it was claimed a short while ago, and remembers it.
     pub(crate) fn recognize(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<bool> {
+        let group = self.hasher.hash_one(group);
         let recognize = |delivery: &Delivery| {
             if self.newer.len() >= MEMORY {
                 mem::swap(&mut self.newer, &mut self.older);

@@ -102,10 +102,10 @@ impl IdSource {
         let id = match &self.0 {
             Place::Header(name) => {
                 let value = header(&message.headers, name)?;
-                return Ok((
-                    MessageId::from_bytes(value)?,
-                    String::from_utf8_lossy(value).into_owned(),
-                ));
+                return Ok(match std::str::from_utf8(value) {
+                    Ok(text) => (MessageId::new(text)?, text.to_owned()),
+                    Err(_) => (MessageId::from_bytes(value)?, String::from_utf8_lossy(value).into()),
+                });
             }
             Place::CloudEvents => return cloud_events::read(message),
             Place::Position if message.published_at.is_none() => {

@@ -101,6 +101,9 @@ impl Headers {
     /// Converts the headers to JSON for a store: `[["Nats-Msg-Id","order-17"],...]`. Values that are not text become
     /// lists of bytes.
     pub fn to_json(&self) -> String {
+        if self.is_empty() {
+            return "[]".into();
+        }
         let pairs = self.iter().map(|(name, value)| {
             let value = std::str::from_utf8(value).map_or_else(|_| Value::from(value), Value::from);
             Value::Array(vec![name.into(), value])

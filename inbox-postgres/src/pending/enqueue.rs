@@ -1,8 +1,8 @@
 //! Enqueues messages. This happens between the application's statements, so it cannot rely on the `search_path`.
 
-use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use foldhash::{HashMap, HashMapExt, HashSet};
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     ConsumerGroup, EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, async_trait, duration_to_micros,

@@ -152,7 +152,8 @@ impl Columns {
             number(message.published_at.map(ticks)),
         ];
         for ((column, text), (_, usual)) in self.texts.iter_mut().zip(texts).zip(PARKED_TEXTS) {
-            if text != usual {
+            // `!=` is slow for two empty texts on some processors, because they point to no memory.
+            if !text.bytes().eq(usual.bytes()) {
                 column.resize_with(self.ids.len(), || usual.into());
                 column.push(text.into_owned());
             }
