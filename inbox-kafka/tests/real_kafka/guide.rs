@@ -1,18 +1,27 @@
-//! Runs the example of the guide's page about Kafka.
+//! Runs the examples of the guide's page about Kafka.
 
+use std::time::Duration;
+
+use inbox_core::Inbox;
+use inbox_kafka::Kafka;
+use inbox_postgres::PostgresInbox;
 use inbox_test_servers::Postgres;
 use sqlx::PgPool;
 
 use crate::server::SERVER;
 use crate::support::{Topic, eventually, publish};
 
+const PAGE: &str = include_str!("../../../docs/src/brokers/kafka.md");
+
+/// The part of the package `inbox-pattern` that the examples use.
+mod inbox {
+    pub(super) use inbox_consumer::Consumer;
+    pub(super) use inbox_core::{BoxError, Inbox};
+    pub(super) use {inbox_kafka as kafka, inbox_postgres as postgres};
+}
+
 mod example {
-    /// The part of the package `inbox-pattern` that the example uses.
-    mod inbox {
-        pub(super) use inbox_consumer::Consumer;
-        pub(super) use inbox_core::{BoxError, Inbox};
-        pub(super) use {inbox_kafka as kafka, inbox_postgres as postgres};
-    }
+    use super::inbox;
 
     /// Leaves Ctrl-C to the person who runs the tests.
     mod tokio {
@@ -30,9 +39,17 @@ mod example {
     }
 }
 
+mod keys {
+    use super::inbox;
+
+    include!("guide_keys.rs");
+
+    pub(super) const CONSUMER: fn(Kafka, Inbox<PostgresInbox>) -> Consumer<Kafka, PostgresInbox> = consumer;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn example_of_the_guide_stores_keys_as_text_and_runs_16_at_once() {
-    assert!(include_str!("../../../docs/src/brokers/kafka.md").contains(include_str!("guide_example.rs")));
+    assert!(PAGE.contains(include_str!("guide_example.rs")));
     let database = Postgres::start();
     let pool = PgPool::connect(&database.url()).await.unwrap();
     let count = async |query: &'static str| sqlx::query_scalar::<_, i64>(query).fetch_one(&pool).await.ok();
@@ -54,4 +71,52 @@ async fn example_of_the_guide_stores_keys_as_text_and_runs_16_at_once() {
     lock.commit().await.unwrap();
     let customers = "SELECT count(DISTINCT customer) FROM invoices WHERE customer LIKE 'customer-%'";
     eventually("20 invoices", async || count(customers).await == Some(20)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn order_does_not_block_the_customer_that_it_needs_if_keys_include_the_topic() {
+    assert!(PAGE.contains(include_str!("guide_keys.rs")));
+    let database = Postgres::start();
+    let pool = PgPool::connect(&database.url()).await.unwrap();
+    let tables =
+        "CREATE TABLE customers (id bytea PRIMARY KEY); CREATE TABLE orders (customer bytea REFERENCES customers)";
+    sqlx::raw_sql(tables).execute(&pool).await.unwrap();
+    let inbox = Inbox::new(PostgresInbox::new(pool), "billing").unwrap();
+    inbox.setup().await.unwrap();
+    let [orders, customers] = [(); 2].map(|()| Topic::at(&SERVER.address()));
+    for topic in [&orders, &customers] {
+        SERVER.create_topic(&topic.name, 1, &[]);
+    }
+
+    let kafka = Kafka::new(&orders.config, &[&orders.name, &customers.name]).unwrap();
+    let backoff = Duration::from_millis(50);
+    let consumer = keys::CONSUMER(kafka, inbox)
+        .backoff(backoff, backoff)
+        .attempts(u32::MAX);
+    let counts = consumer.counts();
+    let order_topic = orders.name.clone();
+    let run = consumer.run(async |tx, message| {
+        let insert = if message.subject == order_topic {
+            "INSERT INTO orders VALUES ($1)"
+        } else {
+            "INSERT INTO customers VALUES ($1)"
+        };
+        sqlx::query(insert)
+            .bind(message.key())
+            .execute(&mut **tx)
+            .await
+            .map(drop)
+    });
+    let story = async {
+        orders.produce(Some(b"42"), &[("id", Some(b"order"))], Some(b"")).await;
+        eventually("the order to fail", async || counts.get().failed > 0).await;
+        customers
+            .produce(Some(b"42"), &[("id", Some(b"customer"))], Some(b""))
+            .await;
+        eventually("both effects", async || counts.get().processed == 2).await;
+    };
+    tokio::select! {
+        result = run => panic!("{result:?}"),
+        () = story => assert_eq!(counts.get().dead, 0),
+    }
 }
