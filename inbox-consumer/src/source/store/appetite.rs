@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::options::{Options, Step};
 
-/// A take lasts the workers about this long.
+/// A take for handlers lasts them about this long.
 const SUPPLY: Duration = Duration::from_millis(40);
 
 /// Speed lets no take for handlers grow beyond this, because a crash costs each of its messages an attempt.
@@ -14,11 +14,16 @@ const LARGEST_TAKE: usize = 128;
 /// Where a crash costs no attempts, a take grows to this many times its usual size.
 const HARMLESS_GROWTH: usize = 3;
 
+/// Such a take lasts this long. Its batches are large, so that even a nearby broker can need all of [`SUPPLY`] for one.
+const HARMLESS_SUPPLY: Duration = Duration::from_millis(200);
+
 pub(super) struct Appetite {
     /// How many messages the workers have at a time.
     at_once: usize,
     smallest: usize,
     largest: usize,
+    /// How long a take should last the workers.
+    supply: Duration,
     /// The recent time per batch, or zero if that is unknown.
     per_batch: Duration,
 }
@@ -26,14 +31,17 @@ pub(super) struct Appetite {
 impl Appetite {
     pub(super) fn new(options: &Options) -> Self {
         let is_free = options.step == Step::None && options.prefetch.is_none();
+        let (largest, supply) = if options.blames_crashes {
+            (LARGEST_TAKE, SUPPLY)
+        } else {
+            let grown = options.take_size().saturating_mul(HARMLESS_GROWTH);
+            (LARGEST_TAKE.max(grown), HARMLESS_SUPPLY)
+        };
         Self {
             at_once: options.batch.saturating_mul(options.concurrency),
             smallest: options.take_size(),
-            largest: match (is_free, options.blames_crashes) {
-                (false, _) => 0,
-                (true, true) => LARGEST_TAKE,
-                (true, false) => LARGEST_TAKE.max(options.take_size().saturating_mul(HARMLESS_GROWTH)),
-            },
+            largest: if is_free { largest } else { 0 },
+            supply,
             per_batch: Duration::ZERO,
         }
     }
@@ -48,10 +56,10 @@ impl Appetite {
 
     /// Returns how many messages a take may have beyond its usual size.
     pub(super) fn more(&self) -> usize {
-        let rounds = SUPPLY.as_micros().checked_div(self.per_batch.as_micros()).unwrap_or(0);
-        let supply = self
+        let rounds = self.supply.as_micros().checked_div(self.per_batch.as_micros());
+        let messages = self
             .at_once
-            .saturating_mul(usize::try_from(rounds).unwrap_or(usize::MAX));
-        supply.min(self.largest).saturating_sub(self.smallest)
+            .saturating_mul(usize::try_from(rounds.unwrap_or(0)).unwrap_or(usize::MAX));
+        messages.min(self.largest).saturating_sub(self.smallest)
     }
 }
