@@ -31,6 +31,7 @@ type Script = dyn Fn(&Message, usize) -> Answer + Send + Sync;
 #[derive(Clone)]
 pub(crate) struct Scripted {
     script: Arc<Script>,
+    delay: Duration,
     pub(crate) answers: Arc<AtomicUsize>,
     stored: Arc<Mutex<Vec<Message>>>,
 }
@@ -39,9 +40,14 @@ impl Scripted {
     pub(crate) fn new(script: impl Fn(&Message, usize) -> Answer + Send + Sync + 'static) -> Self {
         Self {
             script: Arc::new(script),
+            delay: Duration::from_millis(1),
             answers: Arc::default(),
             stored: Arc::default(),
         }
+    }
+
+    pub(crate) fn answering_after(self, delay: Duration) -> Self {
+        Self { delay, ..self }
     }
 
     pub(crate) fn stored(&self) -> Vec<Message> {
@@ -56,7 +62,7 @@ impl Scripted {
 #[async_trait]
 impl Publisher for Scripted {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
-        sleep(Duration::from_millis(1)).await;
+        sleep(self.delay).await;
         let mut results = Vec::new();
         for &message in messages {
             let answer = (self.script)(message, self.answers.fetch_add(1, Ordering::Relaxed));

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, Publisher};
-use inbox_core::{BoxError, Inbox, Message, NewMessage, Pending, Transactions, async_trait};
+use inbox_consumer::Consumer;
+use inbox_core::{BoxError, Inbox, Message, NewMessage, Pending, Transactions};
 use tokio::time::{Instant, sleep};
 
 use crate::outbox::{Answer, Scripted, drain, event, outbox_with};
@@ -149,22 +149,12 @@ async fn lone_message_starts_before_the_next_take_but_does_not_hold_it_up() {
     consumer.abort();
 }
 
-/// Confirms each batch after this time.
-struct Delayed(Duration);
-
-#[async_trait]
-impl Publisher for Delayed {
-    async fn publish(&self, messages: &[&Message]) -> Vec<inbox_core::Result<()>> {
-        sleep(self.0).await;
-        vec![Ok(()); messages.len()]
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn relay_gets_large_takes_unless_its_broker_is_slow() {
     for (delay, sizes) in [(SECOND / 20, 201..=300), (SECOND / 4, 1..=100)] {
         let outbox = outbox_with((0..1_500).map(|n| event(n.to_string()))).await;
-        let relay = outbox.relay(Delayed(delay)).batch(50).until(sleep(10 * SECOND));
+        let broker = Scripted::new(|_, _| Answer::Confirms).answering_after(delay);
+        let relay = outbox.relay(broker).batch(50).until(sleep(10 * SECOND));
         assert_eq!(relay.run().await.unwrap().processed, 1_500);
         let largest = largest_take(outbox.inbox().store());
         assert!(sizes.contains(&largest), "{largest} with {delay:?}");
