@@ -71,6 +71,13 @@ pub trait Log: Send + Sync + 'static {
     fn selects(&self, _filter: &str, _subject: &str) -> Option<bool> {
         None
     }
+
+    /// Says for which database this client acknowledges from now on: a word of at most 32 letters and digits, or `None` if
+    /// that is unknown, as at first. The consumer calls this before its first fetch.
+    ///
+    /// A broker that can store the name with its acknowledgements reports it in [`LogProgress::own_since`] and
+    /// [`LogProgress::foreign_until`]. The default implementation does nothing.
+    fn work_for(&self, _database: Option<&str>) {}
 }
 
 /// Where a delivery is in a [`Log`].
@@ -104,6 +111,14 @@ pub struct LogProgress {
     ///
     /// Set it if [`since`](Self::since) can miss a move. A gap with more messages than that is not processed again.
     pub deliveries: Option<u64>,
+    /// The highest [number](Fetched::number) that a delivery to any client has had, or zero before the first, at the same
+    /// moment as the positions. `None` if deliveries have no numbers.
+    pub last_number: Option<u64>,
+    /// From this position on, only clients that [work for](Log::work_for) this client's database have moved the floor. `None`
+    /// if the broker does not know that.
+    pub own_since: Option<u64>,
+    /// Clients that work for another database have moved the floor to this position. Zero if the broker knows of none.
+    pub foreign_until: u64,
     /// Changes whenever the floor may have jumped, or the log may have been replaced: for example, with each assignment of
     /// the partition, or when the subscription is created again. Clients that own a partition in turn never have the same.
     pub tenure: String,
@@ -123,6 +138,9 @@ impl LogProgress {
             shared_until: floor,
             since: None,
             deliveries: None,
+            last_number: None,
+            own_since: None,
+            foreign_until: 0,
             tenure: tenure.into(),
             filter: String::new(),
             is_over: false,

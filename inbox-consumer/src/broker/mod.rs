@@ -185,6 +185,10 @@ pub struct Fetched<R> {
     pub is_out_of_order: bool,
     /// Where the message is in the broker's [log](Broker::log). `None` unless [`Log::progress`] reports its partition.
     pub position: Option<LogPosition>,
+    /// The number of this delivery, if several clients share its partition, and the broker numbers all deliveries to them
+    /// from 1 without a gap. Consumers pool their numbers, to know that no other client has acknowledged a message. Without
+    /// numbers, they have to read the log wherever they have acknowledged nothing.
+    pub number: Option<u64>,
 }
 
 impl<R> Fetched<R> {
@@ -198,6 +202,7 @@ impl<R> Fetched<R> {
             is_suspect: false,
             is_out_of_order: false,
             position: None,
+            number: None,
         }
     }
 }
