@@ -1,7 +1,7 @@
 //! [`Acknowledger`]: keeps the receipts of open deliveries, and answers the broker off the workers' path.
 
 use std::mem;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -14,6 +14,7 @@ use tracing::Span;
 use crate::broker::{Broker, Committed};
 use crate::counts::LiveCounts;
 use crate::receipts::{DeliveryNumber, Receipts};
+use crate::sightings::{Sighting, Sightings};
 
 /// How long acks wait for more acks, if other messages are being processed.
 const LINGER: Duration = Duration::from_millis(2);
@@ -56,12 +57,13 @@ struct State<R> {
     open: Receipts<Open<R>>,
     acks: Vec<(Committed<R>, Span)>,
     nacks: Vec<(R, Duration, Span)>,
+    observers: Vec<Weak<Sightings>>,
 }
 
 impl<R: Clone> State<R> {
     fn open_up_to(&self, newest: DeliveryNumber) -> Vec<R> {
         let receipts = self.open.up_to(newest).filter_map(|open| match open {
-            Open::Broker(receipt) => Some(receipt.clone()),
+            Open::Broker(receipt, _) => Some(receipt.clone()),
             Open::Reread(_) => None,
         });
         receipts.collect()
@@ -70,14 +72,25 @@ impl<R: Clone> State<R> {
     /// Ends all deliveries in one step, so that none also gets the reply of a worker that is being cancelled.
     fn take_open(&mut self) -> Vec<R> {
         let receipts = self.open_up_to(self.open.newest());
+        let sightings = self.open.up_to(self.open.newest()).filter_map(|open| match open {
+            Open::Broker(_, sighting) => sighting.clone(),
+            Open::Reread(_) => None,
+        });
+        self.show(&sightings.collect::<Vec<_>>());
         self.open.clear();
         receipts
+    }
+
+    fn show(&self, sightings: &[Sighting]) {
+        for observer in self.observers.iter().filter_map(Weak::upgrade) {
+            observer.add(sightings);
+        }
     }
 }
 
 /// Who waits for the reply to a delivery.
 enum Open<R> {
-    Broker(R),
+    Broker(R, Option<Sighting>),
     /// The message was read again. The broker has its ack already, so this one goes to whoever has read it.
     Reread(oneshot::Sender<()>),
 }
@@ -88,6 +101,7 @@ impl<B: Broker> Acknowledger<B> {
             open: Receipts::new(),
             acks: Vec::new(),
             nacks: Vec::new(),
+            observers: Vec::new(),
         };
         Self {
             broker,
@@ -100,9 +114,16 @@ impl<B: Broker> Acknowledger<B> {
         }
     }
 
+    /// Returns a list that gets the sighting of each delivery at its reply, before the broker learns of that.
+    pub(crate) fn observe(&self) -> Arc<Sightings> {
+        let sightings = Arc::default();
+        self.state.lock().observers.push(Arc::downgrade(&sightings));
+        sightings
+    }
+
     /// Keeps the receipt of a delivery until its reply.
-    pub(crate) fn open(&self, receipt: B::Receipt) -> DeliveryNumber {
-        self.state.lock().open.insert(Open::Broker(receipt))
+    pub(crate) fn open(&self, receipt: B::Receipt, sighting: Option<Sighting>) -> DeliveryNumber {
+        self.state.lock().open.insert(Open::Broker(receipt, sighting))
     }
 
     /// Tells `acked` of the message's ack. Drops it after any other reply.
@@ -112,7 +133,7 @@ impl<B: Broker> Acknowledger<B> {
 
     pub(crate) fn is_current(&self, number: DeliveryNumber) -> bool {
         self.state.lock().open.get(number).is_some_and(|open| match open {
-            Open::Broker(receipt) => self.broker.is_current(receipt),
+            Open::Broker(receipt, _) => self.broker.is_current(receipt),
             Open::Reread(_) => true,
         })
     }
@@ -131,14 +152,23 @@ impl<B: Broker> Acknowledger<B> {
     pub(crate) fn reply(&self, replies: Vec<(DeliveryNumber, Reply, Span)>) {
         let mut state = self.state.lock();
         state.acks.reserve(replies.len());
+        let mut sightings = Vec::new();
         for (number, reply, span) in replies {
-            match (state.open.remove(number), reply) {
-                (Some(Open::Broker(receipt)), Reply::Ack) => state.acks.push((Committed::new(receipt), span)),
-                (Some(Open::Broker(receipt)), Reply::Nack(delay)) => state.nacks.push((receipt, delay, span)),
-                (Some(Open::Reread(acked)), Reply::Ack) => drop(acked.send(())),
-                (Some(Open::Reread(_)) | None, _) | (_, Reply::None) => {}
+            let is_acked = matches!(reply, Reply::Ack);
+            match state.open.remove(number) {
+                Some(Open::Broker(receipt, sighting)) => {
+                    sightings.extend(sighting.map(|sighting| Sighting { is_acked, ..sighting }));
+                    match reply {
+                        Reply::Ack => state.acks.push((Committed::new(receipt), span)),
+                        Reply::Nack(delay) => state.nacks.push((receipt, delay, span)),
+                        Reply::None => {}
+                    }
+                }
+                Some(Open::Reread(acked)) if is_acked => drop(acked.send(())),
+                Some(Open::Reread(_)) | None => {}
             }
         }
+        state.show(&sightings);
         if state.acks.len() + state.nacks.len() > 0 {
             self.has_replies.notify_one();
         }

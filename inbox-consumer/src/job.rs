@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::{HandlerProgress, meter};
-use inbox_core::{Delivery, Error, Message, PendingMessage};
+use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -177,4 +177,9 @@ pub(crate) fn delivery_from_broker(message: &Message, compares_payloads: bool) -
     } else {
         Delivery::new(message.id)
     }
+}
+
+/// Returns the id under which a message becomes a dead letter if its own has a record with another payload.
+pub(crate) fn separate_id(id: MessageId, fingerprint: Fingerprint) -> Result<MessageId, Error> {
+    MessageId::from_parts([id.to_string(), fingerprint.to_string()])
 }

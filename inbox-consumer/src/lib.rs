@@ -57,6 +57,7 @@ mod run;
 mod scheduler;
 #[cfg(feature = "service")]
 mod service;
+mod sightings;
 mod source;
 mod standby;
 mod start;

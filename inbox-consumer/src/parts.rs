@@ -1,10 +1,9 @@
 //! [`Parts`]: what the sources and the workers of a running consumer share.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::acks::Acknowledger;
@@ -36,7 +35,8 @@ pub(crate) struct Shard<S> {
     pub(crate) leases: Arc<Leases<S>>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
-    start: watch::Sender<Option<Start>>,
+    /// Not a `watch`, which wakes its receivers in a random order that no simulation could repeat.
+    start: Arc<(OnceLock<Start>, CancellationToken)>,
 }
 
 /// What a shard was like before the consumer used it.
@@ -50,18 +50,16 @@ impl<S> Shard<S> {
     /// Makes the shard available.
     pub(crate) fn set_started(&self, start: Start) {
         self.health.started();
-        self.start.send_replace(Some(start));
+        self.start.0.get_or_init(|| start);
+        self.start.1.cancel();
     }
 
     /// Waits until the store has passed the checks at the start.
     pub(crate) fn started(&self) -> impl Future<Output = Start> + use<S> {
-        let mut start = self.start.subscribe();
+        let start = Arc::clone(&self.start);
         async move {
-            let started = start.wait_for(Option::is_some).await.ok().and_then(|start| *start);
-            match started {
-                Some(start) => start,
-                None => std::future::pending().await,
-            }
+            start.1.cancelled().await;
+            start.0.get().copied().unwrap_or(Start { idle: None })
         }
     }
 }
@@ -86,7 +84,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
-            start: watch::Sender::new(None),
+            start: Arc::default(),
             inbox,
         };
         Ok(Self {

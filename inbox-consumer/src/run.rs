@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use inbox_core::for_consumers::meter;
 use inbox_core::{Result, Transactions};
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -113,6 +113,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             sleep(9 * tenth).await;
         };
         tokio::select! {
+            biased;
             result = work => result.unwrap_or_else(&stop),
             () = parts.commits.head_start.keep_offering(&parts.shards[0].inbox), if begins_early(&parts) => {}
             () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
@@ -217,6 +218,9 @@ impl Drop for Background {
 fn keep_waking() -> mpsc::Sender<()> {
     let (sender, stopped) = mpsc::channel();
     let runtime = Handle::current();
+    if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {
+        return sender;
+    }
     std::thread::spawn(move || {
         while stopped.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout) {
             runtime.spawn(async {});

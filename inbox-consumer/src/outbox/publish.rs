@@ -145,7 +145,7 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
     async fn publish_round(self: &Arc<Self>, subjects: BTreeMap<String, Vec<Job<()>>>, sending: &mut Sending) {
         let now = Instant::now();
         let mut calls = FuturesUnordered::new();
-        let mut unanswered: HashMap<String, Vec<Place>> = HashMap::new();
+        let mut unanswered: BTreeMap<String, Vec<Place>> = BTreeMap::new();
         for (subject, mut jobs) in subjects {
             let admission = self.destinations.lock().admit(&subject, jobs.len(), now);
             let Admission::Postpone { reason, probe } = admission else {

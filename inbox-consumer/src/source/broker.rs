@@ -19,6 +19,7 @@ use crate::parts::Parts;
 use crate::receipts::DeliveryNumber;
 use crate::retention::AgeCheck;
 use crate::scheduler::{Scheduler, Source};
+use crate::sightings::Sighting;
 
 /// A message with more deliveries than this may have crashed its process each time.
 const TRUSTED_DELIVERIES: u32 = 2;
@@ -89,8 +90,8 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
         match event {
             Event::Fetched(deliveries) => self.admit(deliveries, scheduler),
             Event::News(shard, News::Ready) => self.gate.set_ready(shard),
-            Event::News(shard, News::Answers(answers)) => {
-                let skipped = self.gate.answer(shard, &answers, |job| scheduler.add(job));
+            Event::News(shard, News::Answers(partition, answers)) => {
+                let skipped = self.gate.answer(shard, partition, &answers, |job| scheduler.add(job));
                 self.skip(skipped);
             }
             Event::News(_, News::Lost(messages)) => {
@@ -108,14 +109,18 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
 
     fn admit(&mut self, deliveries: Deliveries<B>, scheduler: &mut Scheduler<T>) {
         let (parts, has_checkpoints) = (self.parts, self.gate.has_checkpoints());
+        let arrived_at = self.gate.has_keepers().then(Instant::now);
         let jobs = deliveries.into_iter().map(|mut fetched| {
+            let sighting = arrived_at.and_then(|time| Sighting::of(&fetched, time));
             let position = fetched.position.take();
             if position.is_none() || !has_checkpoints {
                 self.age_check.look_at(&fetched.message);
             }
             (
                 position,
-                job(parts, &self.order, fetched, |receipt| parts.acks.open(receipt)),
+                job(parts, &self.order, fetched, |receipt| {
+                    parts.acks.open(receipt, sighting)
+                }),
             )
         });
         self.gate.admit(jobs, |job| scheduler.add(job));
@@ -142,7 +147,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
             acks,
             ..
         } = self.parts;
-        let held = self.gate.held();
+        let held = self.gate.load();
         let room_with = |more| {
             let mut room = scheduler.room_with(Source::Broker, more);
             room -= held;
@@ -162,7 +167,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
             // Only messages with other keys can give the idle workers something to do.
             room_with(look_ahead).messages.min(look_ahead / LOOK_AHEAD_FETCHES)
         };
-        let messages = wanted.max(self.gate.room_for_replay(held));
+        let messages = wanted.max(self.gate.room_for_replay());
         let available = || (0..shards.len()).filter(|shard| shards[*shard].health.is_available());
         let has_store = || available().next().is_some() && available().all(|shard| self.gate.is_ready(shard));
         let is_wanted = messages > 0 && room.bytes > options.prefetch_bytes / 8;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use inbox_core::for_consumers::{self, answer, meter};
 use inbox_core::{
-    Claim, Delivery, Error, ErrorKind, FailedAt, Fingerprint, Inbox, Message, MessageId, PendingMessage, PendingState,
+    Claim, Delivery, Error, ErrorKind, FailedAt, Fingerprint, Inbox, Message, PendingMessage, PendingState,
     Transactions,
 };
 use tokio::time::Instant;
@@ -15,7 +15,7 @@ use crate::broker::Broker;
 use crate::commits::HeadStart;
 use crate::handler::application::Application;
 use crate::handler::guard::{classify, guarded};
-use crate::job::{Job, Origin, Parking, Progress, Task};
+use crate::job::{Job, Origin, Parking, Progress, Task, separate_id};
 use crate::options::{Options, Step};
 use crate::parts::{Parts, Shard};
 
@@ -136,7 +136,7 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
 /// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
 /// format.
 fn separate(message: &mut Message) -> Result<(), Error> {
-    message.id = MessageId::from_parts([message.id.to_string(), Fingerprint::of(&message.payload).to_string()])?;
+    message.id = separate_id(message.id, Fingerprint::of(&message.payload))?;
     Ok(())
 }
 

@@ -2,9 +2,11 @@
 //!
 //! The names of the rows and the fields of these types are part of the stored format.
 
+mod evidence;
 mod notes;
 mod parts;
 mod ranges;
+mod stalls;
 mod table;
 
 use std::mem;
@@ -14,9 +16,12 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use self::evidence::{DatabaseName, Evidence, Unexplained};
 pub use self::notes::{Canary, GroupNotes};
 pub use self::parts::CheckpointParts;
 pub use self::ranges::Ranges;
+pub(crate) use self::stalls::Obstacle;
+pub use self::stalls::heartbeat;
 pub use self::table::CheckpointTable;
 use crate::{Message, MessageId};
 
@@ -28,7 +33,8 @@ use crate::{Message, MessageId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Checkpoint {
-    /// Who reads the log at the broker, such as a Kafka group or a durable consumer.
+    /// Who reads the log at the broker, such as a Kafka group or a durable consumer. If another log has taken its name, its
+    /// checkpoint stays under a name such as `billing (former log 1)`.
     pub subscription: String,
     /// The log, such as a partition of a topic, or a stream.
     pub partition: String,
@@ -95,10 +101,13 @@ pub struct Checkpoint {
     pub written_at: SystemTime,
     /// Whether a consumer is running, or has left deliveries unfinished. Purges then count back from `complete_at`.
     pub is_open: bool,
-    /// Whether an operator has [released](crate::Inbox::release_checkpoints) it since a consumer last continued it. Purges
-    /// then do not wait for it.
+    /// Whether an operator or a purge has [released](crate::Inbox::release_checkpoints) it since a consumer last continued
+    /// it. Purges then do not wait for it.
     #[serde(default)]
     pub is_released: bool,
+    #[doc(hidden)]
+    #[serde(default)]
+    pub evidence: Evidence,
 }
 
 impl Checkpoint {
@@ -132,6 +141,7 @@ impl Checkpoint {
             written_at: now,
             is_open: true,
             is_released: false,
+            evidence: Evidence::default(),
         };
         checkpoint.renew_generation();
         checkpoint

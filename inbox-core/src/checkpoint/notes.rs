@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::stalls::Stalls;
 use crate::{MessageId, to_ticks};
 
 /// What the consumers of a group tell each other, beside their checkpoints.
@@ -18,6 +19,8 @@ pub struct GroupNotes {
     pub canary_died_at: Option<SystemTime>,
     /// What the consumers read, and when one of them last said so.
     pub sources: BTreeMap<String, SystemTime>,
+    #[serde(default)]
+    pub(super) stalls: Stalls,
 }
 
 impl GroupNotes {

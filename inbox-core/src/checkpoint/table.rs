@@ -9,13 +9,15 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use super::parts::{self, CheckpointParts, PartId};
-use super::{Checkpoint, GroupNotes};
+use super::stalls::{Clock, Obstacle};
+use super::{Checkpoint, DatabaseName, GroupNotes};
 use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, MessageId, Result};
 
 /// The prefix of the rows that are read together.
 const STATE: &str = "state/";
 const CHECKPOINT: &str = "state/log/";
 const NOTES: &str = "state/notes";
+const NAME: &str = "state/name";
 const RESET: &str = "state/reset/";
 const FORGOTTEN: &str = "forgotten/";
 
@@ -160,6 +162,68 @@ impl<'s> CheckpointTable<'s> {
             }
         }
         Ok(is_written)
+    }
+
+    /// Deletes a checkpoint. Its parts stay until the next reset.
+    #[doc(hidden)]
+    pub async fn remove(&mut self, checkpoint: &Checkpoint) -> Result<bool> {
+        self.swap(name_of(&checkpoint.subscription, &checkpoint.partition), None)
+            .await
+    }
+
+    #[doc(hidden)]
+    pub fn database_name(&self) -> Result<Option<DatabaseName>> {
+        self.parse(NAME)
+    }
+
+    #[doc(hidden)]
+    pub async fn write_database_name(&mut self, name: &DatabaseName) -> Result<bool> {
+        self.swap(NAME.into(), Some(to_json(name)?)).await
+    }
+
+    /// Notes which checkpoints have not advanced, although the caller has been at work for this long.
+    #[doc(hidden)]
+    pub fn count_stalls(&self, notes: &mut GroupNotes, at_work_for: Duration) {
+        notes.stalls.count(self.awaited(), self.clock(), at_work_for);
+    }
+
+    /// Ends the wait for the checkpoints that have not advanced for too long, and returns them.
+    pub(crate) async fn release_stalled(&mut self, retention: Duration) -> Result<Vec<(Checkpoint, Obstacle)>> {
+        let (stalls, clock) = (self.notes().unwrap_or_default().stalls, self.clock());
+        let overdue = self.awaited().filter_map(|(name, checkpoint)| {
+            let obstacle = stalls.overdue(name, &checkpoint, clock, retention)?;
+            Some((name.clone(), checkpoint, obstacle))
+        });
+        let mut released = Vec::new();
+        for (name, checkpoint, obstacle) in overdue.collect::<Vec<_>>() {
+            let is_released = match obstacle {
+                Obstacle::NoConsumer | Obstacle::Gap => self.release(name).await?,
+                Obstacle::Survey => self.end_survey(name, &checkpoint).await?,
+            };
+            released.extend(is_released.then_some((checkpoint, obstacle)));
+        }
+        Ok(released)
+    }
+
+    /// Leaves the positions that the survey has not reached in doubt.
+    async fn end_survey(&mut self, name: String, checkpoint: &Checkpoint) -> Result<bool> {
+        let (Some(mut row), Some(left)) = (self.parse::<serde_json::Map<_, _>>(&name)?, &checkpoint.unsurveyed) else {
+            return Ok(false);
+        };
+        let (passed, left) = (&checkpoint.passed, &left.positions);
+        let passed = serde_json::json!({"start": passed.start.min(left.start), "end": passed.end.max(left.end)});
+        row.extend([
+            ("passed".into(), passed),
+            ("unsurveyed".into(), serde_json::Value::Null),
+        ]);
+        self.swap(name, Some(to_json(&row)?)).await
+    }
+
+    fn clock(&self) -> Clock {
+        Clock {
+            now: self.now(),
+            checkpoints: self.checkpoint_rows().count(),
+        }
     }
 
     /// Returns the notes, which are empty if there is no row.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::checkpoints::warn_if_denied;
+use crate::checkpoint::Obstacle;
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
 
 impl<S: Upkeep> Inbox<S> {
@@ -67,8 +68,9 @@ impl<S: Upkeep> Inbox<S> {
     /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
     ///
     /// A consumer checks the messages after an [open](crate::Checkpoint::is_open) checkpoint by their records, and also the
-    /// [unsurveyed](crate::Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until you
-    /// [release](Self::release_checkpoints) it. Without unsurveyed positions, this is a few seconds while consumers run, and
+    /// [unsurveyed](crate::Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until it is
+    /// released: by [you](Self::release_checkpoints), or by a purge after it has not advanced for three retentions while the
+    /// group was at work. Without unsurveyed positions, this is a few seconds while consumers run, and
     /// zero after they have stopped cleanly.
     ///
     /// # Errors
@@ -89,12 +91,39 @@ impl<S: Upkeep> Inbox<S> {
         Ok(oldest.map_or(Duration::ZERO, |limit| table.age_of(limit)))
     }
 
+    /// Keeps one checkpoint from stopping all purges of a group that is at work.
+    async fn release_stalled(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+        let released = async {
+            match self.checkpoint_table(group).await? {
+                Some(mut table) => table.release_stalled(retention).await,
+                None => Ok(Vec::new()),
+            }
+        };
+        let released = match released.await {
+            Err(error) if error.kind() == ErrorKind::Denied => return Ok(()),
+            released => released?,
+        };
+        for (checkpoint, obstacle) in released {
+            let reason = match obstacle {
+                Obstacle::NoConsumer => "no consumer reads its partition",
+                Obstacle::Gap | Obstacle::Survey => "its consumer cannot read the log again",
+            };
+            tracing::warn!(
+                %group, subscription = checkpoint.subscription, partition = checkpoint.partition, reason,
+                "a checkpoint has not advanced for three retentions, so purges no longer wait for it; a replay can repeat \
+                 the messages that it does not cover"
+            );
+        }
+        Ok(())
+    }
+
     /// Runs one step, which keeps records for at least `delay` longer than `purge` says, and moves its cursor.
     pub(super) async fn purge_step(&self, purge: &mut Purge, delay: Duration) -> Result<Purged> {
         let group = purge.group.as_ref().unwrap_or(&self.group);
         let mut delayed = purge.clone();
         delayed.follows_cursors = true;
         if !purge.everything {
+            self.release_stalled(group, purge.older_than).await?;
             let delay = delay.max(self.purge_delay_of(group).await?);
             delayed.older_than = purge.older_than.saturating_add(delay);
         }

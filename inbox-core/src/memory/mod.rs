@@ -53,6 +53,7 @@ struct Shared<W> {
     ended: Notify,
 }
 
+#[derive(Clone)]
 struct State<W> {
     records: HashMap<Key, Processed>,
     answers: HashMap<Key, Vec<u8>>,
@@ -133,6 +134,23 @@ impl<W: Send + 'static> MemoryInbox<W> {
     pub fn advance_clock(&self, by: Duration) {
         let mut state = self.shared.lock();
         state.clock_ahead = state.clock_ahead.saturating_add(by);
+    }
+
+    /// Returns another store with the same clock, and with all that is committed. Simulations restore it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn backup(&self) -> Self
+    where
+        W: Clone,
+    {
+        let mut state = self.shared.lock().clone();
+        (state.in_flight, state.waiting) = Default::default();
+        state.pending.values_mut().for_each(|row| row.locked_by = None);
+        let (state, ended) = (Mutex::new(state), Notify::new());
+        Self {
+            shared: Arc::new(Shared { state, ended }),
+            wait: self.wait,
+        }
     }
 
     /// Calls `look` until it returns an answer instead of a transaction to wait for.

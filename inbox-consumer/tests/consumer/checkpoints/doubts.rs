@@ -89,9 +89,10 @@ async fn replay_of_what_a_truncation_has_left_is_reported() {
     world.purge().await;
     world.broker.lock().log.truncate(15);
     world.broker.lock().move_to(0);
+    // The newest anchor that remains is at position 5.
     assert_eq!(
-        reported(async { assert_eq!(world.run().await.processed, 15) }).await,
-        [0]
+        reported(async { assert_eq!(world.run().await.processed, 9) }).await,
+        [6]
     );
 }
 
@@ -150,7 +151,7 @@ async fn subscription_that_replaces_two_skips_the_messages_of_one_and_reports_th
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_that_were_finished_again_after_a_reset_are_in_doubt_without_their_anchor() {
+async fn messages_that_were_finished_again_after_a_reset_are_in_doubt_without_their_anchors() {
     let mut world = World::new(Kind::Owned);
     world.bill(20).await;
     world.inbox().reset_checkpoints().await.unwrap();
@@ -158,11 +159,14 @@ async fn messages_that_were_finished_again_after_a_reset_are_in_doubt_without_th
     world.broker.lock().move_to(0);
     world.run().await;
     world.purge().await;
-    world.broker.lock().compacted = Some(19);
+    world.broker.lock().compacted = 13..20;
     world.broker.lock().move_to(0);
-    assert_eq!(
-        reported(async { assert_eq!(world.run().await.processed, 19) }).await,
-        [0]
+    let mut counts = None;
+    let positions = reported(async { counts = Some(world.run().await) }).await;
+    let (skipped, processed) = counts.map(|counts| (counts.skipped, counts.processed)).unwrap();
+    assert!(
+        processed > 0 && skipped + processed == 13 && positions == [skipped],
+        "{counts:?}"
     );
 }
 
@@ -211,7 +215,7 @@ async fn filter_of_another_subscription_neither_lifts_a_doubt_nor_raises_one() {
         world.broker.lock().filter = "3";
         world.bill(30).await;
         // Such a stream has deleted the anchor.
-        world.broker.lock().compacted = is_work_queue.then_some(23);
+        world.broker.lock().compacted = if is_work_queue { 23..24 } else { 0..0 };
         world.broker.lock().subscription = "sevens";
         world.broker.lock().filter = "7";
         world.broker.lock().move_to(floor);

@@ -31,7 +31,7 @@ pub(super) struct Server {
     pub(super) log: Vec<String>,
     /// The messages below this position are deleted.
     pub(super) first: u64,
-    pub(super) compacted: Option<u64>,
+    pub(super) compacted: Range<u64>,
     /// The end of the ids that the subscription gets.
     pub(super) filter: &'static str,
     pub(super) subscription: &'static str,
@@ -94,7 +94,7 @@ impl Server {
         let id = self.log.get(usize::try_from(position).unwrap())?;
         let mut message = Message::new(MessageId::new(id).unwrap(), []);
         (message.original_id, message.subject) = (id.clone(), id.clone());
-        (position >= self.first && self.compacted != Some(position)).then_some(message)
+        (position >= self.first && !self.compacted.contains(&position)).then_some(message)
     }
 
     fn message<R>(&self, position: u64, receipt: R) -> Option<Fetched<R>> {
@@ -159,6 +159,7 @@ impl Broker for Client {
                 });
                 server.open.insert(position, now + ACK_DEADLINE);
                 server.deliveries += 1;
+                delivery.number = (server.kind == Kind::Shared).then_some(server.deliveries);
                 fetched.push(delivery);
             }
         }
@@ -225,6 +226,7 @@ impl Log for Client {
         };
         progress.since = server.since;
         progress.deliveries = (server.kind == Kind::Shared).then_some(server.deliveries);
+        progress.last_number = progress.deliveries;
         progress.filter = server.filter.into();
         progress.is_over = self.is_closed.load(Ordering::Relaxed);
         Ok(vec![progress])

@@ -83,7 +83,7 @@ async fn gap_is_read_again_even_if_compaction_has_deleted_the_anchor() {
     world.bill(10).await;
     let backup = world.database().backup();
     world.bill(10).await;
-    world.broker.lock().compacted = Some(9);
+    world.broker.lock().compacted = 9..10;
     world.database().restore(&backup);
     let test = async { assert_eq!(world.run().await.reread, 10) };
     assert_eq!(events(Level::WARN, "compaction", test).await.len(), 1);

@@ -96,7 +96,7 @@ async fn purges_wait_for_a_survey_that_has_failed_or_was_stopped() {
 async fn messages_with_a_record_are_covered_again_after_compaction_has_deleted_the_anchor() {
     let mut world = World::new(Kind::Owned);
     world.bill(20).await;
-    world.broker.lock().compacted = Some(19);
+    world.broker.lock().compacted = 19..20;
     world.run().await;
     assert_eq!((replay_after_purge(&world).await, world.tally()), (19, [0, 20, 0]));
 }

@@ -1,0 +1,95 @@
+//! Recognizes a log by a checkpoint's anchors.
+
+use std::collections::BTreeMap;
+
+use inbox_core::Checkpoint;
+use inbox_core::operators::Anchor;
+
+use crate::checkpoints::ledger::{Recognition, end_of};
+use crate::checkpoints::servers::{Failure, Reader};
+
+/// What the log has at the position of an anchor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Found {
+    Same,
+    Another,
+    Nothing,
+}
+
+/// Finds out how much of the log is the one that a checkpoint speaks of, and in which this process has `seen` further messages.
+/// The subscription has had deliveries up to its `frontier`. Cancel safe.
+pub(crate) async fn recognize(
+    log: &Reader,
+    checkpoint: &Checkpoint,
+    seen: &[Anchor],
+    frontier: u64,
+) -> Result<Recognition, Failure> {
+    let mut probes = Probes {
+        log,
+        partition: &checkpoint.partition,
+        found: BTreeMap::new(),
+    };
+    let mut faults = Vec::new();
+    for anchor in checkpoint.anchor.iter().chain(seen) {
+        faults.extend((probes.find(*anchor).await? != Found::Same).then_some(anchor.position));
+    }
+    // A log can be replaced without a sign, and the newest anchor would follow.
+    if let Some(checked) = checkpoint.checked_anchor {
+        faults.extend((probes.find(checked).await? == Found::Another).then_some(checked.position));
+    }
+    let (Some(&first_fault), Some(&last_fault)) = (faults.iter().min(), faults.iter().max()) else {
+        return Ok(Recognition::Same);
+    };
+
+    let mut confirmed = None;
+    let newest_first = checkpoint
+        .evidence
+        .earlier_anchors
+        .iter()
+        .chain(&checkpoint.anchor)
+        .rev();
+    for anchor in newest_first.filter(|anchor| anchor.position < first_fault) {
+        if probes.find(*anchor).await? == Found::Same {
+            confirmed = Some(*anchor);
+            break;
+        }
+    }
+    let is_contradicted = probes.found.values().any(|(_, found)| *found == Found::Another);
+    // Otherwise, the broker has deleted the start of the log, as its retention and work queues do.
+    if is_contradicted || confirmed.is_some() || frontier <= last_fault {
+        let log_end = log.end(&checkpoint.partition).await?;
+        if is_contradicted || log_end <= last_fault {
+            return Ok(Recognition::Other { confirmed, log_end });
+        }
+    }
+    let first = checkpoint.finished.iter().next().map_or(u64::MAX, |first| first.start);
+    let older = first.min(checkpoint.next)..end_of(&checkpoint.finished).max(last_fault);
+    let mut has_older = confirmed.is_some();
+    if !has_older && !older.is_empty() {
+        let excerpt = log.read(&checkpoint.partition, older.clone()).await?;
+        has_older = !excerpt.messages.is_empty() || excerpt.end < older.end;
+    }
+    Ok(Recognition::Deleted { confirmed, has_older })
+}
+
+/// Reads each position once.
+struct Probes<'p> {
+    log: &'p Reader,
+    partition: &'p str,
+    found: BTreeMap<u64, (Anchor, Found)>,
+}
+
+impl Probes<'_> {
+    async fn find(&mut self, anchor: Anchor) -> Result<Found, Failure> {
+        if let Some((_, found)) = self.found.get(&anchor.position).filter(|(asked, _)| *asked == anchor) {
+            return Ok(*found);
+        }
+        let found = match self.log.message_at(self.partition, anchor.position).await? {
+            Some(message) if Anchor::new(anchor.position, &message) == anchor => Found::Same,
+            Some(_) => Found::Another,
+            None => Found::Nothing,
+        };
+        self.found.entry(anchor.position).or_insert((anchor, found));
+        Ok(found)
+    }
+}

@@ -1,0 +1,8 @@
+//! Are the log, the database and the records still the same?
+
+mod log;
+pub(super) mod notes;
+mod seal;
+
+pub(super) use self::log::recognize;
+pub(super) use self::seal::{Seal, Ticket, newest_time};

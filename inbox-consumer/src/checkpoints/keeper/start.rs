@@ -1,0 +1,123 @@
+//! Finds the checkpoint with which a track begins.
+
+use inbox_core::Checkpoint;
+use inbox_core::operators::{Anchor, Sharding};
+
+use crate::checkpoints::evidence::recognize;
+use crate::checkpoints::ledger::{Absence, Ledger, Look, Recognition, is_former_of};
+use crate::checkpoints::round::Round;
+use crate::checkpoints::servers::{Failure, Reader};
+use crate::checkpoints::shards::Shards;
+
+/// Creates the checkpoint of a partition that has none. If this process `has_had` one, somebody has just reset or restored it.
+pub(super) async fn first_checkpoint(
+    log: &Reader,
+    shards: &Shards,
+    round: &Round<'_>,
+    look: &Look<'_>,
+    sharding: Sharding,
+    has_had: bool,
+) -> Result<Ledger, Failure> {
+    let (progress, partition) = (look.progress, &*look.progress.partition);
+    let own_acks = progress.own_since.filter(|since| *since < progress.floor);
+    let absence = match (round.reset_at(partition).await, own_acks.zip(round.name.as_ref())) {
+        (Some(_), _) if has_had => Absence::Reset(u64::MAX),
+        (Some(position), _) => Absence::Reset(position),
+        // No delivery passes before its partition has a checkpoint.
+        (None, Some((position, name))) if shards.have_always_been_one(sharding) => {
+            let first = log
+                .read(partition, position..progress.floor)
+                .await?
+                .messages
+                .into_iter()
+                .next();
+            let published_at = first.and_then(|first| first.message.published_at);
+            Absence::Lost {
+                position,
+                delivered_after: published_at.map_or(name.since, |time| time.min(look.now).max(name.since)),
+            }
+        }
+        (None, _) => Absence::Unknown,
+    };
+    Ok(Ledger::first(
+        &log.subscription,
+        look,
+        sharding,
+        absence,
+        round.stored(partition),
+    ))
+}
+
+/// The checkpoints of the logs that have had a partition's name before.
+pub(super) struct FormerLogs<'f> {
+    all: Vec<&'f Checkpoint>,
+    /// The one whose log has returned as a whole, so that the subscription's own row replaces it.
+    returned: Option<&'f Checkpoint>,
+}
+
+impl<'f> FormerLogs<'f> {
+    pub(super) fn of(subscription: &str, stored: &'f [Checkpoint]) -> Self {
+        Self {
+            all: stored.iter().filter(|one| is_former_of(subscription, one)).collect(),
+            returned: None,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Makes the ledger speak of today's log, with as much coverage as the anchors of any checkpoint confirm. What the log does
+    /// not confirm is shelved first. Returns `false` if that write has failed its comparison.
+    pub(super) async fn follow_log(
+        &mut self,
+        log: &Reader,
+        round: &Round<'_>,
+        look: &Look<'_>,
+        ledger: &mut Ledger,
+        own: Recognition,
+    ) -> Result<bool, Failure> {
+        let (mut best, mut until) = (None, own.until(ledger.row()));
+        for former in &self.all {
+            if until < former.recognized_until() {
+                let recognition = recognize(log, former, &[], look.frontier()).await?;
+                if until < recognition.until(former) {
+                    (best, until) = (Some((*former, recognition)), recognition.until(former));
+                }
+            }
+        }
+        let is_replaced = matches!(own, Recognition::Other { .. }) || (best.is_some() && own != Recognition::Same);
+        if is_replaced && ledger.row().anchor.is_some() {
+            let shelved = ledger.shelved(&self.all, best.map(|(former, _)| former), look.now);
+            if !round.write(&shelved).await? {
+                return Ok(false);
+            }
+        }
+        let mut recognition = own;
+        if let Some((former, its)) = best {
+            ledger.returned(former);
+            self.returned = (!matches!(its, Recognition::Other { .. })).then_some(former);
+            recognition = its;
+        }
+        ledger.recognized(look, recognition);
+        Ok(true)
+    }
+
+    /// Call this after the ledger is written.
+    pub(super) async fn clean_up(&self, round: &Round<'_>) -> Result<(), Failure> {
+        if let Some(returned) = self.returned {
+            round.remove(returned).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the next message as the anchor of a checkpoint that has none. Otherwise, a backup from before the first ack could
+/// not show which log has the backlog.
+pub(super) async fn first_anchor(log: &Reader, checkpoint: &Checkpoint) -> Result<Option<Anchor>, Failure> {
+    match log.message_at(&checkpoint.partition, checkpoint.next).await {
+        // The first ack brings one too.
+        Err(Failure::Log(_)) => Ok(None),
+        message => Ok(message?.map(|message| Anchor::new(checkpoint.next, &message))),
+    }
+}

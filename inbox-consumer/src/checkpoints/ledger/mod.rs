@@ -1,0 +1,38 @@
+//! What is finished? A [`Ledger`] owns a checkpoint, and changes it only by named events. No I/O, and no clock.
+//!
+//! | file | events |
+//! | --- | --- |
+//! | [`origin`] | a first checkpoint; a former log returns |
+//! | [`anchors`] | the log is recognized, in whole or in part, or is another one |
+//! | [`subscription`] | a [`Track`] begins; the floor moves on |
+//! | [`scans`] | a gap or older positions were compared with the records |
+//! | [`sharding`] | other shards agree, or have left messages out |
+//! | [`row`] | the rest, and the invariants |
+//!
+//! A checkpoint has two kinds of knowledge. Below `next`, the database has lost nothing that was not repaired or reported.
+//! At the `finished` positions, each message has had a record in it. The first follows from watching the database, and the
+//! second only from this database's own acks or from its records. In between, positions are `unsurveyed`.
+
+mod anchors;
+mod hidden_gap;
+mod look;
+mod origin;
+mod past;
+mod report;
+mod row;
+mod scans;
+mod sharding;
+mod subscription;
+mod track;
+
+pub(super) use self::anchors::{Recognition, thin};
+pub(super) use self::hidden_gap::{is_spared, needs_log_end, records_needed_since};
+pub(super) use self::look::Look;
+pub(super) use self::origin::{Absence, is_former_of};
+pub(super) use self::past::{Past, doubtful_until, end_of, is_finished};
+pub(super) use self::report::{Change, Reason, Report, Unchecked};
+pub(super) use self::row::Ledger;
+pub(super) use self::scans::{Fate, Findings};
+pub(super) use self::sharding::Terms;
+pub(super) use self::subscription::Start;
+pub(super) use self::track::{LIVE, Track};

@@ -1,0 +1,55 @@
+//! [`Past`]: what a checkpoint says about one message.
+
+use inbox_core::Checkpoint;
+use inbox_core::operators::FormerFilter;
+
+use crate::broker::{Fetched, Log};
+
+/// What a checkpoint says about a message, provided that the log still has its anchor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Past {
+    /// If it was processed, it has a record.
+    New,
+    /// It may have been left out, or it was processed, and its record may be gone.
+    InDoubt,
+    Finished,
+}
+
+impl Past {
+    pub(crate) fn of(checkpoint: &Checkpoint, log: &dyn Log, position: u64, subject: &str) -> Self {
+        if checkpoint.covers(position) {
+            return Self::Finished;
+        }
+        let verdict = |former: &FormerFilter| {
+            former.finished.around(position)?;
+            match log.selects(&former.filter, subject) {
+                Some(true) if position < former.recognized_until => Some(Self::Finished),
+                Some(true) | None => Some(Self::InDoubt),
+                Some(false) => former.is_complete.then_some(Self::New),
+            }
+        };
+        let otherwise = if checkpoint.passed.contains(&position) {
+            Self::InDoubt
+        } else {
+            Self::New
+        };
+        checkpoint.former.iter().filter_map(verdict).max().unwrap_or(otherwise)
+    }
+}
+
+/// Returns whether a message from an excerpt needs no look at its record.
+pub(crate) fn is_finished(checkpoint: &Checkpoint, log: &dyn Log, fetched: &Fetched<u64>) -> bool {
+    checkpoint.finished.around(fetched.receipt).is_some()
+        || Past::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == Past::Finished
+}
+
+/// Returns the position from which all messages are [new](Past::New) or finished.
+pub(crate) fn doubtful_until(checkpoint: &Checkpoint) -> u64 {
+    let former = checkpoint.former.iter().map(|former| end_of(&former.finished));
+    former.fold(checkpoint.passed.end, u64::max)
+}
+
+/// Returns the position after the last one, or zero.
+pub(crate) fn end_of(ranges: &inbox_core::operators::Ranges) -> u64 {
+    ranges.iter().next_back().map_or(0, |last| last.end)
+}

@@ -1,0 +1,78 @@
+//! [`Report`]: what an operator should know of a checkpoint.
+
+use std::time::SystemTime;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Report {
+    /// It is logged once the checkpoint is written.
+    Change(Change),
+    /// It is logged before that, because a crash in between must not hide it.
+    Unchecked(Unchecked),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Change {
+    OtherLog,
+    FormerLog,
+    NoAnchor,
+    OtherFilter,
+    /// The shards have changed, and there is a gap from before that.
+    OtherShards,
+    /// The subscription has passed this many positions without a consumer that keeps checkpoints.
+    MovedForward(u64),
+    /// Consumers of another database have acknowledged messages.
+    OtherDatabase,
+}
+
+/// Acknowledged messages that may be lost, and are not processed again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Unchecked {
+    pub(crate) position: u64,
+    pub(crate) positions: u64,
+    /// They were delivered after this time.
+    pub(crate) since: SystemTime,
+    pub(crate) reason: Reason,
+}
+
+/// Why messages without a record are not processed again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reason {
+    Deleted,
+    Purged,
+    Moved,
+    Unversioned,
+    UnknownLog,
+    OtherDatabase,
+    NoCheckpoint,
+    Released,
+}
+
+impl Reason {
+    pub(crate) const fn text(self) -> &'static str {
+        match self {
+            Self::Deleted => "the broker has deleted them",
+            Self::Purged => "records were deleted since, so messages without one may have been processed",
+            Self::Moved => {
+                "the subscription was moved, or its filter or shards have changed, so they may be left out on purpose or \
+                 processed elsewhere; to process them, rewind it to this position"
+            }
+            Self::Unversioned => {
+                "other shards lack records of that time, so messages may have moved between shards. If none has since the \
+                 backup, start with `Consumer::shard_version(0)`; then rewind the group to this position"
+            }
+            Self::UnknownLog => {
+                "nothing shows that this is the checkpoint's log, and the messages are older than the records; if their \
+                 effects are missing, rewind the subscription to this position"
+            }
+            Self::OtherDatabase => {
+                "consumers of another database have shared the subscription, and may have processed them; to process them \
+                 here, rewind it to this position"
+            }
+            Self::NoCheckpoint => {
+                "they have no record, and were acknowledged before this database had a checkpoint for their log; if their \
+                 effects are missing, rewind the subscription to this position"
+            }
+            Self::Released => "the checkpoint was released, and the broker does not return them",
+        }
+    }
+}

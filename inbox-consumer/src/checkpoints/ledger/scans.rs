@@ -1,0 +1,141 @@
+//! The events of scans, which read the log and look for the records of its messages.
+
+use std::ops::Range;
+use std::time::{Duration, SystemTime};
+
+use inbox_core::operators::{Anchor, Ranges};
+
+use super::look::Look;
+use super::report::{Change, Reason, Report};
+use super::row::Ledger;
+use super::track::Track;
+
+/// For this long after the last sign of another database's consumer, a gap may be its work.
+const SHARED_FOR: Duration = Duration::from_secs(10 * 60);
+
+/// After this many unfinished tries, a lost message may be what crashes the process.
+const TRUSTED_REREADS: u32 = 2;
+
+/// What a survey has found since its checkpoint was last written.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    /// It has looked at these positions.
+    pub(crate) positions: Range<u64>,
+    pub(crate) finished: Ranges,
+    /// Messages that recognize these.
+    pub(crate) anchors: Vec<Anchor>,
+    pub(crate) left_out: Ranges,
+    /// The messages of this shard, in their order. Of a run with the same fate, the first and the last are enough.
+    pub(crate) fates: Vec<(u64, Fate)>,
+}
+
+/// What has happened to a message that the broker counts as acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// It has a record, or is older than the retention.
+    Explained,
+    /// It has no record, and may be old enough for a purge.
+    Unknown,
+    /// It has no record, and is too young for a purge.
+    Missing,
+}
+
+impl Ledger {
+    /// Returns the acknowledged positions that the database may have lost.
+    pub(crate) fn gap(&self, look: &Look<'_>, track: &Track) -> Option<Range<u64>> {
+        Some(self.row.next..look.progress.floor.min(track.watched_from)).filter(|gap| !gap.is_empty())
+    }
+
+    /// Returns whether a consumer has recently seen that another database gets messages of the subscription.
+    pub(crate) fn is_shared_with_another_database(&self) -> bool {
+        let shared_at = self.row.evidence.shared_at;
+        shared_at.is_some_and(|time| self.row.complete_at < time + SHARED_FOR)
+    }
+
+    /// Each message of the gap below `end` has a record now.
+    pub(crate) fn gap_finished(&mut self, end: u64, seen: &[Anchor]) {
+        self.event("gap finished", |this| {
+            this.cover(this.row.next..end);
+            (this.row.next, this.row.rereads) = (end, 0);
+            this.add_anchors(seen);
+        });
+    }
+
+    /// The broker has deleted so many positions at the start of the gap.
+    pub(crate) fn gap_deleted(&mut self, positions: u64) {
+        self.event("gap deleted", |this| {
+            this.report_unchecked(this.row.next, positions, Reason::Deleted);
+        });
+    }
+
+    /// The gap is left to a survey up to `end`. From the `first` message without a record on, effects may be missing.
+    pub(crate) fn gap_left(&mut self, end: u64, first: Option<(u64, Reason)>) {
+        self.event("gap left", |this| {
+            if let Some((first, reason)) = first {
+                this.report_unchecked(first, end - first, reason);
+            }
+            let row = &mut this.row;
+            row.add_unsurveyed(row.next..end, row.complete_at);
+            (row.next, row.rereads) = (end, 0);
+        });
+    }
+
+    /// Lost messages are about to run again. Tells the other consumers not to trust what they have seen, and returns whether
+    /// one of these messages may have crashed a process.
+    pub(crate) fn reread_began(&mut self) -> bool {
+        self.event("reread began", |this| {
+            this.row.rereads = this.row.rereads.saturating_add(1);
+            this.row.renew_generation();
+            this.row.rereads > TRUSTED_REREADS
+        })
+    }
+
+    /// A survey has looked at more positions. The database has lost nothing from `watched_from` on.
+    pub(crate) fn surveyed(&mut self, found: &Findings, watched_from: u64, now: SystemTime) {
+        self.event("surveyed", |this| {
+            let row = &mut this.row;
+            row.left_out.extend(found.left_out.iter());
+            row.left_out.remove(row.finished.iter());
+            row.cover(&found.finished);
+            if let Some(left) = (row.unsurveyed.as_mut()).filter(|left| found.positions.contains(&left.positions.start))
+            {
+                left.positions.start = found.positions.end;
+            }
+            row.trim_unsurveyed();
+            this.add_anchors(&found.anchors);
+            if (found.fates.iter()).any(|(position, fate)| watched_from <= *position && *fate != Fate::Explained) {
+                let was_shared = this.is_shared_with_another_database();
+                (this.reports).extend((!was_shared).then_some(Report::Change(Change::OtherDatabase)));
+                this.row.evidence.shared_at = Some(now);
+            }
+            this.explain(&found.fates);
+        });
+    }
+
+    /// Purges delete the oldest records, and a restore loses the newest. So a message that may be purged is explained by any
+    /// later one that has a record.
+    fn explain(&mut self, fates: &[(u64, Fate)]) {
+        let Some(mut left) = self.row.evidence.unexplained.take() else {
+            return;
+        };
+        let (all, mut is_certain) = (left.positions.clone(), false);
+        for &(position, fate) in fates.iter().filter(|(position, _)| all.contains(position)) {
+            match fate {
+                Fate::Explained => (left.positions.start, left.is_missing) = (position + 1, false),
+                _ if left.is_missing => {}
+                _ => (left.positions.start, left.is_missing) = (position, true),
+            }
+            if fate == Fate::Missing || (fate == Fate::Unknown && !left.may_be_purged) {
+                is_certain = true;
+                break;
+            }
+        }
+        let is_surveyed = (self.row.unsurveyed.as_ref()).is_none_or(|rest| all.end <= rest.positions.start);
+        let Range { start, end } = left.positions;
+        if !is_certain && !is_surveyed && start < end {
+            self.row.evidence.unexplained = Some(left);
+        } else if left.is_missing {
+            self.report_unchecked(start, end - start, Reason::NoCheckpoint);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The events that other shards cause.
+
+use std::ops::Range;
+use std::time::SystemTime;
+
+use inbox_core::Checkpoint;
+use inbox_core::operators::{Ranges, Sharding};
+
+use super::past::end_of;
+use super::row::Ledger;
+use super::subscription::OTHER_SHARDS;
+
+/// What the checkpoints of all shards say of a partition, whichever shard a message has belonged to.
+pub(crate) struct Terms {
+    /// Some shards count these positions as finished, but not all. Only a record can cover them again.
+    pub(crate) disputed: Ranges,
+    /// For [`Checkpoint::disputed`] and [`Checkpoint::disputed_epoch`].
+    pub(crate) ever_disputed: (Range<u64>, u64),
+    /// Where the earliest gap begins.
+    pub(crate) next: u64,
+    pub(crate) passed: Option<Range<u64>>,
+    pub(crate) unsurveyed: Option<Range<u64>>,
+    pub(crate) is_open: bool,
+    /// For each shard, whether it is new. Empty unless there are more than before.
+    pub(crate) added: Vec<bool>,
+}
+
+impl Ledger {
+    /// Creates the checkpoint of a new shard from that of another one. It still needs a seal.
+    pub(crate) fn for_new_shard(leader: &Checkpoint, terms: &Terms, since: SystemTime, now: SystemTime) -> Self {
+        let mut this = Self::new(leader.clone());
+        this.event("new shard", |this| {
+            let row = &mut this.row;
+            // A closed checkpoint needs no records, and this shard's canaries are new.
+            row.complete_at = if terms.is_open { since } else { now };
+            row.written_at = now;
+            (row.unsurveyed, row.left_out, row.evidence.unexplained) = (None, Ranges::default(), None);
+        });
+        this.agreed(terms, since);
+        this
+    }
+
+    /// Goes back to what all shards say. Their gaps and surveys need the records from `since` on. Doing that again changes
+    /// nothing, so keepers that race come to an end.
+    pub(crate) fn agreed(&mut self, terms: &Terms, since: SystemTime) {
+        self.event("agreed", |this| {
+            let row = &mut this.row;
+            row.uncover(&terms.disputed);
+            (row.evidence.acked, row.evidence.numbers) = Default::default();
+            (row.disputed, row.disputed_epoch) = terms.ever_disputed.clone();
+            row.is_open = terms.is_open;
+            row.passed = terms.passed.clone().unwrap_or(row.passed.clone());
+            if terms.next < row.next {
+                (row.next, row.complete_at) = (terms.next, since);
+            }
+            // A later keeper cannot tell the new shards from the others.
+            if row.shards_since.len() != terms.added.len() {
+                let since = |is_new: &bool| if *is_new { terms.next } else { 0 };
+                row.shards_since = terms.added.iter().map(since).collect();
+            }
+            let own = row.unsurveyed.as_ref().map(|unsurveyed| &unsurveyed.positions);
+            if let Some(unsurveyed) = terms.unsurveyed.clone().filter(|all| Some(all) != own) {
+                row.add_unsurveyed(unsurveyed, since);
+            }
+        });
+    }
+
+    /// It speaks of another log, so the other shards cannot confirm what it has finished.
+    pub(crate) fn uncovered(&mut self) {
+        self.event("uncovered", |this| {
+            let row = &mut this.row;
+            row.passed = 0..row.passed.end.max(end_of(&row.finished));
+            row.uncover(&Ranges::from_iter(Some(0..u64::MAX)));
+            (row.evidence.acked, row.evidence.numbers) = Default::default();
+        });
+    }
+
+    /// All shards have [agreed](Self::agreed), so messages may move.
+    pub(crate) fn resharded(&mut self, sharding: Sharding) {
+        self.event("resharded", |this| {
+            (this.row.sharding, this.row.reread_from) = (sharding, OTHER_SHARDS);
+            this.row.renew_generation();
+        });
+    }
+
+    /// Another shard has left these messages out, although they are its own.
+    pub(crate) fn left_out_elsewhere(&mut self, positions: &Ranges) {
+        self.event("left out elsewhere", |this| {
+            this.row.uncover(positions);
+            this.row.evidence.acked.remove(positions.iter());
+        });
+    }
+}

@@ -1,0 +1,181 @@
+//! Checks a gap: positions that the broker counts as acknowledged, and that the database may have lost.
+//!
+//! After a crash, all their messages have records. After a restore or a failover, some have none. They run again only if
+//! nothing else explains that.
+
+use std::ops::Range;
+
+use inbox_core::operators::Anchor;
+use tokio::time::Instant;
+
+use crate::broker::Fetched;
+use crate::checkpoints::evidence::notes;
+use crate::checkpoints::ledger::{LIVE, Ledger, Look, Reason, Track, is_finished, is_former_of, records_needed_since};
+use crate::checkpoints::round::Round;
+use crate::checkpoints::servers::{Failure, Reader, Site, anchors};
+use crate::checkpoints::shards::{Placed, Shards};
+
+/// What the earlier steps of a track have found.
+#[derive(Default)]
+pub(crate) struct GapMemory {
+    /// Whether there were enough deliveries for the rest of the gap.
+    has_counted: bool,
+    /// Since when it waits for other processes to account for deleted messages.
+    waits_since: Option<Instant>,
+}
+
+/// The result of [`Gap::check_next`].
+pub(crate) enum Step {
+    /// The checkpoint has moved on.
+    Moved,
+    /// Nothing can be done before the next round.
+    Later,
+    /// The database has lost these messages. Once they have run, the gap is finished up to `end`.
+    Lost {
+        messages: Vec<Fetched<u64>>,
+        end: u64,
+        seen: Vec<Anchor>,
+    },
+}
+
+pub(crate) struct Gap<'g, 's> {
+    pub(crate) site: &'g Site,
+    pub(crate) log: &'g Reader,
+    pub(crate) shards: &'g Shards,
+    pub(crate) round: &'g Round<'s>,
+    pub(crate) look: &'g Look<'g>,
+    pub(crate) track: &'g Track,
+    pub(crate) ledger: &'g mut Ledger,
+    pub(crate) memory: &'g mut GapMemory,
+}
+
+impl Gap<'_, '_> {
+    /// Checks the first few hundred messages of a gap.
+    pub(crate) async fn check_next(mut self, Range { start, mut end }: Range<u64>) -> Result<Step, Failure> {
+        let row = self.ledger.row();
+        // Each excerpt is on one side of this position.
+        let was_moved = start < row.reread_from;
+        if was_moved {
+            end = end.min(row.reread_from);
+        }
+        // Those are accounted for even if the broker has deleted them.
+        let known = row.evidence.acked.iter().next().map(|acked| acked.start);
+        let unknown = start..known.filter(|known| start < *known).map_or(end, |known| end.min(known));
+        let excerpt = match self.log.read(&row.partition, unknown).await {
+            Err(Failure::Log(_)) if self.track.was_released() => {
+                self.ledger.gap_left(end, Some((start, Reason::Released)));
+                return Ok(Step::Moved);
+            }
+            excerpt => excerpt?,
+        };
+        if excerpt.deleted > 0 && !was_moved {
+            let waits_since = self.memory.waits_since.get_or_insert_with(Instant::now);
+            if self.track.is_shared(self.look) && waits_since.elapsed() < LIVE {
+                return Ok(Step::Later);
+            }
+            self.ledger.gap_deleted(excerpt.deleted);
+        }
+
+        let seen = anchors(&excerpt);
+        let (lost, foreign) = self.without_record(excerpt.messages).await?;
+        let verdict = match lost.first() {
+            first if was_moved => first.map(|first| (first.receipt, Reason::Moved)),
+            Some(first) => self.excuse(first).await?.map(|reason| (first.receipt, reason)),
+            None => None,
+        };
+        if verdict.is_some() {
+            self.ledger.gap_left(end, verdict);
+        } else if was_moved {
+            // Messages of other shards may be left out too, and only a survey looks at their records.
+            self.ledger.gap_left(excerpt.end, None);
+        } else {
+            let (row, misses) = (self.ledger.row(), !lost.is_empty());
+            match (self
+                .round
+                .hearing
+                .explains_gap(self.log, self.look, row, foreign, misses))
+            .await
+            {
+                Ok(true) if misses => {
+                    let (messages, end) = (lost, excerpt.end);
+                    return Ok(Step::Lost { messages, end, seen });
+                }
+                Ok(true) => self.ledger.gap_finished(excerpt.end, &seen),
+                Ok(false) => self.ledger.gap_left(end, Some((start, Reason::Unversioned))),
+                // Newer messages have to wait only for lost ones.
+                Err(failure) if misses => return Err(failure),
+                Err(_) => return Ok(Step::Later),
+            }
+        }
+        Ok(Step::Moved)
+    }
+
+    /// Returns the messages of this shard that should have a record but have none, and the unfinished ones of other shards.
+    async fn without_record(
+        &self,
+        mut messages: Vec<Fetched<u64>>,
+    ) -> Result<(Vec<Fetched<u64>>, Vec<Placed>), Failure> {
+        messages.retain(|fetched| !is_finished(self.ledger.row(), &*self.log.log, fetched));
+        let placed = self.shards.place(self.site, messages).into_iter();
+        let (own, foreign) = placed.partition(|one| one.shard == self.site.shard);
+        let mut missing = self.shards.sort_by_records(own).await?.missing;
+        if !missing.is_empty() {
+            // A forgotten message waits for its next delivery.
+            let forgotten = self.round.forgotten().await?;
+            missing.retain(|one| !forgotten.contains(&one.fetched.message.id));
+        }
+        Ok((missing.into_iter().map(|one| one.fetched).collect(), foreign))
+    }
+
+    /// Returns what other than a loss may explain that a message has no record.
+    async fn excuse(&mut self, first: &Fetched<u64>) -> Result<Option<Reason>, Failure> {
+        let (notes, since) = (self.round.notes.clone(), records_needed_since(self.ledger.row()));
+        Ok(
+            if !notes::records_are_whole(self.site, notes, self.look.now, since).await? {
+                Some(Reason::Purged)
+            } else if self.may_be_of_another_log(first).await? {
+                Some(Reason::UnknownLog)
+            } else if self.ledger.is_shared_with_another_database() {
+                Some(Reason::OtherDatabase)
+            } else {
+                self.was_moved_after(first.receipt).await?.then_some(Reason::Moved)
+            },
+        )
+    }
+
+    /// Without an anchor, the checkpoint's times may say nothing about this log. But a message that is younger than the oldest
+    /// record cannot have lost its own to a purge, whichever log it is in.
+    async fn may_be_of_another_log(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
+        let row = self.ledger.row();
+        Ok(match first.message.published_at {
+            _ if row.anchor.is_some() => false,
+            Some(time) => self.round.kept_since().await?.is_none_or(|kept| time < kept),
+            None => (self.round.stored(&row.partition).iter()).any(|other| is_former_of(&row.subscription, other)),
+        })
+    }
+
+    /// Returns whether the subscription has had too few deliveries for the messages from a position on. Then it was moved
+    /// while no consumer with checkpoints was looking. If it has had enough, redeliveries may have made up the number.
+    async fn was_moved_after(&mut self, first: u64) -> Result<bool, Failure> {
+        let (partition, end) = (&self.ledger.row().partition, self.look.progress.delivered_until);
+        let Some(mut deliveries) = self.look.progress.deliveries.filter(|_| !self.memory.has_counted) else {
+            return Ok(false);
+        };
+        let mut from = first;
+        // Not every position has a message.
+        while end.saturating_sub(from) > deliveries {
+            let excerpt = self.log.read(partition, from..end).await?;
+            let Some(left) = deliveries.checked_sub(excerpt.messages.len() as u64) else {
+                return Ok(true);
+            };
+            (from, deliveries) = (excerpt.end, left);
+        }
+        self.memory.has_counted = true;
+        tracing::warn!(
+            group = %self.site.store.group(), partition, position = first,
+            "acknowledged messages have no record, and nothing shows that the subscription was moved, so they count as lost. \
+             If you have moved it past them on purpose, run `inbox checkpoints reset` for this group to leave the rest out"
+        );
+        Ok(false)
+    }
+}

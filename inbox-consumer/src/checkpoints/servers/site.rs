@@ -1,0 +1,149 @@
+//! [`Site`]: one database, with all that its keeper needs and that does not change.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::{Checkpoint, Delivery, Message, MessageId, Result, Transactions};
+use tokio::sync::Mutex;
+
+use super::reader::Reader;
+use super::store::{Records, Store};
+use crate::broker::{Broker, Log};
+use crate::checkpoints::ledger::{Change, Unchecked};
+use crate::checkpoints::mode::Checkpointing;
+use crate::counts::LiveCounts;
+use crate::job::delivery_from_broker;
+use crate::outage::StoreHealth;
+use crate::parts::Parts;
+use crate::pause::Pause;
+use crate::retention::Retention;
+
+pub(crate) struct Site {
+    pub(crate) store: Box<dyn Records>,
+    /// Its position among the consumer's shards.
+    pub(crate) shard: usize,
+    /// Without a log, the keeper only notes the source.
+    pub(crate) log: Option<Reader>,
+    pub(crate) source: Option<String>,
+    pub(crate) mode: Checkpointing,
+    pub(crate) retention: Option<Duration>,
+    /// When new records expire, in a store that deletes them by itself.
+    pub(crate) expiry: Option<Duration>,
+    pub(crate) health: Arc<StoreHealth>,
+    pub(crate) pause: Arc<Pause>,
+    pub(crate) counts: LiveCounts,
+    compares_payloads: bool,
+    has_keeper: AtomicBool,
+    /// Scans take turns, because a look-up is a claim, and claims of the same messages conflict.
+    turn: Mutex<()>,
+}
+
+impl Site {
+    pub(crate) fn new<B: Broker, S: Transactions>(
+        parts: &Parts<B, S>,
+        shard: usize,
+        retention: Option<&Retention<S>>,
+        log: Option<Arc<dyn Log>>,
+    ) -> Self {
+        let (own, options) = (&parts.shards[shard], &parts.options);
+        let (expiry, source) = (own.inbox.store().retention(), parts.broker.source());
+        let is_on = options.checkpointing != Checkpointing::Off && own.inbox.store().checkpoints().is_some();
+        Self {
+            has_keeper: AtomicBool::new(is_on && (log.is_some() || source.is_some())),
+            store: Box::new(Store::new(own.inbox.clone(), retention.map(|retention| retention.ages))),
+            shard,
+            log: log.map(Reader::new),
+            source,
+            mode: options.checkpointing,
+            retention: options.retention.or(expiry),
+            expiry: expiry.map(|own| own.max(options.retention.unwrap_or_default())),
+            health: Arc::clone(&own.health),
+            pause: Arc::clone(&own.pause),
+            counts: parts.counts.clone(),
+            compares_payloads: options.compares_payloads,
+            turn: Mutex::new(()),
+        }
+    }
+
+    pub(crate) async fn table(&self) -> Result<CheckpointTable<'_>> {
+        self.store.table().await
+    }
+
+    pub(crate) fn has_keeper(&self) -> bool {
+        self.has_keeper.load(Ordering::Relaxed)
+    }
+
+    /// Notes that its keeper has ended, so that no other one waits for it.
+    pub(crate) fn give_up(&self) {
+        self.has_keeper.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns what a worker would claim for a message.
+    pub(crate) fn delivery(&self, message: &Message) -> Delivery {
+        delivery_from_broker(message, self.compares_payloads)
+    }
+
+    /// Returns the deliveries that have a record. No worker may have these.
+    pub(crate) async fn recorded(&self, mut deliveries: Vec<Delivery>) -> Result<HashSet<Delivery>> {
+        let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
+        let possible = self.store.may_have_records(self.store.group(), &ids).await?;
+        let possible: HashSet<_> = possible.into_iter().collect();
+        deliveries.retain(|delivery| possible.contains(&delivery.id()));
+        let _turn = self.turn.lock().await;
+        let missing = self.store.missing(&deliveries).await?;
+        Ok(deliveries.into_iter().filter(|one| !missing.contains(one)).collect())
+    }
+
+    pub(crate) fn report_unchecked(&self, partition: &str, unchecked: Unchecked) {
+        let (group, positions) = (self.store.group(), unchecked.positions);
+        self.counts.unchecked(group, positions);
+        tracing::error!(
+            %group, partition, position = unchecked.position, messages = positions,
+            since = %humantime::format_rfc3339_seconds(unchecked.since), reason = unchecked.reason.text(),
+            "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
+             their effects are missing, and their producers have to send them again"
+        );
+    }
+
+    pub(crate) fn warn_of(&self, change: Change, checkpoint: &Checkpoint) {
+        let (group, partition) = (self.store.group(), &checkpoint.partition);
+        match change {
+            Change::OtherLog => tracing::warn!(
+                %group, partition,
+                "the log was created again or truncated, or the ids are read differently; its checkpoint begins again \
+                 after the last message that it recognizes, and the former one stays in case its log returns"
+            ),
+            Change::FormerLog => {
+                tracing::warn!(%group, partition, "a former log has returned; continuing its checkpoint")
+            }
+            Change::NoAnchor => tracing::warn!(
+                %group, partition,
+                "the broker has deleted the messages by which the checkpoint recognizes the log, as in a compaction; after \
+                 the last one that remains, it covers only the messages that still have a record"
+            ),
+            Change::OtherFilter => tracing::warn!(
+                %group, partition,
+                "the subscription's filter has changed; messages that the earlier filter has left out are processed only \
+                 after a rewind"
+            ),
+            Change::OtherShards => tracing::warn!(
+                %group, partition, shard = self.shard, position = checkpoint.next,
+                "messages may have moved before all shards had caught up; if one was restored, its lost messages are \
+                 processed only after a rewind to this position"
+            ),
+            Change::MovedForward(positions) => tracing::warn!(
+                %group, partition, positions,
+                "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint \
+                 leaves out those of these positions that have no record"
+            ),
+            Change::OtherDatabase => tracing::warn!(
+                %group, partition,
+                "a consumer of another database has acknowledged messages of this subscription; the checkpoint leaves them \
+                 out, so a replay processes them here"
+            ),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! [`Stalls`]: for how long purges have waited for each checkpoint while the group was at work. No I/O.
+//!
+//! Consumers count that time, because only they know when they work. Purges act on it, because only they know the retention.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use super::Checkpoint;
+
+/// A purge waits this many retentions for a checkpoint that does not advance.
+const RETENTIONS: u32 = 3;
+
+/// It waits at least this long, because a healthy checkpoint can rest for some seconds.
+const SHORTEST_WAIT: Duration = Duration::from_secs(30);
+
+/// This keeps the notes small. Further checkpoints are counted when these are released.
+const MOST: usize = 300;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Stalls {
+    counted_at: Option<SystemTime>,
+    /// By the names of their rows.
+    rows: BTreeMap<String, Stall>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Stall {
+    position: u64,
+    seconds: u64,
+}
+
+/// Why a checkpoint may not advance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// No consumer continues it.
+    NoConsumer,
+    /// Its consumer has to read positions that the broker counts as acknowledged.
+    Gap,
+    /// Its consumer has to read older positions.
+    Survey,
+}
+
+/// What decides whether the checkpoints of a group are stalled.
+#[derive(Clone, Copy)]
+pub(super) struct Clock {
+    pub(super) now: SystemTime,
+    /// The number of the group's checkpoints.
+    pub(super) checkpoints: usize,
+}
+
+/// Returns how often a consumer with so many partitions writes each idle checkpoint: one per second at most.
+#[doc(hidden)]
+pub fn heartbeat(partitions: usize) -> Duration {
+    Duration::from_secs(partitions.max(10) as u64)
+}
+
+impl Clock {
+    fn age(self, checkpoint: &Checkpoint) -> Duration {
+        self.now.duration_since(checkpoint.continued_at()).unwrap_or_default()
+    }
+
+    /// Also returns the position that purges wait for. They must wait for a message that the broker has no ack of.
+    fn obstacle(self, checkpoint: &Checkpoint) -> Option<(Obstacle, u64)> {
+        let unsurveyed = checkpoint.unsurveyed.as_ref().map(|left| left.positions.start);
+        match unsurveyed.filter(|start| *start < checkpoint.next) {
+            _ if self.age(checkpoint) > 2 * heartbeat(self.checkpoints) => {
+                Some((Obstacle::NoConsumer, checkpoint.next))
+            }
+            Some(start) => Some((Obstacle::Survey, start)),
+            None => (checkpoint.next < checkpoint.passed.end).then_some((Obstacle::Gap, checkpoint.next)),
+        }
+    }
+}
+
+impl Stalls {
+    /// Counts the time since the last count, as far as the caller has been at work without a break.
+    pub(super) fn count<'c>(
+        &mut self,
+        awaited: impl Iterator<Item = (&'c String, Checkpoint)>,
+        clock: Clock,
+        at_work_for: Duration,
+    ) {
+        let since_count = self.counted_at.and_then(|time| clock.now.duration_since(time).ok());
+        let added = since_count.unwrap_or_default().min(at_work_for).as_secs();
+        let stall = |(name, checkpoint): (&String, Checkpoint)| {
+            let (obstacle, position) = clock.obstacle(&checkpoint)?;
+            let earlier = self.rows.get(name).filter(|earlier| earlier.position == position);
+            let mut seconds = earlier.map_or(0, |earlier| earlier.seconds + added);
+            if obstacle == Obstacle::NoConsumer {
+                seconds = seconds.max(clock.age(&checkpoint).min(at_work_for).as_secs());
+            }
+            Some((name.clone(), Stall { position, seconds }))
+        };
+        self.rows = awaited.filter_map(stall).take(MOST).collect();
+        // The rest of a second counts the next time.
+        let rest = Duration::new(0, since_count.unwrap_or_default().subsec_nanos());
+        self.counted_at = (!self.rows.is_empty()).then(|| clock.now - rest);
+    }
+
+    /// Returns the obstacle of a checkpoint that a purge with this retention should no longer wait for.
+    pub(super) fn overdue(
+        &self,
+        name: &str,
+        checkpoint: &Checkpoint,
+        clock: Clock,
+        retention: Duration,
+    ) -> Option<Obstacle> {
+        let (obstacle, position) = clock.obstacle(checkpoint)?;
+        let stall = self.rows.get(name).filter(|stall| stall.position == position)?;
+        let longest = retention.saturating_mul(RETENTIONS).max(SHORTEST_WAIT);
+        (Duration::from_secs(stall.seconds) >= longest).then_some(obstacle)
+    }
+}
