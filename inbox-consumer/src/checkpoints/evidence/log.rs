@@ -1,6 +1,7 @@
 //! Recognizes a log by a checkpoint's anchors.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
@@ -17,12 +18,12 @@ enum Found {
 }
 
 /// Finds out how much of the log is the one that a checkpoint speaks of, and in which this process has `seen` further messages.
-/// The subscription has had deliveries up to its `frontier`. Cancel safe.
+/// The subscription has acknowledged the positions before the `unacked` ones, and had no deliveries after them. Cancel safe.
 pub(crate) async fn recognize(
     log: &Reader,
     checkpoint: &Checkpoint,
     seen: &[Anchor],
-    frontier: u64,
+    unacked: Range<u64>,
 ) -> Result<Recognition, Failure> {
     let mut probes = Probes {
         log,
@@ -56,18 +57,21 @@ pub(crate) async fn recognize(
     }
     let is_contradicted = probes.found.values().any(|(_, found)| *found == Found::Another);
     // Otherwise, the broker has deleted the start of the log, as its retention and work queues do.
-    if is_contradicted || confirmed.is_some() || frontier <= last_fault {
+    if is_contradicted || confirmed.is_some() || unacked.end <= last_fault {
         let log_end = log.end(&checkpoint.partition).await?;
         if is_contradicted || log_end <= last_fault {
             return Ok(Recognition::Other { confirmed, log_end });
         }
     }
     let first = checkpoint.finished.iter().next().map_or(u64::MAX, |first| first.start);
-    let older = first.min(checkpoint.next)..end_of(&checkpoint.finished).max(last_fault);
+    let older = first.min(checkpoint.next)..end_of(&checkpoint.finished).max(unacked.start);
     let mut has_older = confirmed.is_some();
     if !has_older && !older.is_empty() {
-        let excerpt = log.read(&checkpoint.partition, older.clone()).await?;
-        has_older = !excerpt.messages.is_empty() || excerpt.end < older.end;
+        has_older = match log.read(&checkpoint.partition, older.clone()).await {
+            // A damaged message must not keep the checkpoint from moving on.
+            Err(Failure::Log(_)) => true,
+            excerpt => excerpt.map(|excerpt| !excerpt.messages.is_empty() || excerpt.end < older.end)?,
+        };
     }
     Ok(Recognition::Deleted { confirmed, has_older })
 }

@@ -13,6 +13,7 @@ use crate::checkpoints::servers::Site;
 /// These limits keep the row small.
 const LONGEST_SOURCE: usize = 300;
 const MOST_SOURCES: usize = 10;
+const MOST_DENSE_CANARIES: usize = 100;
 
 /// Returns how often the notes are updated. Several canaries must fit into the retention.
 pub(crate) fn interval(retention: Option<Duration>) -> Duration {
@@ -31,7 +32,14 @@ pub(crate) async fn update(site: &Site, table: &mut CheckpointTable<'_>, at_work
     if site.log.is_some() {
         bury_canaries(site, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
-        let spacing = interval(site.retention).max(notes.canaries.first().map_or(Duration::ZERO, age) / 4);
+        // A gap runs again only if a canary is half a retention older, also after a purge has caught up.
+        let is_dense = notes.canaries.len() < MOST_DENSE_CANARIES;
+        let longest = site
+            .retention
+            .filter(|_| is_dense)
+            .map_or(Duration::MAX, |retention| retention / 4);
+        let spacing = (notes.canaries.first().map_or(Duration::ZERO, age) / 4).min(longest);
+        let spacing = spacing.max(interval(site.retention));
         if notes.canaries.last().is_none_or(|newest| age(newest) >= spacing) {
             // Without the permission to write notes, each start would leave a record behind.
             if !table.write_notes(&notes).await? {
@@ -42,7 +50,10 @@ pub(crate) async fn update(site: &Site, table: &mut CheckpointTable<'_>, at_work
             notes.canaries.push(canary);
         }
         remove_used_marks(site, table).await?;
-        table.count_stalls(&mut notes, at_work_for);
+        // Otherwise, a process without partitions would use up the time that the others count.
+        if !at_work_for.is_zero() {
+            table.count_stalls(&mut notes, at_work_for);
+        }
     }
     table.write_notes(&notes).await
 }

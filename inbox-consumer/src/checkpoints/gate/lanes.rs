@@ -98,8 +98,10 @@ impl Lanes {
     /// Returns whether a delivery has passed.
     pub(super) fn try_pass(&mut self, LogPosition { partition, position }: &LogPosition, message: &Message) -> bool {
         let Some(log) = self.log.as_deref() else { return true };
+        // An earlier position shows a rewind that the checkpoint does not know yet.
         let is_new = |row: &Checkpoint| {
-            is_spared(row, *position) && Past::of(row, log, *position, &message.subject) == Past::New
+            (row.next <= *position && is_spared(row, *position))
+                && Past::of(row, log, *position, &message.subject) == Past::New
         };
         let lane = (self.partitions.get_mut(partition)).filter(|lane| lane.open.as_ref().is_some_and(is_new));
         lane.map(|lane| lane.note_passed(*position)).is_some()

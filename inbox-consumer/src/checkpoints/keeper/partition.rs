@@ -173,8 +173,9 @@ impl<'c, 's> Partition<'c, 's> {
             Some(stored) => Ledger::new(stored.clone()),
             None => first_checkpoint(log, self.crew.shards, round, look, sharding, self.has_had_checkpoint).await?,
         };
-        // New deliveries need not wait for the log.
-        if !visit.questions().is_empty() && FormerLogs::of(&log.subscription, round.stored(&self.name)).is_empty() {
+        // New deliveries need not wait for the log, which takes long with hundreds of partitions.
+        let is_urgent = !visit.questions().is_empty() && look.progress.last_number.is_none();
+        if is_urgent && FormerLogs::of(&log.subscription, round.stored(&self.name)).is_empty() {
             let (mut quick, start) = (ledger.clone(), self.start(visit, ledger.row()).await?);
             if quick.row().anchor.is_none() && look.progress.floor <= quick.row().next {
                 quick.anchored(&[visit.questions()[0].anchor]);
@@ -184,7 +185,7 @@ impl<'c, 's> Partition<'c, 's> {
                 return self.open(visit, quick, track, None).await;
             }
         }
-        let recognition = recognize(log, ledger.row(), &[], look.frontier()).await?;
+        let recognition = recognize(log, ledger.row(), &[], look.unacked()).await?;
         self.begin_in_log(visit, ledger, recognition).await
     }
 
@@ -260,7 +261,8 @@ impl<'c, 's> Partition<'c, 's> {
         } else {
             is_due.then(|| self.crew.log_turn.try_lock().ok()).flatten()
         };
-        if needs_anchors || (is_due && turn.is_some()) {
+        let recognizes = needs_anchors || (is_due && turn.is_some());
+        if recognizes {
             if let Some(other) = self.recognize(look, &mut ledger).await? {
                 self.look_away();
                 return self.begin_in_log(visit, ledger, other).await;
@@ -307,6 +309,9 @@ impl<'c, 's> Partition<'c, 's> {
         if !self.write(visit, &mut ledger, &recognized, commits).await? {
             return Ok(Outcome::Contended((!has_gap).then(|| Box::new(recognized))));
         }
+        if let Some(watch) = self.watch.as_mut().filter(|_| recognizes) {
+            watch.recognized_at = Some(Instant::now());
+        }
         Ok(self.conclude(visit, ledger, may_go_on))
     }
 
@@ -340,21 +345,19 @@ impl<'c, 's> Partition<'c, 's> {
                     .and_then(|survey| survey.findings().anchors.last()),
             );
         }
-        let recognition = recognize(self.log, ledger.row(), &seen, look.frontier()).await?;
+        let recognition = recognize(self.log, ledger.row(), &seen, look.unacked()).await?;
         match recognition {
             Recognition::Other { .. } => return Ok(Some(recognition)),
-            Recognition::Deleted { .. } => {
-                watch.track.forget_anchors();
-                watch.survey = None;
-            }
+            Recognition::Deleted { .. } => watch.survey = None,
             Recognition::Same => {}
         }
         ledger.recognized(look, recognition);
-        if watch.recognized_at.is_none() && ledger.row().unsurveyed.is_some() {
+        let is_regular = watch.recognized_at.is_none_or(|time| time.elapsed() >= RECOGNITION);
+        if is_regular && (ledger.row().unsurveyed.iter()).any(|left| look.reach() < left.positions.end) {
             ledger.log_ends_at(self.log.end(&self.name).await?);
         }
         // A stream that keeps only the last message of each subject would cause a warning in each round.
-        if watch.recognized_at.replace(Instant::now()).is_some() {
+        if watch.recognized_at.is_some() {
             ledger.take_reports();
         }
         Ok(None)

@@ -80,7 +80,7 @@ impl<'f> FormerLogs<'f> {
         let (mut best, mut until) = (None, own.until(ledger.row()));
         for former in &self.all {
             if until < former.recognized_until() {
-                let recognition = recognize(log, former, &[], look.frontier()).await?;
+                let recognition = recognize(log, former, &[], look.unacked()).await?;
                 if until < recognition.until(former) {
                     (best, until) = (Some((*former, recognition)), recognition.until(former));
                 }

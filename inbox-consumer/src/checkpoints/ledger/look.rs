@@ -1,5 +1,6 @@
 //! [`Look`]: what one round knows of a partition.
 
+use std::ops::Range;
 use std::time::SystemTime;
 
 use inbox_core::Checkpoint;
@@ -24,6 +25,11 @@ impl Look<'_> {
     /// Returns the position from which only this process may have had deliveries.
     pub(crate) fn frontier(&self) -> u64 {
         self.progress.floor.max(self.progress.shared_until)
+    }
+
+    /// Returns the positions from the floor to the [frontier](Self::frontier).
+    pub(crate) fn unacked(&self) -> Range<u64> {
+        self.progress.floor..self.frontier()
     }
 
     /// Returns the position from which no worker has had a delivery before this look.

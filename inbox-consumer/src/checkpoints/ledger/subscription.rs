@@ -128,7 +128,12 @@ impl Ledger {
             this.pool(look, track);
             this.pass_known(floor, track);
             if (track.watched_from..floor).contains(&this.row.next) {
-                this.pass(floor, track.own_acks(look));
+                let mut finished = Ranges::from_iter([track.own_acks(look)]);
+                // With numbers, the processes soon cover whole ranges together.
+                if look.progress.last_number.is_none() || look.progress.is_over {
+                    finished.extend(track.acked.iter());
+                }
+                this.pass(floor, finished);
             }
             let unsurveyed = this.row.unsurveyed.as_ref().map_or(0..0, |left| left.positions.clone());
             for acks in track.acks_among(&this.row.evidence.numbers).iter() {
@@ -143,7 +148,9 @@ impl Ledger {
 
     /// Adds what this process has seen to what the others have.
     fn pool(&mut self, look: &Look<'_>, track: &Track) {
-        self.add_anchors(&track.unwritten.anchors);
+        let mut anchors = track.unwritten.anchors.clone();
+        anchors.retain(|anchor| self.row.evidence.unrecognized_until <= anchor.position);
+        self.add_anchors(&anchors);
         let evidence = &mut self.row.evidence;
         evidence.watched_from = Some(track.watched_from);
         evidence.numbers.extend(track.unwritten.numbers.iter());
@@ -166,16 +173,17 @@ impl Ledger {
             let (row, next) = (&self.row, self.row.next);
             match (row.finished.around(next), row.evidence.acked.around(next)) {
                 (Some(known), _) => self.row.next = known.end.min(floor),
-                (None, Some(known)) => self.pass(known.end.min(floor), known),
+                (None, Some(known)) => self.pass(known.end.min(floor), Ranges::from_iter([known])),
                 (None, None) => break,
             }
         }
     }
 
     /// Moves on to `end`, and covers the `finished` positions on the way. The others wait for more evidence.
-    fn pass(&mut self, end: u64, finished: Range<u64>) {
+    fn pass(&mut self, end: u64, mut finished: Ranges) {
         let start = self.row.next.max(self.row.evidence.unrecognized_until);
-        self.cover_recognized(finished.start.max(start)..finished.end.min(end));
+        finished.remove([0..start, end..u64::MAX]);
+        self.row.cover(&finished);
         let covered_until = self.row.finished.around(start).map_or(start, |covered| covered.end);
         self.row.add_unsurveyed(covered_until..end, self.row.complete_at);
         (self.row.next, self.row.rereads) = (end, 0);

@@ -140,12 +140,6 @@ impl Track {
         self.unwritten = Unwritten::default();
     }
 
-    /// Notes that the log no longer has all messages that this process has seen.
-    pub(crate) fn forget_anchors(&mut self) {
-        self.unwritten.anchors.clear();
-        self.unwritten.before_pauses.clear();
-    }
-
     /// Returns whether other clients get deliveries too. Their server then keeps the subscription's position, and goes on from
     /// there after it has lost the end of its log. So the tenure says nothing about the log.
     pub(crate) fn is_shared(&self, look: &Look<'_>) -> bool {

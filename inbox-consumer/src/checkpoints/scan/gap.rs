@@ -68,7 +68,7 @@ impl Gap<'_, '_> {
             }
             excerpt => excerpt?,
         };
-        if excerpt.deleted > 0 && !was_moved {
+        if excerpt.deleted > 0 {
             let waits_since = self.memory.waits_since.get_or_insert_with(Instant::now);
             if self.track.is_shared(self.look) && waits_since.elapsed() < LIVE {
                 return Ok(Step::Later);

@@ -16,7 +16,7 @@ use crate::checkpoints::servers::{Failure, Reader, Site};
 /// Returns what a checkpoint says of today's log, or `None` if it speaks of another one.
 pub(super) async fn vote(log: &Reader, checkpoint: &Checkpoint) -> Result<Option<Checkpoint>, Failure> {
     let mut ledger = Ledger::new(checkpoint.clone());
-    match recognize(log, checkpoint, &[], checkpoint.next).await? {
+    match recognize(log, checkpoint, &[], checkpoint.next..checkpoint.next).await? {
         Recognition::Same => {}
         Recognition::Deleted { confirmed, .. } => ledger.narrowed_to(confirmed),
         Recognition::Other { .. } => return Ok(None),

@@ -1,0 +1,77 @@
+//! The messages of a partition.
+
+use std::fmt;
+use std::time::SystemTime;
+
+use inbox_core::{Message, MessageId};
+
+/// One publication of a message. A second copy has the same `order`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Entry {
+    /// Unique, and ascending in each partition.
+    pub(crate) serial: usize,
+    pub(crate) order: usize,
+    pub(crate) partition: usize,
+    pub(crate) position: u64,
+    pub(crate) published_at: SystemTime,
+}
+
+impl fmt::Debug for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "m{} at {}/{}", self.order, self.partition, self.position)
+    }
+}
+
+impl Entry {
+    pub(crate) fn id(&self) -> MessageId {
+        MessageId::new(format!("m{}", self.order)).unwrap()
+    }
+
+    pub(crate) const fn subject(&self) -> &'static str {
+        if self.order % 3 == 0 { "a" } else { "b" }
+    }
+
+    pub(crate) fn is_selected_by(&self, filter: &str) -> bool {
+        filter.is_empty() || filter == self.subject()
+    }
+
+    pub(crate) fn message(&self) -> Message {
+        let mut message = Message::new(self.id(), format!("{} {} {}", self.serial, self.order, self.partition));
+        (message.original_id, message.subject) = (format!("m{}", self.order), self.subject().into());
+        message.published_at = Some(self.published_at);
+        message
+    }
+
+    /// Returns the serial, the order and the partition of a [message](Self::message).
+    pub(crate) fn numbers_of(message: &Message) -> [usize; 3] {
+        let mut numbers = std::str::from_utf8(&message.payload).unwrap().split(' ');
+        [(); 3].map(|()| numbers.next().unwrap().parse().unwrap())
+    }
+}
+
+#[derive(Default, Clone)]
+pub(crate) struct PartitionLog {
+    /// `None` for a deleted message.
+    pub(crate) entries: Vec<Option<Entry>>,
+    /// The broker's retention has deleted all before this position.
+    pub(crate) start: u64,
+}
+
+impl PartitionLog {
+    pub(crate) fn end(&self) -> u64 {
+        self.entries.len() as u64
+    }
+
+    pub(crate) fn at(&self, position: u64) -> Option<Entry> {
+        *self.entries.get(usize::try_from(position).ok()?)?
+    }
+
+    pub(crate) fn delete(&mut self, position: u64) -> Option<Entry> {
+        self.entries.get_mut(usize::try_from(position).ok()?)?.take()
+    }
+
+    /// Returns the first message from a position on that a filter selects.
+    pub(crate) fn next(&self, from: u64, filter: &str) -> Option<Entry> {
+        (from..self.end()).find_map(|position| self.at(position).filter(|entry| entry.is_selected_by(filter)))
+    }
+}

@@ -1,0 +1,106 @@
+//! A group whose members own partitions in turn, and commit an [`Offset`] for each.
+
+use std::collections::BTreeMap;
+
+use inbox_consumer::broker::LogProgress;
+use tokio::time::Instant;
+
+use super::log::PartitionLog;
+use super::shared::Delivery;
+
+/// What the server keeps of a partition.
+#[derive(Clone, Default)]
+pub(crate) struct Offset {
+    pub(super) position: u64,
+    since: u64,
+    /// The database of the last acks, and from where on.
+    own: Option<(String, u64)>,
+    foreign_until: u64,
+}
+
+impl Offset {
+    /// An operator's tool leaves no mark.
+    pub(super) fn moved_to(position: u64) -> Self {
+        Self {
+            position,
+            since: position,
+            ..Self::default()
+        }
+    }
+}
+
+/// What a member knows of a partition that it has got. It learns of the end only with its next request.
+pub(super) struct Ownership {
+    pub(super) tenure: u64,
+    began_at: u64,
+    /// The server has confirmed this.
+    committed: Offset,
+    next: u64,
+    /// The unacknowledged positions, and when each is due after a nack.
+    pub(super) open: BTreeMap<u64, Option<Instant>>,
+    pub(super) is_over: bool,
+}
+
+impl Ownership {
+    pub(super) fn new(tenure: u64, found: &Offset, log: &PartitionLog, database: Option<&str>) -> Self {
+        let is_in_log = (log.start..=log.end()).contains(&found.position);
+        let mut committed = if is_in_log {
+            found.clone()
+        } else {
+            Offset::moved_to(log.start)
+        };
+        let position = committed.position;
+        (committed.own, committed.foreign_until) = match (committed.own.take(), database) {
+            (_, None) => (None, 0),
+            (Some((name, since)), Some(own)) if name == own => (Some((name, since)), committed.foreign_until),
+            (other, Some(own)) => (Some((own.into(), position)), other.map_or(0, |_| position)),
+        };
+        Self {
+            tenure,
+            began_at: position,
+            committed,
+            next: position,
+            open: BTreeMap::new(),
+            is_over: false,
+        }
+    }
+
+    /// Returns whether the broker's retention has deleted messages that this member has not read.
+    pub(super) fn is_overtaken(&self, log: &PartitionLog) -> bool {
+        self.next < log.start
+    }
+
+    pub(super) fn deliver(&mut self, log: &PartitionLog) -> Option<Delivery> {
+        let now = Instant::now();
+        self.open
+            .retain(|position, due| due.is_none() || log.at(*position).is_some());
+        let due = self.open.iter().find(|(_, due)| due.is_some_and(|due| due <= now));
+        let Some(entry) = due.map_or_else(|| log.next(self.next, ""), |(position, _)| log.at(*position)) else {
+            self.next = log.end();
+            return None;
+        };
+        let count = 1 + u32::from(self.open.insert(entry.position, None).is_some());
+        self.next = self.next.max(entry.position + 1);
+        Some(Delivery {
+            entry,
+            count,
+            number: None,
+            tenure: self.tenure,
+        })
+    }
+
+    pub(super) fn commit(&mut self) -> Offset {
+        self.committed.position = self.open.keys().next().copied().unwrap_or(self.next);
+        self.committed.clone()
+    }
+
+    pub(super) fn progress(&self, partition: usize) -> LogProgress {
+        let committed = &self.committed;
+        let mut progress = LogProgress::new(partition.to_string(), self.tenure.to_string(), committed.position);
+        (progress.delivered_until, progress.shared_until) = (self.next, self.began_at);
+        (progress.since, progress.is_over) = (Some(committed.since), self.is_over);
+        progress.own_since = committed.own.as_ref().map(|(_, since)| *since);
+        progress.foreign_until = committed.foreign_until;
+        progress
+    }
+}

@@ -1,0 +1,268 @@
+//! The closed list of reasons for which a message may be repeated, or stay lost. They are the guide's limits.
+//!
+//! Each follows from what the simulator has done, and never from what a consumer says. None excuses a false skip.
+
+use tokio::time::Instant;
+
+use crate::actions::Action;
+use crate::broker::Entry;
+use crate::setting::{Kind, REST, RETENTION};
+use crate::truth::{Deleter, Done, Facts, Loss, Service, Step};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Excuse {
+    Operator,
+    SecondCopy,
+    RecordsDeleted,
+    MessagesDeleted,
+    SubscriptionChanged,
+    NoCheckpoint,
+    OtherDatabase,
+    ShardsChanged,
+}
+
+/// Whether the consumer must have reported a loss as an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Report {
+    Required,
+    /// The broker no longer shows the ack, or an operator has asked for this.
+    NotPossible,
+}
+
+impl Excuse {
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Operator,
+        Self::SecondCopy,
+        Self::RecordsDeleted,
+        Self::MessagesDeleted,
+        Self::SubscriptionChanged,
+        Self::NoCheckpoint,
+        Self::OtherDatabase,
+        Self::ShardsChanged,
+    ];
+
+    pub(crate) const fn in_the_guide(self) -> &'static str {
+        match self {
+            Self::Operator => "An operator has asked for it",
+            Self::SecondCopy => "A producer has sent a second copy",
+            Self::RecordsDeleted => "Records were deleted too early",
+            Self::MessagesDeleted => "The broker has lost messages",
+            Self::SubscriptionChanged => "The subscription has changed",
+            Self::NoCheckpoint => "There was no checkpoint",
+            Self::OtherDatabase => "Another database shares the subscription",
+            Self::ShardsChanged => "The shards have not caught up",
+        }
+    }
+}
+
+impl Facts {
+    fn steps_since(&self, time: Instant, actions: &[Action]) -> impl Iterator<Item = &Step> {
+        (self.steps.iter()).filter(move |step| time <= step.at && actions.contains(&step.action))
+    }
+
+    fn happened_since(&self, time: Instant, actions: &[Action]) -> bool {
+        self.steps_since(time, actions).next().is_some()
+    }
+
+    fn happened(&self, actions: &[Action]) -> bool {
+        self.steps.iter().any(|step| actions.contains(&step.action))
+    }
+
+    /// Returns the last time before `time` at which the checkpoints were certainly up to date.
+    fn rest_before(&self, time: Instant) -> Instant {
+        self.rests
+            .iter()
+            .copied()
+            .rfind(|rest| *rest <= time)
+            .unwrap_or(self.steps[0].at)
+    }
+
+    fn is_second_copy(&self, entry: Entry) -> bool {
+        self.entries
+            .iter()
+            .any(|other| other.order == entry.order && *other != entry)
+    }
+
+    fn was_forgotten(&self, entry: Entry) -> bool {
+        let forgets = self.steps.iter().filter(|step| step.action == Action::Forget);
+        forgets
+            .flat_map(|step| &step.entries)
+            .any(|one| one.order == entry.order)
+    }
+
+    /// Counts the messages that the broker has lost from a position on.
+    fn lost_from(&self, entry: Entry) -> usize {
+        let steps = self.steps_since(self.steps[0].at, &[Action::Cut, Action::Compact, Action::Expire]);
+        let is_later = |one: &&Entry| one.partition == entry.partition && entry.serial <= one.serial;
+        steps.flat_map(|step| &step.entries).filter(is_later).count()
+    }
+}
+
+fn first<const N: usize, T>(excuses: [(bool, T); N]) -> Option<T> {
+    excuses.into_iter().find_map(|(holds, excuse)| holds.then_some(excuse))
+}
+
+/// The broker has delivered a message that was done, and it has run again.
+pub(crate) fn for_repeat(
+    facts: &Facts,
+    service: Service,
+    entry: Entry,
+    done: &Done,
+    has_checkpoints: bool,
+) -> Option<Excuse> {
+    let has_moved = facts.happened(&[Action::MoveShards]);
+    let (_, deleter) = done.deleted.or(has_moved.then_some((done.at, Deleter::Library)))?;
+    let (since, is_settled) = (facts.rest_before(done.at), done.settled_at.is_some());
+    let unsettled = |actions| {
+        let mut steps = facts.steps_since(since, actions);
+        steps.any(|step| done.settled_at.is_none_or(|settled| step.at < settled))
+    };
+    // The library's own purges wait for a checkpoint, unless it is released.
+    let was_abandoned = unsettled(&[Action::DropPartition, Action::Rename, Action::SwapVolume]);
+    first([
+        (
+            facts.was_forgotten(entry) || facts.happened_since(since, &[Action::Reset]),
+            Excuse::Operator,
+        ),
+        (unsettled(&[Action::Release]), Excuse::Operator),
+        (facts.is_second_copy(entry), Excuse::SecondCopy),
+        (
+            !has_checkpoints || (!done.has_checkpoints && !is_settled),
+            Excuse::NoCheckpoint,
+        ),
+        (
+            facts.happened_since(done.at, &[Action::RestoreRecords]),
+            Excuse::NoCheckpoint,
+        ),
+        (!is_settled && deleter == Deleter::Stranger, Excuse::RecordsDeleted),
+        (
+            was_abandoned || facts.happened(&[Action::Damage]),
+            Excuse::RecordsDeleted,
+        ),
+        (
+            unsettled(&[Action::ChangeFilter, Action::Move]),
+            Excuse::SubscriptionChanged,
+        ),
+        (facts.lost_from(entry) > 1, Excuse::MessagesDeleted),
+        (
+            facts.steps_since(since, &[Action::Rename]).count() > 0
+                && facts.happened(&[Action::ChangeFilter, Action::SwapVolume]),
+            Excuse::SubscriptionChanged,
+        ),
+        (
+            has_moved
+                && service == Service::Blue
+                && facts.happened(&[Action::Restore, Action::FailOver, Action::SwapVolume]),
+            Excuse::ShardsChanged,
+        ),
+    ])
+}
+
+/// The consumer has read a message again that was done.
+pub(crate) fn for_rerun(facts: &Facts, service: Service, entry: Entry, _: &Done) -> Option<Excuse> {
+    // Its first run was a repetition too, which a restore has undone.
+    let has_lost_repeat = facts.lost_repeats.contains(&(service, entry.serial));
+    first([
+        (facts.was_forgotten(entry), Excuse::Operator),
+        (has_lost_repeat, Excuse::SecondCopy),
+    ])
+}
+
+/// The consumer has read a message again that it had never processed.
+pub(crate) fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Option<Excuse> {
+    let other = if service == Service::Blue {
+        Service::Green
+    } else {
+        Service::Blue
+    };
+    let is_foreign = facts.acks.contains_key(&(other, entry.serial));
+    // Only an owner's commit can name its database.
+    let is_unnamed = facts.setting.kind != Kind::Owned || facts.happened(&[Action::StartWithoutCheckpoints]);
+    first([
+        (is_foreign && is_unnamed, Excuse::OtherDatabase),
+        (facts.happened(&[Action::Cut]), Excuse::MessagesDeleted),
+        (facts.happened(&[Action::ChangeFilter]), Excuse::SubscriptionChanged),
+    ])
+}
+
+/// A restore has lost an acknowledged message, and it has not run again.
+pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excuse, Report)> {
+    use Report::{NotPossible, Required};
+    let since = facts.rest_before(loss.backup_at);
+    let happened = |actions| facts.happened_since(since, actions);
+    let took = |actions| {
+        facts
+            .steps_since(since, actions)
+            .any(|step| step.entries.contains(&entry))
+    };
+    let is_owned = facts.setting.kind == Kind::Owned;
+    let purges = [Action::Purge, Action::PurgeBlindly];
+    // A purge in the history that the restore has ended does no harm. Without a retention, canaries are a minute apart.
+    let harms = |step: &&Step| {
+        let first = if facts.setting.retention.is_some() {
+            since
+        } else {
+            facts.steps[0].at
+        };
+        (first..=loss.backup_at).contains(&step.at) || loss.at <= step.at
+    };
+    let has_purged = facts.steps_since(facts.steps[0].at, &purges).any(|step| harms(&step));
+    let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
+    let may_be_purged = facts.setting.retention.is_none()
+        || facts
+            .steps
+            .last()
+            .is_some_and(|last| facts.published_at[entry.serial] + RETENTION <= last.at + REST);
+    let is_unknown = loss.known_partitions <= entry.partition;
+    first([
+        (
+            facts.was_forgotten(entry) || happened(&[Action::Reset]),
+            (Excuse::Operator, NotPossible),
+        ),
+        (happened(&[Action::RestoreRecords]), (Excuse::NoCheckpoint, NotPossible)),
+        (
+            took(&[Action::Cut, Action::Compact, Action::SwapVolume]),
+            (Excuse::MessagesDeleted, NotPossible),
+        ),
+        (
+            happened(&[
+                Action::Move,
+                Action::Rename,
+                Action::ChangeFilter,
+                Action::DropPartition,
+                Action::Damage,
+            ]),
+            (Excuse::SubscriptionChanged, NotPossible),
+        ),
+        (
+            is_owned && happened(&[Action::Expire, Action::Cut]),
+            (Excuse::MessagesDeleted, NotPossible),
+        ),
+        (
+            is_owned && facts.happened(&[Action::StartGreen]),
+            (Excuse::OtherDatabase, NotPossible),
+        ),
+        (
+            is_unknown && (may_be_purged || took(&[Action::Expire]) || facts.setting.kind == Kind::WorkQueue),
+            (Excuse::NoCheckpoint, NotPossible),
+        ),
+        (
+            is_unknown && (!is_owned || loss.known_partitions == 0 || facts.setting.shards > 1),
+            (Excuse::NoCheckpoint, Required),
+        ),
+        (
+            took(&[Action::Expire]) || facts.setting.kind == Kind::WorkQueue,
+            (Excuse::MessagesDeleted, Required),
+        ),
+        (
+            happened(&[Action::Cut, Action::SwapVolume]),
+            (Excuse::MessagesDeleted, Required),
+        ),
+        (facts.happened(&[Action::StartGreen]), (Excuse::OtherDatabase, Required)),
+        (
+            is_unversioned || happened(&[Action::MoveShards]),
+            (Excuse::ShardsChanged, Required),
+        ),
+        (has_purged, (Excuse::RecordsDeleted, Required)),
+    ])
+}

@@ -1,0 +1,106 @@
+//! A deterministic simulation of consumers, relays, brokers and databases. `README.md` explains it.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod actions;
+mod broker;
+mod database;
+mod excuses;
+mod logs;
+mod network;
+mod process;
+mod setting;
+mod truth;
+mod world;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use self::excuses::Excuse;
+use self::truth::{Tally, Verdict};
+use self::world::World;
+
+/// So many seeds take about a minute without optimization.
+const SEEDS: u64 = 200;
+
+fn number(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+fn seeds() -> Range<u64> {
+    let first = number("INBOX_TEST_SEED");
+    let count = number("INBOX_TEST_SEEDS").unwrap_or(first.map_or(SEEDS, |_| 1));
+    first.unwrap_or(0)..first.unwrap_or(0) + count
+}
+
+fn run(seed: u64) -> Verdict {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    fastrand::seed(seed);
+    runtime.block_on(async { World::new(seed).await.run().await })
+}
+
+#[test]
+fn no_history_breaks_a_law() {
+    let (seeds, most_failures) = (seeds(), number("INBOX_TEST_FAILURES").unwrap_or(1));
+    let (next, tally, failures) = (
+        AtomicU64::new(seeds.start),
+        Mutex::new(Tally::default()),
+        Mutex::new(BTreeMap::new()),
+    );
+    let work = || {
+        while (failures.lock().len() as u64) < most_failures {
+            let seed = next.fetch_add(1, Ordering::Relaxed);
+            if !seeds.contains(&seed) {
+                return;
+            }
+            match std::panic::catch_unwind(|| run(seed)) {
+                Ok(verdict) if verdict.violation.is_none() => tally.lock().add(&verdict.tally),
+                Ok(verdict) => drop(failures.lock().insert(seed, verdict.to_string())),
+                Err(_) => drop(failures.lock().insert(seed, "a panic".into())),
+            }
+        }
+    };
+    let threads = number("INBOX_TEST_THREADS").unwrap_or(2);
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+
+    let (tally, failures) = (tally.into_inner(), failures.into_inner());
+    println!("seeds {seeds:?}: {tally:#?}");
+    for (seed, failure) in &failures {
+        println!("INBOX_TEST_SEED={seed} fails: {failure}");
+    }
+    assert!(failures.is_empty(), "these seeds fail: {:?}", failures.keys());
+    if seeds.end - seeds.start >= SEEDS {
+        // Excuses must not swallow the test.
+        let (repaired, skipped) = (
+            tally.repaired > tally.excused_losses,
+            tally.skipped > 2 * tally.excused_repeats,
+        );
+        assert!(repaired && skipped, "{tally:?}");
+    }
+}
+
+#[test]
+fn a_seed_repeats_its_run() {
+    for seed in seeds().take(number("INBOX_TEST_SEEDS").map_or(20, |_| usize::MAX)) {
+        let [first, second] = [run(seed), run(seed)].map(|verdict| verdict.trace);
+        let difference = first.iter().zip(&second).find(|(a, b)| a != b);
+        assert!(first.len() > 100 && first == second, "seed {seed}: {difference:?}");
+    }
+}
+
+#[test]
+fn the_excuses_are_the_limits_in_the_guide() {
+    let guide = include_str!("../../../docs/src/checkpoints.md");
+    let limits = guide
+        .split("\n## ")
+        .find(|section| section.starts_with("Limits\n"))
+        .unwrap();
+    let named = limits
+        .lines()
+        .filter_map(|line| line.strip_prefix("- **")?.split_once(".**"));
+    let named: Vec<&str> = named.map(|(name, _)| name).collect();
+    assert_eq!(named, Excuse::ALL.map(Excuse::in_the_guide));
+}

@@ -1,0 +1,52 @@
+//! [`Network`]: delays requests, and loses some of them in a storm.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::setting::Random;
+
+#[derive(Clone)]
+pub(crate) struct Network {
+    random: Random,
+    storm_ends: Arc<Mutex<Instant>>,
+}
+
+impl Network {
+    pub(crate) fn new(random: Random) -> Self {
+        Self {
+            random,
+            storm_ends: Arc::new(Mutex::new(Instant::now())),
+        }
+    }
+
+    pub(crate) fn storm_for(&self, time: Duration) {
+        *self.storm_ends.lock() = Instant::now() + time;
+    }
+
+    pub(crate) fn is_calm(&self) -> bool {
+        Instant::now() >= *self.storm_ends.lock()
+    }
+
+    /// Carries a request or its answer.
+    pub(crate) async fn carry(&self) -> Result<()> {
+        let fate = if self.is_calm() {
+            None
+        } else {
+            Some(self.random.below(12))
+        };
+        let delay = if fate == Some(0) { 2_000 } else { 2 };
+        sleep(Duration::from_millis(1) + self.random.millis(delay)).await;
+        match fate {
+            Some(1) => Err(unavailable()),
+            _ => Ok(()),
+        }
+    }
+}
+
+pub(crate) fn unavailable() -> Error {
+    Error::new(ErrorKind::Unavailable, "simulation: no answer")
+}

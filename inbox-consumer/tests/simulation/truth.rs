@@ -1,0 +1,525 @@
+//! [`Truth`]: what has really happened, and the laws. The first two are checked at each ack and each commit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use inbox_core::MessageId;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
+
+use crate::actions::Action;
+use crate::broker::Entry;
+use crate::excuses::{self, Excuse, Report};
+use crate::process::is_poison;
+use crate::setting::Setting;
+
+/// A program with databases of its own. Both use the same subscription, and the same name for their group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Service {
+    Blue,
+    Green,
+}
+
+/// A service, and one of its shards.
+pub(crate) type Place = (Service, usize);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Effect {
+    pub(crate) serial: usize,
+    /// Which run of a handler has written it.
+    pub(crate) run: usize,
+    pub(crate) is_reread: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Deleter {
+    Library,
+    Stranger,
+}
+
+/// What a database has. A backup has it too.
+#[derive(Clone, Default)]
+pub(crate) struct Contents {
+    pub(crate) done: BTreeMap<MessageId, Done>,
+    /// The partitions in which consumers with checkpoints have been [at rest](Facts::at_rest).
+    pub(crate) known_partitions: usize,
+    pub(crate) taken_at: Option<Instant>,
+}
+
+/// A message whose record was committed.
+#[derive(Debug, Clone)]
+pub(crate) struct Done {
+    pub(crate) at: Instant,
+    pub(crate) has_checkpoints: bool,
+    pub(crate) effects: Vec<Effect>,
+    /// Since when consumers with checkpoints have had time to cover it by its record.
+    pub(crate) settled_at: Option<Instant>,
+    pub(crate) deleted: Option<(Instant, Deleter)>,
+    /// What it was before it got its current record.
+    before: Option<Box<Self>>,
+}
+
+impl Contents {
+    pub(crate) fn recorded(&self) -> Vec<MessageId> {
+        let recorded = self.done.iter().filter(|(_, done)| done.deleted.is_none());
+        recorded.map(|(id, _)| *id).collect()
+    }
+}
+
+/// A message that was done until a restore.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Loss {
+    pub(crate) at: Instant,
+    pub(crate) done_at: Instant,
+    pub(crate) backup_at: Instant,
+    pub(crate) known_partitions: usize,
+}
+
+/// An action of the simulator, and the messages that it has taken from the log or has concerned.
+pub(crate) struct Step {
+    pub(crate) at: Instant,
+    pub(crate) action: Action,
+    pub(crate) entries: Vec<Entry>,
+}
+
+#[derive(Debug, Default, Clone)]
+pub(crate) struct Tally {
+    pub(crate) effects: u64,
+    /// Acks of finished messages whose records were gone.
+    pub(crate) skipped: u64,
+    pub(crate) repaired: u64,
+    pub(crate) excused_repeats: u64,
+    pub(crate) excused_losses: u64,
+    excuses: BTreeMap<Excuse, u64>,
+}
+
+impl Tally {
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.effects += other.effects;
+        self.skipped += other.skipped;
+        self.repaired += other.repaired;
+        self.excused_repeats += other.excused_repeats;
+        self.excused_losses += other.excused_losses;
+        for (excuse, count) in &other.excuses {
+            *self.excuses.entry(*excuse).or_default() += count;
+        }
+    }
+}
+
+pub(crate) struct Verdict {
+    pub(crate) violation: Option<String>,
+    pub(crate) tally: Tally,
+    /// Each action, commit, ack and write of a checkpoint, with its time.
+    pub(crate) trace: Vec<String>,
+    history: Vec<String>,
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.violation.as_deref().unwrap_or("no violation"))?;
+        let is_verbose = std::env::var_os("INBOX_TEST_TRACE").is_some();
+        (if is_verbose { &self.trace } else { &self.history })
+            .iter()
+            .try_for_each(|line| writeln!(f, "  {line}"))
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Truth(Arc<Mutex<Facts>>);
+
+pub(crate) struct Facts {
+    pub(crate) setting: Setting,
+    began_at: Instant,
+    pub(crate) steps: Vec<Step>,
+    /// By their serials.
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) published_at: Vec<Instant>,
+    ids: BTreeSet<MessageId>,
+    databases: BTreeMap<Place, Contents>,
+    /// When a service has first and last acknowledged an entry.
+    pub(crate) acks: BTreeMap<(Service, usize), (Instant, Instant)>,
+    pub(crate) losses: BTreeMap<(Service, MessageId), Loss>,
+    pub(crate) rests: Vec<Instant>,
+    /// The entries that have run although their message was done.
+    pub(crate) lost_repeats: BTreeSet<(Service, usize)>,
+    reports: Vec<(Instant, usize, Range<u64>)>,
+    /// For each run of a handler, whether it was committed, and whether its follow-up was published.
+    runs: Vec<(bool, bool)>,
+    /// The last effect of each ordering key.
+    last_serials: BTreeMap<(usize, usize), usize>,
+    verdict: Verdict,
+}
+
+impl Truth {
+    pub(crate) fn new(setting: Setting) -> Self {
+        Self(Arc::new(Mutex::new(Facts {
+            setting,
+            began_at: Instant::now(),
+            steps: Vec::new(),
+            entries: Vec::new(),
+            published_at: Vec::new(),
+            ids: BTreeSet::new(),
+            databases: BTreeMap::new(),
+            acks: BTreeMap::new(),
+            losses: BTreeMap::new(),
+            rests: Vec::new(),
+            lost_repeats: BTreeSet::new(),
+            reports: Vec::new(),
+            runs: Vec::new(),
+            last_serials: BTreeMap::new(),
+            verdict: Verdict {
+                violation: None,
+                tally: Tally::default(),
+                trace: Vec::new(),
+                history: vec![format!("{setting:?}")],
+            },
+        })))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Facts> {
+        self.0.lock()
+    }
+}
+
+/// What the parts of the world tell.
+impl Facts {
+    pub(crate) fn contents(&mut self, place: Place) -> &mut Contents {
+        let contents = self.databases.entry(place).or_default();
+        contents.taken_at = Some(Instant::now());
+        contents
+    }
+
+    pub(crate) fn acted(&mut self, action: Action, entries: Vec<Entry>, details: &str) {
+        self.tell(format!("{action:?} {details}"));
+        let at = Instant::now();
+        self.steps.push(Step { at, action, entries });
+    }
+
+    pub(crate) fn published(&mut self, entry: Entry) {
+        self.entries.push(entry);
+        self.published_at.push(Instant::now());
+        self.ids.insert(entry.id());
+    }
+
+    /// An operator has given a shard the record of a message that moves there.
+    pub(crate) fn copied(&mut self, place: Place, id: MessageId) {
+        let original = self
+            .done(place.0, id)
+            .find(|done| done.deleted.is_none())
+            .cloned()
+            .unwrap();
+        self.contents(place).done.insert(id, original);
+    }
+
+    pub(crate) const fn runs(&self) -> usize {
+        self.runs.len()
+    }
+
+    pub(crate) fn next_run(&mut self) -> usize {
+        self.runs.push((false, false));
+        self.runs.len() - 1
+    }
+
+    pub(crate) fn restored(&mut self, place: Place, backup: Contents) {
+        let now = self.contents(place).clone();
+        for (id, done) in now.done.iter().filter(|(id, _)| !backup.done.contains_key(id)) {
+            let loss = Loss {
+                at: Instant::now(),
+                done_at: done.at,
+                backup_at: backup.taken_at.unwrap(),
+                known_partitions: backup.known_partitions,
+            };
+            self.losses.insert((place.0, *id), loss);
+        }
+        // A later restore also undoes what the consumers have learned of an earlier one.
+        for loss in self
+            .losses
+            .iter_mut()
+            .filter(|((service, _), _)| *service == place.0)
+            .map(|(_, loss)| loss)
+        {
+            loss.backup_at = loss.backup_at.min(backup.taken_at.unwrap());
+            loss.known_partitions = loss.known_partitions.min(backup.known_partitions);
+        }
+        self.databases.insert(place, backup);
+    }
+
+    pub(crate) fn deleted(&mut self, place: Place, id: MessageId, deleter: Deleter) {
+        self.contents(place).done.get_mut(&id).unwrap().deleted = Some((Instant::now(), deleter));
+    }
+
+    /// Consumers with checkpoints have had nothing to do for a while, in so many partitions.
+    pub(crate) fn at_rest(&mut self, service: Service, partitions: usize) {
+        let (entries, now) = (&self.entries, Instant::now());
+        let is_read: BTreeSet<_> = entries
+            .iter()
+            .filter(|one| one.partition < partitions)
+            .map(Entry::id)
+            .collect();
+        for (_, contents) in self.databases.iter_mut().filter(|(place, _)| place.0 == service) {
+            contents.known_partitions = contents.known_partitions.max(partitions);
+            let recorded = contents
+                .done
+                .iter_mut()
+                .filter(|(id, done)| done.deleted.is_none() && is_read.contains(id));
+            recorded.for_each(|(_, done)| _ = done.settled_at.get_or_insert(now));
+        }
+        self.rests.extend((service == Service::Blue).then_some(now));
+    }
+
+    pub(crate) fn reported(&mut self, partition: usize, positions: Range<u64>) {
+        self.reports.push((Instant::now(), partition, positions));
+    }
+
+    pub(crate) fn wrote(&mut self, place: Place, name: &str, text: Option<&str>) {
+        let is_verbose = std::env::var_os("INBOX_TEST_TRACE").is_some() && name.starts_with("state/log/");
+        let row = text
+            .filter(|_| is_verbose)
+            .map(|text| serde_json::from_str::<inbox_core::Checkpoint>(text).unwrap());
+        self.trace(format!(
+            "    {place:?} writes {}",
+            row.map_or(name.into(), |row| describe(&row))
+        ));
+    }
+
+    pub(crate) fn tell(&mut self, line: String) {
+        if self.verdict.violation.is_none() {
+            self.trace(line);
+            self.verdict.history.extend(self.verdict.trace.last().cloned());
+        }
+    }
+
+    fn trace(&mut self, line: String) {
+        if self.verdict.violation.is_none() {
+            let time = self.began_at.elapsed().as_secs_f64();
+            self.verdict.trace.push(format!("{time:7.3} {line}"));
+        }
+    }
+
+    pub(crate) fn violate(&mut self, law: &str, details: impl fmt::Debug) {
+        self.tell(format!("VIOLATION: {details:?}"));
+        self.verdict.violation.get_or_insert_with(|| law.into());
+    }
+
+    pub(crate) const fn has_violation(&self) -> bool {
+        self.verdict.violation.is_some()
+    }
+
+    pub(crate) fn take_verdict(&mut self) -> Verdict {
+        let empty = Verdict {
+            violation: Some("the run has ended".into()),
+            tally: Tally::default(),
+            trace: Vec::new(),
+            history: Vec::new(),
+        };
+        std::mem::replace(&mut self.verdict, empty)
+    }
+}
+
+/// The laws.
+impl Facts {
+    fn done(&self, service: Service, id: MessageId) -> impl Iterator<Item = &Done> {
+        let databases = self.databases.iter().filter(move |(place, _)| place.0 == service);
+        databases.filter_map(move |(_, contents)| contents.done.get(&id))
+    }
+
+    pub(crate) fn is_done(&self, service: Service, entry: Entry) -> bool {
+        self.done(service, entry.id()).next().is_some()
+    }
+
+    /// No false skip: an acknowledged message is done, unless a restore has just lost it.
+    pub(crate) fn acked(&mut self, service: Service, entry: Entry, delivered_at: Instant) {
+        self.trace(format!(
+            "    {service:?} acks m{} at {}/{}",
+            entry.order, entry.partition, entry.position
+        ));
+        let now = Instant::now();
+        self.acks.entry((service, entry.serial)).or_insert((now, now)).1 = now;
+        let was_just_lost = self
+            .losses
+            .get(&(service, entry.id()))
+            .is_some_and(|loss| delivered_at <= loss.at);
+        let is_skipped = self.done(service, entry.id()).all(|done| done.deleted.is_some());
+        if self.is_done(service, entry) {
+            self.verdict.tally.skipped += u64::from(is_skipped);
+        } else if !was_just_lost {
+            self.violate("a false skip", (service, entry));
+        }
+    }
+
+    pub(crate) fn committed(&mut self, place: Place, claimed: &[MessageId], effects: &[Effect], has_checkpoints: bool) {
+        let now = Instant::now();
+        for effect in effects {
+            let entry = self.entries[effect.serial];
+            self.trace(format!("    {place:?} commits m{} {effect:?}", entry.order));
+            self.runs[effect.run].0 = true;
+            self.verdict.tally.effects += 1;
+            self.check_effect(place.0, entry, *effect, has_checkpoints);
+        }
+        // Canaries and the seal are no messages.
+        for id in claimed.iter().filter(|id| self.ids.contains(id)).collect::<Vec<_>>() {
+            let done = self.contents(place).done.entry(*id).or_insert(Done {
+                at: now,
+                has_checkpoints,
+                effects: Vec::new(),
+                settled_at: None,
+                deleted: None,
+                before: None,
+            });
+            done.renew(now, has_checkpoints);
+        }
+        for effect in effects {
+            let id = self.entries[effect.serial].id();
+            self.contents(place)
+                .done
+                .get_mut(&id)
+                .into_iter()
+                .for_each(|done| done.effects.push(*effect));
+        }
+    }
+
+    /// No false rerun, and each replay is skipped.
+    fn check_effect(&mut self, service: Service, entry: Entry, effect: Effect, has_checkpoints: bool) {
+        let earlier = self.done(service, entry.id()).filter(|done| !done.effects.is_empty());
+        // The store may have taken the message over before its effect.
+        let earlier = earlier.map(|done| {
+            done.before
+                .as_deref()
+                .filter(|_| done.deleted.is_none())
+                .unwrap_or(done)
+        });
+        let earlier = earlier.max_by_key(|done| done.at).cloned();
+        let was_lost = self.losses.contains_key(&(service, entry.id()));
+        let (excuse, law) = match &earlier {
+            Some(earlier) if effect.is_reread => (excuses::for_rerun(self, service, entry, earlier), "a false rerun"),
+            Some(earlier) => (
+                excuses::for_repeat(self, service, entry, earlier, has_checkpoints),
+                "a replay was not skipped",
+            ),
+            None if effect.is_reread && !was_lost => (
+                excuses::for_adoption(self, service, entry),
+                "a rerun of what was not lost",
+            ),
+            None => {
+                self.verdict.tally.repaired += u64::from(effect.is_reread);
+                return self.check_order(entry);
+            }
+        };
+        match excuse {
+            Some(excuse) => {
+                self.lost_repeats.insert((service, entry.serial));
+                self.verdict.tally.excused_repeats += 1;
+                *self.verdict.tally.excuses.entry(excuse).or_default() += 1;
+            }
+            None => self.violate(law, (service, entry, earlier.map(|done| self.describe(&done)))),
+        }
+    }
+
+    fn check_order(&mut self, entry: Entry) {
+        let is_undisturbed = self.setting.is_ordered && self.steps.iter().all(|step| step.action.keeps_order());
+        let last = self.last_serials.entry((entry.partition, entry.order % 2)).or_default();
+        if is_undisturbed && !is_poison(entry.order) && std::mem::replace(last, entry.serial) > entry.serial {
+            self.violate("a message has overtaken one of its key", entry);
+        }
+    }
+
+    pub(crate) fn relayed(&mut self, run: usize) {
+        self.trace(format!("    the follow-up of run {run} is published"));
+        self.runs[run].1 = true;
+        if !self.runs[run].0 {
+            self.violate("a follow-up of a transaction that was rolled back", run);
+        }
+    }
+
+    /// No silent loss, and each restore is repaired. Call this once all has settled.
+    pub(crate) fn check_losses(&mut self, service: Service) {
+        let acked = self
+            .entries
+            .iter()
+            .filter(|entry| self.acks.contains_key(&(service, entry.serial)));
+        for entry in acked
+            .copied()
+            .filter(|entry| !self.is_done(service, *entry))
+            .collect::<Vec<_>>()
+        {
+            let loss = self.losses[&(service, entry.id())];
+            let is_reported = self.reports.iter().any(|(at, partition, positions)| {
+                loss.done_at <= *at && *partition == entry.partition && positions.contains(&entry.position)
+            });
+            match excuses::for_loss(self, entry, loss) {
+                None => self.violate("a restore was not repaired", entry),
+                Some((excuse, Report::Required)) if !is_reported => self.violate("a silent loss", (entry, excuse)),
+                Some((excuse, _)) => {
+                    self.verdict.tally.excused_losses += 1;
+                    *self.verdict.tally.excuses.entry(excuse).or_default() += 1;
+                }
+            }
+        }
+    }
+
+    /// Each message that is done has an effect, and the follow-up of one is published. Call this when nothing is pending.
+    pub(crate) fn check_effects(&mut self, service: Service) {
+        // A restore then separates a copied record from its effect.
+        if self.steps.iter().any(|step| step.action == Action::MoveShards) && !self.losses.is_empty() {
+            return;
+        }
+        for entry in self.entries.clone() {
+            let effects: Vec<Effect> = self
+                .done(service, entry.id())
+                .flat_map(|done| done.effects.clone())
+                .collect();
+            if self.is_done(service, entry) && effects.is_empty() {
+                self.violate("a message has a record, but no effect", entry);
+            } else if self.setting.has_outbox && !effects.is_empty() && !effects.iter().any(|one| self.runs[one.run].1)
+            {
+                self.violate("a follow-up was not published", entry);
+            }
+        }
+    }
+
+    fn describe(&self, done: &Done) -> String {
+        let time = |at: Instant| (at - self.began_at).as_secs_f32();
+        let (settled, deleted) = (done.settled_at.map(time), done.deleted.map(|(at, by)| (time(at), by)));
+        format!(
+            "done at {}, settled at {settled:?}, record deleted at {deleted:?}",
+            time(done.at)
+        )
+    }
+}
+
+impl Done {
+    /// It has a new record.
+    fn renew(&mut self, now: Instant, has_checkpoints: bool) {
+        self.before = self.deleted.map(|_| Box::new(self.clone()));
+        (self.at, self.has_checkpoints) = (now, has_checkpoints);
+        (self.settled_at, self.deleted) = (None, None);
+    }
+}
+
+/// Leaves out what is random.
+fn describe(row: &inbox_core::Checkpoint) -> String {
+    let (evidence, unsurveyed) = (&row.evidence, row.unsurveyed.as_ref().map(|left| &left.positions));
+    let anchors: Vec<_> = evidence
+        .earlier_anchors
+        .iter()
+        .chain(&row.anchor)
+        .map(|one| one.position)
+        .collect();
+    format!(
+        "{}/{} {}: next {}, reread from {}, finished {:?}, passed {:?}, unsurveyed {unsurveyed:?}, anchors {anchors:?}, acked {:?}, \
+         numbers {:?}, left out {:?}, {:?}",
+        row.subscription,
+        row.partition,
+        row.state(),
+        row.next,
+        row.reread_from,
+        row.finished,
+        row.passed,
+        evidence.acked,
+        evidence.numbers,
+        row.left_out,
+        evidence.unexplained,
+    )
+}

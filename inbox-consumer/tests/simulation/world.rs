@@ -1,0 +1,270 @@
+//! [`World`]: one run, from its random history to the checks at its end.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, SystemTime};
+
+use inbox_consumer::Checkpointing;
+use inbox_core::{Checkpoints, Inbox, MemoryInbox, Result};
+use tokio::time::{Instant, sleep};
+
+use crate::actions::Action;
+use crate::broker::Cluster;
+use crate::database::{Backup, Database, GROUP, group};
+use crate::logs::Logs;
+use crate::network::Network;
+use crate::process::{Process, Program};
+use crate::setting::{Handlers, Kind, REST, RETENTION, Random, SECOND, Setting};
+use crate::truth::{Service, Truth, Verdict};
+
+const STEPS: usize = 30;
+
+/// After a failure, a survey waits for half a minute.
+const REST_AFTER_OUTAGE: Duration = Duration::from_secs(45);
+
+pub(crate) struct World {
+    pub(crate) setting: Setting,
+    pub(crate) random: Random,
+    pub(crate) network: Network,
+    pub(crate) truth: Truth,
+    pub(crate) cluster: Cluster,
+    pub(crate) subscription: String,
+    /// New processes read the partitions below this one.
+    pub(crate) partitions: usize,
+    pub(crate) blue: Vec<Database>,
+    pub(crate) green: Vec<Database>,
+    /// For each blue shard, oldest first.
+    pub(crate) backups: Vec<Vec<Backup>>,
+    pub(crate) shard_shift: usize,
+    pub(crate) processes: Vec<Process>,
+    pub(crate) is_repaired: Arc<AtomicBool>,
+    /// The same moment by the clock of the stores, and by that of the runtime.
+    epoch: (SystemTime, Instant),
+    calm_from: Instant,
+}
+
+impl World {
+    pub(crate) async fn new(seed: u64) -> Self {
+        let (random, empty) = (Random::new(seed), MemoryInbox::new());
+        let setting = Setting::draw(&random);
+        let truth = Truth::new(setting);
+        let shards = |service| {
+            (0..setting.shards)
+                .map(|shard| Database::new(&empty, (service, shard), truth.clone()))
+                .collect()
+        };
+        let (blue, green): (Vec<_>, _) = (shards(Service::Blue), shards(Service::Green));
+        Self {
+            setting,
+            network: Network::new(random.clone()),
+            cluster: Cluster::new(setting.kind, setting.partitions),
+            subscription: "billing".into(),
+            partitions: usize::MAX,
+            backups: blue.iter().map(|database| vec![database.backup()]).collect(),
+            blue,
+            green,
+            shard_shift: 0,
+            processes: Vec::new(),
+            is_repaired: Arc::default(),
+            epoch: (empty.read_checkpoints(&group(), "").await.unwrap().now, Instant::now()),
+            calm_from: Instant::now(),
+            random,
+            truth,
+        }
+    }
+
+    pub(crate) async fn run(mut self) -> Verdict {
+        let _logs = inbox_test_servers::collect_logs(Logs(self.truth.clone()));
+        let menu = Action::draw_menu(self.setting, &self.random);
+        // Most groups have had checkpoints for a while when their first backup is made.
+        self.act(Action::Publish).await;
+        if !self.random.one_in(5) {
+            self.act(Action::Rest).await;
+            self.backups = self.blue.iter().map(|database| vec![database.backup()]).collect();
+        }
+        for _ in 0..STEPS {
+            self.act(self.random.pick(&menu)).await;
+            self.pass(self.random.millis(self.random.pick(&[10, 100, 2_000]))).await;
+        }
+        self.check_the_end().await;
+        self.crash_all().await;
+        self.truth.lock().take_verdict()
+    }
+
+    /// Checks the laws that hold only once all has settled.
+    async fn check_the_end(&mut self) {
+        self.truth.lock().tell("the end begins".into());
+        self.settle().await;
+        self.truth.lock().check_losses(Service::Blue);
+        if self.setting.kind == Kind::Owned && self.partitions_read() > 1 && self.random.one_in(3) {
+            self.check_that_partitions_are_independent().await;
+        }
+        self.finish_pending().await;
+        self.check_that_purges_go_on().await;
+        if self.setting.kind != Kind::WorkQueue {
+            self.act(Action::Replay).await;
+            self.drain().await;
+        }
+        self.finish_pending().await;
+        self.truth.lock().check_effects(Service::Blue);
+    }
+
+    /// No lasting cost: while a replay of one partition waits for its log, the others go on.
+    async fn check_that_partitions_are_independent(&mut self) {
+        self.truth
+            .lock()
+            .tell("partition 0 is rewound, and cannot be read".into());
+        self.cluster.lock().unreadable.insert(0);
+        self.cluster.lock().move_to(&self.subscription, 0, 0);
+        self.pass(SECOND).await;
+        self.act(Action::Publish).await;
+        let patience = if self.setting.handlers == Handlers::Reliable {
+            15
+        } else {
+            120
+        };
+        self.wait_until_drained(1, patience * SECOND, "a delivery waits for another partition")
+            .await;
+        self.cluster.lock().unreadable.clear();
+        self.calm_from = Instant::now() + REST_AFTER_OUTAGE;
+        self.settle().await;
+    }
+
+    /// No lasting cost: a gap that cannot be read is released after three retentions, and its survey after three more.
+    async fn check_that_purges_go_on(&mut self) {
+        let deadline = Instant::now() + 16 * RETENTION;
+        while self
+            .blue
+            .iter()
+            .any(|one| !self.truth.lock().contents(one.place).recorded().is_empty())
+        {
+            if Instant::now() > deadline || self.truth.lock().has_violation() {
+                return self.truth.lock().violate("purges wait for ever", ());
+            }
+            self.pass(RETENTION / 4).await;
+            for database in &self.blue {
+                Inbox::new(database.clone(), GROUP)
+                    .unwrap()
+                    .purge(RETENTION)
+                    .await
+                    .unwrap();
+            }
+        }
+    }
+
+    pub(crate) fn now(&self) -> SystemTime {
+        self.epoch.0 + self.epoch.1.elapsed()
+    }
+
+    fn partitions_read(&self) -> usize {
+        self.partitions.min(self.cluster.lock().logs().len())
+    }
+
+    pub(crate) async fn pass(&mut self, time: Duration) {
+        if !self.network.is_calm() || !self.cluster.is_up() {
+            self.calm_from = Instant::now() + REST_AFTER_OUTAGE;
+        }
+        if !self.truth.lock().has_violation() {
+            sleep(time).await;
+        }
+        self.restart_ended().await;
+    }
+
+    /// Leaves only blue processes with checkpoints, and waits until they have had nothing to do for a while.
+    pub(crate) async fn settle(&mut self) {
+        self.truth.lock().acted(Action::Rest, Vec::new(), "");
+        let is_other = |one: &Process| one.service != Service::Blue || one.checkpointing == Checkpointing::Off;
+        while let Some(place) = self.processes.iter().position(is_other) {
+            let ended = self.processes.remove(place).stop().await;
+            self.ended(ended);
+        }
+        self.ensure_process();
+        loop {
+            self.drain().await;
+            let commits = self.truth.lock().runs();
+            self.pass(REST.max(self.calm_from.saturating_duration_since(Instant::now())))
+                .await;
+            if self.truth.lock().has_violation()
+                || (commits == self.truth.lock().runs() && self.calm_from <= Instant::now())
+            {
+                break;
+            }
+        }
+        let partitions = self.partitions_read();
+        self.truth.lock().at_rest(Service::Blue, partitions);
+        self.truth.lock().tell("at rest".into());
+    }
+
+    async fn drain(&mut self) {
+        self.wait_until_drained(0, 600 * SECOND, "the consumers are stuck")
+            .await;
+    }
+
+    async fn wait_until_drained(&mut self, first_partition: usize, patience: Duration, otherwise: &str) {
+        let (deadline, partitions) = (Instant::now() + patience, first_partition..self.partitions_read());
+        while !partitions
+            .clone()
+            .all(|partition| self.cluster.lock().is_drained(&self.subscription, partition))
+        {
+            if Instant::now() > deadline || self.truth.lock().has_violation() {
+                return self.truth.lock().violate(otherwise, ());
+            }
+            self.pass(SECOND / 4).await;
+        }
+    }
+
+    pub(crate) fn ensure_process(&mut self) {
+        if !self.processes.iter().any(|one| one.service == Service::Blue) {
+            self.start(Service::Blue, Checkpointing::On);
+        }
+    }
+
+    pub(crate) fn start(&mut self, service: Service, checkpointing: Checkpointing) {
+        let by = (service, self.network.clone(), self.truth.clone());
+        self.processes.push(Process::start(Program {
+            setting: self.setting,
+            service,
+            checkpointing,
+            databases: if service == Service::Blue {
+                self.blue.clone()
+            } else {
+                self.green.clone()
+            },
+            shard_shift: self.shard_shift,
+            broker: self.cluster.connect(&self.subscription, self.partitions, by),
+            network: self.network.clone(),
+            random: self.random.clone(),
+            truth: self.truth.clone(),
+            is_repaired: Arc::clone(&self.is_repaired),
+        }));
+    }
+
+    pub(crate) async fn crash_all(&mut self) {
+        while let Some(process) = self.processes.pop() {
+            let ended = process.crash().await;
+            self.ended(ended);
+        }
+    }
+
+    pub(crate) async fn restart_ended(&mut self) {
+        while let Some(place) = self.processes.iter().position(Process::has_ended) {
+            let process = self.processes.remove(place);
+            let (service, checkpointing) = (process.service, process.checkpointing);
+            let ended = process.stop().await;
+            self.ended(ended);
+            self.start(service, checkpointing);
+        }
+    }
+
+    /// A consumer may end only to ask for a shard version. It then gets the true one.
+    pub(crate) fn ended(&mut self, result: Result<()>) {
+        match result {
+            Err(error) if self.setting.shards > 1 && error.to_string().contains("shard_version") => {
+                self.truth.lock().tell("the shards disagree, and get a version".into());
+                self.setting.shard_version = u32::try_from(self.shard_shift).ok();
+            }
+            Err(error) => self.truth.lock().violate("a consumer has ended by itself", error),
+            Ok(()) => {}
+        }
+    }
+}
