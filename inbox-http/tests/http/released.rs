@@ -1,4 +1,4 @@
-//! Answers that the commit 09cf252 has stored.
+//! Answers that the commits 09cf252 and 6abc485 have stored.
 
 #[allow(clippy::duplicate_mod, reason = "the tests of each commit stand alone")]
 #[path = "../fixtures/requests.rs"]
@@ -12,7 +12,15 @@ use crate::Reply;
 
 #[tokio::test]
 async fn answers_of_09cf252_are_replayed_only_for_the_same_requests() {
-    let dump = include_str!("../fixtures/09cf252.sql");
+    assert_replays(include_str!("../fixtures/09cf252.sql")).await;
+}
+
+#[tokio::test]
+async fn answers_of_6abc485_are_replayed_only_for_the_same_requests() {
+    assert_replays(include_str!("../fixtures/6abc485.sql")).await;
+}
+
+async fn assert_replays(dump: &'static str) {
     let store = SqliteInbox::builder().on_connect(|connection| connection.execute_batch(dump));
     let inbox = Inbox::new(store.open(":memory:").await.unwrap(), "api").unwrap();
 

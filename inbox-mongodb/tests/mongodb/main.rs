@@ -9,6 +9,7 @@ mod majority;
 mod place;
 mod privileges;
 mod queues;
+mod released;
 mod sessions;
 mod settings;
 mod transactions;

@@ -1,13 +1,33 @@
-//! Data that the commit 09cf252 has written.
+//! Data that the commits 09cf252 and 6abc485 have written.
 
 #[path = "../../../tests/released/data/check.rs"]
 mod check;
+#[path = "../../../tests/released/data/check_checkpoints.rs"]
+mod checkpoints;
 
 use crate::database::{Database, Store};
 
+async fn load(dump: &str) -> Store {
+    let database = Database::new(6).await;
+    database.run(dump).await;
+    Store::new(database.pool.clone())
+}
+
 #[tokio::test]
 async fn data_of_09cf252_opens_whole_and_is_worked_off() {
-    let database = Database::new(6).await;
-    database.run(include_str!("../fixtures/09cf252.sql")).await;
-    check::opens_whole_and_is_worked_off(Store::new(database.pool.clone())).await;
+    let store = load(include_str!("../fixtures/09cf252.sql")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn data_of_6abc485_opens_whole_and_is_worked_off() {
+    let store = load(include_str!("../fixtures/6abc485.sql")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn checkpoints_of_6abc485_open_whole_and_skip_a_replay() {
+    let first = load(include_str!("../fixtures/6abc485.sql")).await;
+    let second = load(include_str!("../fixtures/6abc485-shard-1.sql")).await;
+    checkpoints::open_whole_and_skip_a_replay(first.clone(), &[first, second]).await;
 }

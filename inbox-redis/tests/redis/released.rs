@@ -1,7 +1,9 @@
-//! Data that the commit 09cf252 has written.
+//! Data that the commits 09cf252 and 6abc485 have written.
 
 #[path = "../../../tests/released/data/check.rs"]
 mod check;
+#[path = "../../../tests/released/data/check_checkpoints.rs"]
+mod checkpoints;
 
 use inbox_redis::RedisInbox;
 use inbox_redis::redis::cmd;
@@ -9,14 +11,31 @@ use inbox_test_servers::Redis;
 
 use crate::Database;
 
-#[tokio::test]
-async fn data_of_09cf252_opens_whole_and_is_worked_off() {
-    let server = Redis::start(&Redis::DURABLE);
-    let (script, keys) = (
-        include_str!("../fixtures/restore.lua"),
-        include_str!("../fixtures/09cf252.txt"),
-    );
+async fn load(keys: &str) -> (Redis, RedisInbox) {
+    let (server, script) = (Redis::start(&Redis::DURABLE), include_str!("../fixtures/restore.lua"));
     let database = Database::on(&server.url()).await;
     database.run::<()>(cmd("EVAL").arg((script, 0, keys))).await;
-    check::opens_whole_and_is_worked_off(RedisInbox::connect(server.url()).await.unwrap()).await;
+    let store = RedisInbox::connect(server.url()).await.unwrap();
+    (server, store)
+}
+
+#[tokio::test]
+async fn data_of_09cf252_opens_whole_and_is_worked_off() {
+    let (_server, store) = load(include_str!("../fixtures/09cf252.txt")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn data_of_6abc485_opens_whole_and_is_worked_off() {
+    let (_server, store) = load(include_str!("../fixtures/6abc485.txt")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn checkpoints_of_6abc485_open_whole_and_skip_a_replay() {
+    let (server, store) = load(include_str!("../fixtures/6abc485.txt")).await;
+    let builder = RedisInbox::builder().prefix("{shop}:inbox");
+    let shards = builder.find_shards(&server.url().parse().unwrap()).await.unwrap();
+    assert_eq!(shards.stores().len(), 2);
+    checkpoints::open_whole_and_skip_a_replay(store, shards.stores()).await;
 }

@@ -1,15 +1,36 @@
-//! Data that the commit 09cf252 has written.
+//! Data that the commits 09cf252 and 6abc485 have written.
 
 #[path = "../../../tests/released/data/check.rs"]
 mod check;
+#[path = "../../../tests/released/data/check_checkpoints.rs"]
+mod checkpoints;
 
 use inbox_sqlite::SqliteInbox;
 
 use crate::Database;
 
+async fn load(dump: &str) -> (Database, SqliteInbox) {
+    let database = Database::new();
+    database.connect().execute_batch(dump).unwrap();
+    let store = SqliteInbox::open(database.path()).await.unwrap();
+    (database, store)
+}
+
 #[tokio::test]
 async fn data_of_09cf252_opens_whole_and_is_worked_off() {
-    let (database, dump) = (Database::new(), include_str!("../fixtures/09cf252.sql"));
-    database.connect().execute_batch(dump).unwrap();
-    check::opens_whole_and_is_worked_off(SqliteInbox::open(database.path()).await.unwrap()).await;
+    let (_database, store) = load(include_str!("../fixtures/09cf252.sql")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn data_of_6abc485_opens_whole_and_is_worked_off() {
+    let (_database, store) = load(include_str!("../fixtures/6abc485.sql")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn checkpoints_of_6abc485_open_whole_and_skip_a_replay() {
+    let (_first, first) = load(include_str!("../fixtures/6abc485.sql")).await;
+    let (_second, second) = load(include_str!("../fixtures/6abc485-shard-1.sql")).await;
+    checkpoints::open_whole_and_skip_a_replay(first.clone(), &[first, second]).await;
 }

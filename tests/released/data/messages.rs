@@ -1,4 +1,4 @@
-//! What `write.rs` stores, and `check.rs` expects. This file also compiles with the commit 09cf252.
+//! What `write.rs` stores, and `check.rs` expects. This file also compiles with the commits 09cf252 and 6abc485.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ pub(crate) const GROUP: &str = "billing";
 pub(crate) const ANSWER: &[u8] = b"\x00\xff201 Created";
 pub(crate) const ERROR: &str = "no such product";
 
-/// The errors with which that commit marks a message that may have effects.
+/// The errors with which these commits mark a message that may have effects.
 pub(crate) const SIGNS: [&str; 6] = [
     "effects of this message may be stored, so check them before you retry it",
     "do not retry, because a later delivery was processed",

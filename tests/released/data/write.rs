@@ -1,4 +1,4 @@
-//! Writes the fixtures `09cf252.*`. It compiles as an example of that commit: see README.md.
+//! Writes the fixtures `09cf252.*` and `6abc485.*`. It compiles as an example of these commits: see README.md.
 
 mod messages;
 mod requests;
@@ -22,6 +22,8 @@ async fn main() -> Result<(), BoxError> {
     match url.split_once(':').ok_or("the URL has no scheme")? {
         ("postgres", _) => write(PostgresInbox::new(sqlx::PgPool::connect(&url).await?)).await,
         ("mysql", _) => write(MySqlInbox::new(sqlx::MySqlPool::connect(&url).await?)).await,
+        #[cfg(feature = "mongodb")]
+        ("mongodb", _) => write(inbox::mongodb::MongoInbox::connect(&url).await?).await,
         ("redis", _) => write(RedisInbox::connect(&*url).await?).await,
         ("sqlite", path) => write(SqliteInbox::builder().open(path).await?).await,
         ("http", path) => {

@@ -1,0 +1,34 @@
+//! Data that the commit 6abc485 has written.
+
+#[path = "../../../tests/released/data/check.rs"]
+mod check;
+#[path = "../../../tests/released/data/check_checkpoints.rs"]
+mod checkpoints;
+
+use inbox_mongodb::MongoInbox;
+use inbox_mongodb::mongodb::bson::Bson;
+
+use crate::place::Place;
+
+async fn load(dump: &str) -> MongoInbox {
+    let place = Place::new().await;
+    for line in dump.lines() {
+        let command = Bson::try_from(serde_json::from_str::<serde_json::Value>(line).unwrap()).unwrap();
+        let reply = place.database.run_command(command.as_document().unwrap().clone());
+        assert!(!reply.await.unwrap().contains_key("writeErrors"), "{line}");
+    }
+    place.store()
+}
+
+#[tokio::test]
+async fn data_of_6abc485_opens_whole_and_is_worked_off() {
+    let store = load(include_str!("../fixtures/6abc485.ndjson")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn checkpoints_of_6abc485_open_whole_and_skip_a_replay() {
+    let first = load(include_str!("../fixtures/6abc485.ndjson")).await;
+    let second = load(include_str!("../fixtures/6abc485-shard-1.ndjson")).await;
+    checkpoints::open_whole_and_skip_a_replay(first.clone(), &[first, second]).await;
+}
