@@ -11,8 +11,8 @@ use crate::program::Store;
 
 #[tokio::test]
 async fn only_todays_command_retries_a_blocking_dead_letter_that_may_have_effects() {
-    // Its command cannot open today's tables.
-    if released_commit() == "0a1ab31" {
+    // The command of 0a1ab31 cannot open today's tables, and later ones know such dead letters.
+    if released_commit() != "09cf252" {
         return;
     }
     for store in Store::one_of_each() {

@@ -1,11 +1,13 @@
 //! A broker and a store, and the programs of both versions that use them.
 
+use std::collections::HashSet;
 use std::env;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use inbox::nats::async_nats;
+use inbox::nats::async_nats::jetstream::Context;
 use inbox::nats::async_nats::jetstream::consumer::{PullConsumer, pull};
 use inbox_test_servers::Nats;
 
@@ -34,6 +36,21 @@ impl Version {
 /// Returns the commit of [`Version::Released`].
 pub(crate) fn released_commit() -> String {
     variable("INBOX_RELEASED_COMMIT")
+}
+
+/// Returns whether [`Version::Released`] knows checkpoints and pauses.
+pub(crate) fn released_has_checkpoints() -> bool {
+    !["0a1ab31", "09cf252"].contains(&released_commit().as_str())
+}
+
+/// Returns the 400 events of the sample. A second copy would be processed again after a purge.
+pub(crate) fn distinct_events() -> Vec<String> {
+    let (sample, mut ids) = (std::fs::read_to_string(capture()).unwrap(), HashSet::new());
+    let is_first = |line: &&str| {
+        let delivery: serde_json::Value = serde_json::from_str(line).unwrap();
+        ids.insert(delivery["headers"]["Nats-Msg-Id"].to_string())
+    };
+    sample.lines().filter(is_first).map(Into::into).collect()
 }
 
 fn variable(name: &str) -> String {
@@ -75,18 +92,23 @@ impl Deployment {
     pub(crate) async fn start_with(store: Store, deliveries: &str) -> Self {
         let broker = Nats::start();
         publish(&broker, deliveries);
-        let context = async_nats::jetstream::new(async_nats::connect(broker.url()).await.unwrap());
-        let config = pull::Config {
-            durable_name: Some("billing".into()),
-            ack_wait: Duration::from_secs(1),
-            ..pull::Config::default()
-        };
-        let consumer = context.create_consumer_on_stream(config, "ORDERS").await.unwrap();
+        let consumer = create_consumer(&connect(&broker).await).await;
         Self {
             broker,
             consumer,
             store,
         }
+    }
+
+    pub(crate) const fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Creates the durable consumer again, so that it delivers the whole stream.
+    pub(crate) async fn rewind(&mut self) {
+        let context = connect(&self.broker).await;
+        context.delete_consumer_from_stream("billing", "ORDERS").await.unwrap();
+        self.consumer = create_consumer(&context).await;
     }
 
     pub(crate) fn publish(&self, deliveries: &str) {
@@ -121,10 +143,23 @@ impl Deployment {
     }
 
     /// Returns the number of events that are not acknowledged yet, or `None` if the broker is too slow to answer.
-    async fn remaining(&self) -> Option<u64> {
+    pub(crate) async fn remaining(&self) -> Option<u64> {
         let info = self.consumer.get_info().await.ok()?;
         Some(info.num_pending + info.num_ack_pending as u64)
     }
+}
+
+async fn connect(broker: &Nats) -> Context {
+    async_nats::jetstream::new(async_nats::connect(broker.url()).await.unwrap())
+}
+
+async fn create_consumer(context: &Context) -> PullConsumer {
+    let config = pull::Config {
+        durable_name: Some("billing".into()),
+        ack_wait: Duration::from_secs(1),
+        ..pull::Config::default()
+    };
+    context.create_consumer_on_stream(config, "ORDERS").await.unwrap()
 }
 
 fn publish(broker: &Nats, deliveries: &str) {

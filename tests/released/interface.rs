@@ -8,7 +8,7 @@ use std::process::Stdio;
 use serde_json::Value;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, succeed};
+use crate::deployment::{Deployment, Process, released_has_checkpoints, succeed};
 use crate::program::Store;
 
 /// What a script could rely on, such as `stats .dead: number`.
@@ -112,10 +112,22 @@ async fn json_fields_and_exit_codes_stay() {
         "purge --older-than 30d",
         "purge",
     ];
+    /// These run first, while the group still has its checkpoint.
+    const SINCE_CHECKPOINTS: &[&str] = &[
+        "checkpoints",
+        "pause --group billing",
+        "stats --group billing",
+        "resume --group billing",
+        "checkpoints release --yes",
+        "checkpoints reset",
+        "checkpoints reset --yes",
+    ];
+    let first = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
+    let commands: Vec<_> = first.chain(COMMANDS).collect();
     let observe = async |version| {
         let (deployment, id) = with_dead_letter(version).await;
         let mut facts = Facts::new();
-        for command in COMMANDS {
+        for command in &commands {
             let arguments = format!("--json {}", command.replace("DEAD", &id));
             let output = deployment.inbox(version, &arguments).output().unwrap();
             facts.insert(format!("{command}: {}", output.status));
@@ -173,6 +185,9 @@ async fn routes_of_the_page_stay() {
         ("GET /script.js", ""),
         ("GET /icon.svg", ""),
     ];
+    const SINCE_CHECKPOINTS: &[(&str, &str)] = &[("POST /pause", "group=billing"), ("POST /resume", "group=billing")];
+    let last = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
+    let requests: Vec<_> = REQUESTS.iter().chain(last).collect();
     let observe = async |version| {
         let (deployment, id) = with_dead_letter(version).await;
         let mut command = deployment.inbox(version, "ui --json --listen 127.0.0.1:0");
@@ -181,7 +196,7 @@ async fn routes_of_the_page_stay() {
         let started: Value = serde_json::from_str(&started.unwrap()).unwrap();
         let address = started["url"].as_str().unwrap().split('/').nth(2).unwrap();
         let mut facts = Facts::new();
-        for (request, form) in REQUESTS {
+        for (request, form) in &requests {
             let response = send(address, &request.replace("DEAD", &id), &form.replace("DEAD", &id));
             let status: u16 = response.split(' ').nth(1).unwrap().parse().unwrap();
             assert!(status < 400, "{version:?}, {request}: {response}");

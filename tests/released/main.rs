@@ -1,10 +1,12 @@
 //! Compares today's programs with those of a released commit, and runs both side by side.
 //!
-//! `scripts/check-release old-programs` builds the programs and runs these tests for each released commit.
+//! `scripts/check-release old-programs` builds the programs and runs these tests for each released commit but the oldest,
+//! which has the step `oldest-programs`.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod blockers;
+mod coverage;
 mod deployment;
 mod interface;
 #[allow(dead_code, reason = "the tests in that folder use the rest")]

@@ -1,16 +1,18 @@
-//! A released consumer knows nothing of checkpoints. It works beside them, and moves the subscription past them.
+//! A released consumer that knows nothing of checkpoints works beside them, and moves the subscription past them.
 
-use std::collections::HashSet;
 use std::process::Stdio;
 
 use tokio::task::JoinSet;
 
 use crate::deployment::Version::{Released, Today};
-use crate::deployment::{Deployment, Process, succeed};
-use crate::program::{Store, assert_right, capture};
+use crate::deployment::{Deployment, Process, distinct_events, released_has_checkpoints, succeed};
+use crate::program::{Store, assert_right};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn checkpoints_repeat_and_lose_nothing_after_a_rollback() {
+    if released_has_checkpoints() {
+        return;
+    }
     let tests: JoinSet<()> = Store::one_of_each().into_iter().map(roll_back_twice).collect();
     tests.join_all().await;
 }
@@ -77,13 +79,7 @@ async fn roll_back_twice(store: Store) {
     assert!(output.starts_with("50 processed, "), "{output}");
 }
 
-/// Returns the 400 events of the sample. A second copy would be processed again after the purge.
 fn portions() -> [String; 8] {
-    let (sample, mut ids) = (std::fs::read_to_string(capture()).unwrap(), HashSet::new());
-    let is_first = |line: &&str| {
-        let delivery: serde_json::Value = serde_json::from_str(line).unwrap();
-        ids.insert(delivery["headers"]["Nats-Msg-Id"].to_string())
-    };
-    let events: Vec<&str> = sample.lines().filter(is_first).collect();
+    let events = distinct_events();
     std::array::from_fn(|portion| events[50 * portion..][..50].join("\n"))
 }
