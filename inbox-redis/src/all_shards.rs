@@ -91,7 +91,8 @@ impl InboxStore for Shards {
 }
 
 /// Has the rows of all shards. Those of the first have their own names, and the others end with `@` and the shard's index.
-/// The timeline lists those of the shards. A pause is written to all of them.
+/// The timeline lists those of the shards. A pause is written to all of them. That serves only direct callers, because an
+/// [`Inbox`] uses [`per_shard`](Checkpoints::per_shard).
 #[async_trait]
 impl Checkpoints for Shards {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
@@ -132,6 +133,41 @@ impl Checkpoints for Shards {
 
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
         self.only()?.may_have_records(group, ids).await
+    }
+
+    fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
+        let shards = self.stores().iter();
+        shards.map(|store| Box::new(Shard(store)) as _).collect()
+    }
+}
+
+/// The checkpoints of one shard. Unlike its store, whose consumers gain nothing from that, it looks records up.
+struct Shard<'s>(&'s RedisInbox);
+
+#[async_trait]
+impl Checkpoints for Shard<'_> {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        self.0.read_checkpoints(group, prefix).await
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        self.0.swap_checkpoint(group, swap).await
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        self.0.redate_record(key, expected, new).await
+    }
+
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        let mut found = Vec::new();
+        for &id in ids {
+            found.extend(self.0.find(&Key::new(group.clone(), id)).await?.map(|_| id));
+        }
+        Ok(found)
+    }
+
+    fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
+        Vec::new()
     }
 }
 

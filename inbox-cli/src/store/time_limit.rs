@@ -25,7 +25,7 @@ pub(crate) struct TimeLimited<S> {
     pub(crate) limit: Duration,
 }
 
-impl<S: Store> TimeLimited<S> {
+impl<S> TimeLimited<S> {
     async fn call<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
         timeout(self.limit, call)
             .await
@@ -43,6 +43,17 @@ impl<S: Store> TimeLimited<S> {
         timeout(self.limit, call).await.map_err(unknown)?
     }
 
+    fn no_answer(&self, kind: ErrorKind, consequence: &str) -> Error {
+        let limit = in_words(self.limit);
+        let remedy = "check the server, or allow more time with --timeout";
+        Error::new(
+            kind,
+            format!("the store gave no answer within {limit}{consequence}; {remedy}"),
+        )
+    }
+}
+
+impl<S: Store> TimeLimited<S> {
     /// Returns when the store no longer answers.
     async fn silence(&self) -> Error {
         loop {
@@ -56,20 +67,6 @@ impl<S: Store> TimeLimited<S> {
                 return error;
             }
         }
-    }
-
-    fn inner_checkpoints(&self) -> Result<&dyn Checkpoints> {
-        let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
-        self.store.checkpoints().ok_or_else(unsupported)
-    }
-
-    fn no_answer(&self, kind: ErrorKind, consequence: &str) -> Error {
-        let limit = in_words(self.limit);
-        let remedy = "check the server, or allow more time with --timeout";
-        Error::new(
-            kind,
-            format!("the store gave no answer within {limit}{consequence}; {remedy}"),
-        )
     }
 }
 
@@ -103,25 +100,53 @@ forward! {
     }
 }
 
+/// A store, or one of its shards.
+trait HasCheckpoints: Send + Sync {
+    fn rows(&self) -> Result<&dyn Checkpoints>;
+}
+
+impl<S: Store> HasCheckpoints for S {
+    fn rows(&self) -> Result<&dyn Checkpoints> {
+        let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
+        self.checkpoints().ok_or_else(unsupported)
+    }
+}
+
+struct Shard<'s>(Box<dyn Checkpoints + 's>);
+
+impl HasCheckpoints for Shard<'_> {
+    fn rows(&self) -> Result<&dyn Checkpoints> {
+        Ok(&*self.0)
+    }
+}
+
 #[async_trait]
-impl<S: Store> Checkpoints for TimeLimited<S> {
+impl<S: HasCheckpoints> Checkpoints for TimeLimited<S> {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        self.call(self.inner_checkpoints()?.read_checkpoints(group, prefix))
-            .await
+        self.call(self.store.rows()?.read_checkpoints(group, prefix)).await
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-        self.change(self.inner_checkpoints()?.swap_checkpoint(group, swap))
-            .await
+        self.change(self.store.rows()?.swap_checkpoint(group, swap)).await
     }
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
-        self.change(self.inner_checkpoints()?.redate_record(key, expected, new))
-            .await
+        self.change(self.store.rows()?.redate_record(key, expected, new)).await
     }
 
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
-        self.call(self.inner_checkpoints()?.may_have_records(group, ids)).await
+        self.call(self.store.rows()?.may_have_records(group, ids)).await
+    }
+
+    fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
+        let (shards, limit) = (self.store.rows().map(Checkpoints::per_shard), self.limit);
+        let limited = |shard| {
+            Box::new(TimeLimited {
+                store: Shard(shard),
+                limit,
+            }) as _
+        };
+        shards.unwrap_or_default().into_iter().map(limited).collect()
     }
 }
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use inbox::for_consumers::CheckpointTable;
 use inbox::postgres::sqlx::{AssertSqlSafe, Connection as _, PgConnection, raw_sql};
+use inbox::redis::RedisInbox;
 use inbox::sqlite::rusqlite::Connection;
 use inbox::{Checkpoint, ConsumerGroup, MessageId};
-use inbox_test_servers::unique_name;
+use inbox_test_servers::{redis_url, unique_name};
 use serde_json::json;
 
 use crate::on_each_store;
@@ -258,4 +259,30 @@ fn user_without_privileges_for_checkpoints_works_as_before() {
     assert_eq!(user.shell("checkpoints --json").json().len(), 1);
     user.shell("forget a --group billing")
         .fails(1, "may still skip a replay");
+}
+
+#[test]
+fn reset_leaves_its_mark_in_every_shard() {
+    let mut store = Store::new(redis_url());
+    store.table = format!("{{{}}}:inbox", store.table);
+    block_on(async {
+        let (builder, group) = (
+            RedisInbox::builder().prefix(&store.table),
+            ConsumerGroup::new("billing").unwrap(),
+        );
+        let shards = builder.connect_shards(&store.url.parse().unwrap(), 3).await.unwrap();
+        store.shell("setup").success();
+        for shard in shards.stores() {
+            let mut table = CheckpointTable::read(shard, &group).await.unwrap();
+            let mut checkpoint = Checkpoint::new("reader", "orders/0", 296, table.now());
+            checkpoint.is_open = false;
+            assert!(table.write(&checkpoint).await.unwrap());
+        }
+        let reset = store.shell("checkpoints reset --group billing --yes --json").json();
+        assert_eq!(reset[0]["count"], 3);
+        for shard in shards.stores() {
+            let table = CheckpointTable::read(shard, &group).await.unwrap();
+            assert_eq!(table.reset_at("orders/0"), Some(296));
+        }
+    });
 }

@@ -1,10 +1,11 @@
 //! Shows, releases and resets checkpoints, and makes `forget` and `check` respect them.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::time::Duration;
 
 use crate::checkpoint::CheckpointTable;
-use crate::{Checkpoint, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, MessageId, Result};
+use crate::{Checkpoint, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, MessageId, Result};
 
 /// `check` and purges report an unfinished checkpoint that nobody has continued for this long.
 const NEGLECTED: Duration = Duration::from_secs(24 * 60 * 60);
@@ -15,6 +16,36 @@ const NEGLECT_REMEDY: &str = "start its consumer, and let it catch up. If you wi
 /// How often a change is tried beside consumers that write the same rows.
 const ATTEMPTS: usize = 20;
 
+/// The checkpoints of each shard of a store. A store without shards counts as one, unless it keeps no checkpoints.
+pub(super) struct Shards<'s> {
+    whole: Option<&'s dyn Checkpoints>,
+    several: Vec<Box<dyn Checkpoints + 's>>,
+}
+
+impl<'s> Shards<'s> {
+    pub(super) fn of(store: &'s impl InboxStore) -> Self {
+        let whole = store.checkpoints();
+        let several = whole.map(Checkpoints::per_shard).unwrap_or_default();
+        Self { whole, several }
+    }
+
+    pub(super) fn each(&self) -> Vec<&dyn Checkpoints> {
+        if self.several.is_empty() {
+            return self.whole.into_iter().collect();
+        }
+        self.several.iter().map(|shard| &**shard).collect()
+    }
+
+    /// Reads the [table](read_table) of each shard that has one.
+    pub(super) async fn tables<'t>(&'t self, group: &'t ConsumerGroup) -> Result<Vec<CheckpointTable<'t>>> {
+        let mut tables = Vec::new();
+        for shard in self.each() {
+            tables.extend(read_table(shard, group).await?);
+        }
+        Ok(tables)
+    }
+}
+
 impl<S: InboxStore> Inbox<S> {
     /// Returns the group's checkpoints, by subscription and partition. There are none if the store, or this database, keeps
     /// no checkpoints. Cancel safe.
@@ -23,11 +54,14 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// Returns the errors of [`Checkpoints::read_checkpoints`](crate::Checkpoints::read_checkpoints).
     pub async fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
-        let Some(store) = self.store.checkpoints() else {
-            return Ok(Vec::new());
-        };
-        let table = unless_missing(CheckpointTable::read(store, &self.group).await)?;
-        table.map_or(Ok(Vec::new()), |table| table.checkpoints())
+        let (shards, mut all) = (Shards::of(self.store()), Vec::new());
+        for shard in shards.each() {
+            if let Some(table) = unless_missing(CheckpointTable::read(shard, &self.group).await)? {
+                all.extend(table.checkpoints()?);
+            }
+        }
+        all.sort_by(|a, b| (&a.subscription, &a.partition).cmp(&(&b.subscription, &b.partition)));
+        Ok(all)
     }
 
     /// Lets purges stop [waiting](Self::purge_delay) for the group's checkpoints that no consumer has continued for
@@ -41,23 +75,11 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// Returns the errors of [`reset_checkpoints`](Self::reset_checkpoints).
     pub async fn release_checkpoints(&self, older_than: Duration) -> Result<usize> {
-        let mut released = 0;
-        for _ in 0..ATTEMPTS {
-            let Some(mut table) = self.checkpoint_table(&self.group).await? else {
-                return Ok(released);
-            };
-            let left = table
-                .awaited()
-                .filter(|(_, one)| table.age_of(one.continued_at()) >= older_than);
-            let left: Vec<String> = left.map(|(name, _)| name.clone()).collect();
-            if left.is_empty() {
-                return Ok(released);
-            }
-            for name in left {
-                released += usize::from(table.release(name).await?);
-            }
+        let (shards, mut released) = (Shards::of(self.store()), 0);
+        for shard in shards.each() {
+            released += release(shard, &self.group, older_than).await?;
         }
-        Err(keeps_changing())
+        Ok(released)
     }
 
     /// Deletes the group's checkpoints, and returns their number. **A replay then processes every message again whose
@@ -74,40 +96,26 @@ impl<S: InboxStore> Inbox<S> {
     }
 
     pub(super) async fn reset_checkpoints_of(&self, group: &ConsumerGroup) -> Result<usize> {
-        let Some(first) = self.checkpoint_table(group).await? else {
-            return Ok(0);
-        };
-        // Later parts may be those of new checkpoints.
-        let (parts, mut left) = (first.all_parts().await?, first.checkpoint_names());
-        let count = left.len();
-        for _ in 0..ATTEMPTS {
-            let Some(mut table) = self.checkpoint_table(group).await? else {
-                return Ok(0);
-            };
-            for name in mem::take(&mut left) {
-                if !table.reset(name.clone()).await? {
-                    left.push(name);
-                }
-            }
-            if left.is_empty() {
-                return table.delete_parts(&parts).await.map(|()| count);
-            }
+        let (shards, mut count) = (Shards::of(self.store()), 0);
+        // A shard that is down should stop the reset before it has changed the others.
+        shards.tables(group).await?;
+        for shard in shards.each() {
+            count += reset(shard, group).await?;
         }
-        Err(keeps_changing())
+        Ok(count)
     }
 
-    /// Keeps checkpoints from skipping a message.
+    /// Keeps checkpoints from skipping a message. Any shard may be its own, and may take over the others' checkpoints.
     pub(super) async fn mark_forgotten(&self, id: MessageId) -> Result<()> {
-        for _ in 0..ATTEMPTS {
-            match self.checkpoint_table(&self.group).await? {
-                Some(table) if table.checkpoint_names().is_empty() || table.set_forgotten(id, true).await? => {
-                    return Ok(());
-                }
-                Some(_) => {}
-                None => return Ok(()),
-            }
+        let shards = Shards::of(self.store());
+        let tables = shards.tables(&self.group).await?;
+        if tables.iter().all(|table| table.checkpoint_names().is_empty()) {
+            return Ok(());
         }
-        Err(keeps_changing())
+        for table in &tables {
+            mark_forgotten(table, id).await?;
+        }
+        Ok(())
     }
 
     /// Adds what the group's consumers have noted in the store to the result of a check. [`check`](Self::check) does this
@@ -117,10 +125,11 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// Returns an error only if it is [retryable](Error::is_retryable). The store's own check reports the others.
     pub async fn check_consumers(&self, health: &mut Health) -> Result<()> {
-        let table = match self.checkpoint_table(&self.group).await {
-            Ok(Some(table)) => table,
+        let shards = Shards::of(self.store());
+        let tables = match shards.tables(&self.group).await {
+            Ok(tables) if !tables.is_empty() => tables,
             Err(error) if error.is_retryable() => return Err(error),
-            Ok(None) | Err(_) => return Ok(()),
+            Ok(_) | Err(_) => return Ok(()),
         };
         if let Ok(Some(since)) = self.paused_since().await {
             let since = humantime::format_rfc3339_seconds(since);
@@ -129,18 +138,21 @@ impl<S: InboxStore> Inbox<S> {
                 "when the reason is gone, run `inbox resume` with this `--group`",
             );
         }
-        if let Some(neglect) = neglect(&table, &self.group) {
+        if let Some(neglect) = neglect(&tables, &self.group) {
             health.warning(neglect, NEGLECT_REMEDY);
         }
-        let notes = table.notes().unwrap_or_default();
-        let sources: Vec<&str> = notes.current_sources(table.now()).collect();
+        let mut sources = BTreeSet::new();
+        for table in &tables {
+            let notes = table.notes().unwrap_or_default();
+            sources.extend(notes.current_sources(table.now()).map(String::from));
+        }
         if sources.len() > 1 {
             health.warning(
                 format!(
                     "consumers of the group {} read different sources ({}), so each retries the other's messages with its \
                      own handler",
                     self.group,
-                    sources.join("; ")
+                    Vec::from_iter(sources).join("; ")
                 ),
                 "unless the handlers are the same, give each a group of its own",
             );
@@ -150,27 +162,79 @@ impl<S: InboxStore> Inbox<S> {
 
     /// Says why a group's records pile up. The purge itself reports a store that fails.
     pub(super) async fn warn_of_neglect(&self, group: &ConsumerGroup) {
-        let table = self.checkpoint_table(group).await.ok().flatten();
-        if let Some(neglect) = table.and_then(|table| neglect(&table, group)) {
+        let shards = Shards::of(self.store());
+        if let Some(neglect) = neglect(&shards.tables(group).await.unwrap_or_default(), group) {
             tracing::warn!(%group, "{neglect}; {NEGLECT_REMEDY}");
         }
     }
+}
 
-    /// The table lacks the parts of large checkpoints.
-    pub(super) async fn checkpoint_table<'s>(
-        &'s self,
-        group: &'s ConsumerGroup,
-    ) -> Result<Option<CheckpointTable<'s>>> {
-        let Some(store) = self.store.checkpoints() else {
-            return Ok(None);
+/// The table lacks the parts of large checkpoints.
+pub(super) async fn read_table<'s>(
+    shard: &'s dyn Checkpoints,
+    group: &'s ConsumerGroup,
+) -> Result<Option<CheckpointTable<'s>>> {
+    unless_missing(CheckpointTable::read_without_parts(shard, group).await)
+}
+
+async fn release(shard: &dyn Checkpoints, group: &ConsumerGroup, older_than: Duration) -> Result<usize> {
+    let mut released = 0;
+    for _ in 0..ATTEMPTS {
+        let Some(mut table) = read_table(shard, group).await? else {
+            return Ok(released);
         };
-        unless_missing(CheckpointTable::read_without_parts(store, group).await)
+        let left = table
+            .awaited()
+            .filter(|(_, one)| table.age_of(one.continued_at()) >= older_than);
+        let left: Vec<String> = left.map(|(name, _)| name.clone()).collect();
+        if left.is_empty() {
+            return Ok(released);
+        }
+        for name in left {
+            released += usize::from(table.release(name).await?);
+        }
     }
+    Err(keeps_changing())
+}
+
+async fn reset(shard: &dyn Checkpoints, group: &ConsumerGroup) -> Result<usize> {
+    let Some(first) = read_table(shard, group).await? else {
+        return Ok(0);
+    };
+    // Later parts may be those of new checkpoints.
+    let (parts, mut left) = (first.all_parts().await?, first.checkpoint_names());
+    let count = left.len();
+    for _ in 0..ATTEMPTS {
+        let Some(mut table) = read_table(shard, group).await? else {
+            return Ok(0);
+        };
+        for name in mem::take(&mut left) {
+            if !table.reset(name.clone()).await? {
+                left.push(name);
+            }
+        }
+        if left.is_empty() {
+            return table.delete_parts(&parts).await.map(|()| count);
+        }
+    }
+    Err(keeps_changing())
+}
+
+async fn mark_forgotten(table: &CheckpointTable<'_>, id: MessageId) -> Result<()> {
+    for _ in 0..ATTEMPTS {
+        if table.set_forgotten(id, true).await? {
+            return Ok(());
+        }
+    }
+    Err(keeps_changing())
 }
 
 /// Describes the oldest checkpoint that purges wait for, if it is [`NEGLECTED`].
-fn neglect(table: &CheckpointTable<'_>, group: &ConsumerGroup) -> Option<String> {
-    let (_, oldest) = table.awaited().min_by_key(|(_, one)| one.continued_at())?;
+fn neglect(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> Option<String> {
+    let awaited = tables
+        .iter()
+        .flat_map(|table| table.awaited().map(move |(_, one)| (table, one)));
+    let (table, oldest) = awaited.min_by_key(|(_, one)| one.continued_at())?;
     let since = humantime::format_rfc3339_seconds(oldest.continued_at());
     (table.age_of(oldest.continued_at()) > NEGLECTED).then(|| {
         format!(

@@ -127,7 +127,7 @@ pub async fn finish<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Resu
 ///
 /// Returns the same errors as [`Inbox::pause`], also if the table is missing.
 pub async fn is_paused<S: Transactions>(inbox: &Inbox<S>) -> Result<bool> {
-    Ok(!answer(inbox, inbox.read_pause()).await?.1.rows.is_empty())
+    Ok(answer(inbox, inbox.read_pause()).await?.is_some())
 }
 
 /// Subscribes to hints that this process has enqueued messages for the inbox's group.

@@ -4,8 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
 
+use super::checkpoints::Shards;
 use crate::{
-    CheckpointRows, Checkpoints, Error, ErrorKind, Inbox, InboxStore, MessageId, Result, from_ticks, to_ticks,
+    CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, Inbox, InboxStore, MessageId, Result, from_ticks,
+    to_ticks,
 };
 
 const ROW: &str = "paused";
@@ -50,42 +52,59 @@ impl<S: InboxStore> Inbox<S> {
     pub async fn paused_since(&self) -> Result<Option<SystemTime>> {
         match self.read_pause().await {
             Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => Ok(None),
-            read => Ok(since(&read?.1)),
+            since => since,
         }
     }
 
+    /// The consumer of a shard reads only that shard's row. The group is paused if any shard is.
     async fn set_paused(&self, is_paused: bool) -> Result<bool> {
-        let mut has_changed = false;
-        let mut refusals = 0;
-        while refusals < ATTEMPTS {
-            let (store, read) = self.read_pause().await?;
-            let since = to_ticks(since(&read).unwrap_or(read.now), SECOND);
-            let text = format!(r#"{{"since":{since},"id":"{}"}}"#, MessageId::random());
-            // A store with shards has a row for each that is paused, and pauses all with any write.
-            let swap = match (read.rows.keys().next(), is_paused) {
-                (None, false) => return Ok(has_changed),
-                (Some(name), false) => read.swap(name, None),
-                (name, true) => read.swap(name.map_or(ROW, String::as_str), Some(&text)),
-            };
-            match store.swap_checkpoint(&self.group, swap).await? {
-                true if is_paused => return Ok(read.rows.is_empty()),
-                true => has_changed = true,
-                false => refusals += 1,
-            }
+        // This also fails if a shard is down, before any other has changed.
+        let was_paused = self.read_pause().await?.is_some();
+        let (shards, mut has_changed) = (Shards::of(self.store()), false);
+        for shard in shards.each() {
+            has_changed |= set_paused(shard, &self.group, is_paused).await?;
         }
-        Err(Error::new(
-            ErrorKind::Conflict,
-            "somebody else keeps pausing or resuming the group; try again",
-        ))
+        Ok(has_changed && was_paused != is_paused)
     }
 
-    pub(super) async fn read_pause(&self) -> Result<(&dyn Checkpoints, CheckpointRows)> {
-        let Some(store) = self.store.checkpoints() else {
+    /// Returns the time of the earliest pause of a shard.
+    pub(super) async fn read_pause(&self) -> Result<Option<SystemTime>> {
+        if self.store.checkpoints().is_none() {
             let text = "this store cannot pause a group, because it keeps no checkpoints; stop the consumers instead";
             return Err(Error::new(ErrorKind::Unsupported, text));
-        };
-        Ok((store, store.read_checkpoints(&self.group, ROW).await?))
+        }
+        let (shards, mut times) = (Shards::of(self.store()), Vec::new());
+        for shard in shards.each() {
+            times.extend(since(&shard.read_checkpoints(&self.group, ROW).await?));
+        }
+        Ok(times.into_iter().min())
     }
+}
+
+/// Returns whether this call has made the change.
+async fn set_paused(shard: &dyn Checkpoints, group: &ConsumerGroup, is_paused: bool) -> Result<bool> {
+    let mut has_changed = false;
+    let mut refusals = 0;
+    while refusals < ATTEMPTS {
+        let read = shard.read_checkpoints(group, ROW).await?;
+        let since = to_ticks(since(&read).unwrap_or(read.now), SECOND);
+        let text = format!(r#"{{"since":{since},"id":"{}"}}"#, MessageId::random());
+        // A wrapper that does not forward `per_shard` has a row for each paused shard, and pauses all with any write.
+        let swap = match (read.rows.keys().next(), is_paused) {
+            (None, false) => return Ok(has_changed),
+            (Some(name), false) => read.swap(name, None),
+            (name, true) => read.swap(name.map_or(ROW, String::as_str), Some(&text)),
+        };
+        match shard.swap_checkpoint(group, swap).await? {
+            true if is_paused => return Ok(read.rows.is_empty()),
+            true => has_changed = true,
+            false => refusals += 1,
+        }
+    }
+    Err(Error::new(
+        ErrorKind::Conflict,
+        "somebody else keeps pausing or resuming the group; try again",
+    ))
 }
 
 fn since(read: &CheckpointRows) -> Option<SystemTime> {

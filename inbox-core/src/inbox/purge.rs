@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::checkpoints::warn_if_denied;
+use super::checkpoints::{Shards, warn_if_denied};
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
 
 impl<S: Upkeep> Inbox<S> {
@@ -79,14 +79,17 @@ impl<S: Upkeep> Inbox<S> {
     }
 
     async fn purge_delay_of(&self, group: &ConsumerGroup) -> Result<Duration> {
-        let table = match self.checkpoint_table(group).await {
+        let shards = Shards::of(self.store());
+        let tables = match shards.tables(group).await {
             // Consumers notice such a purge by their canaries.
-            Err(error) if error.kind() == ErrorKind::Denied => None,
-            table => table?,
+            Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
+            tables => tables?,
         };
-        let Some(table) = table else { return Ok(Duration::ZERO) };
-        let oldest = table.awaited().filter_map(|(_, one)| one.purge_limit()).min();
-        Ok(oldest.map_or(Duration::ZERO, |limit| table.age_of(limit)))
+        let delays = tables.iter().filter_map(|table| {
+            let oldest = table.awaited().filter_map(|(_, one)| one.purge_limit()).min()?;
+            Some(table.age_of(oldest))
+        });
+        Ok(delays.max().unwrap_or_default())
     }
 
     /// Runs one step, which keeps records for at least `delay` longer than `purge` says, and moves its cursor.

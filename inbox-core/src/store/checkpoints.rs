@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 
 #[cfg(doc)]
-use crate::{Checkpoint, ErrorKind, InboxStore, Upkeep};
+use crate::{Checkpoint, ErrorKind, Inbox, InboxStore, Upkeep};
 use crate::{ConsumerGroup, Key, MessageId, Result};
 
 /// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
@@ -64,6 +64,15 @@ pub trait Checkpoints: Send + Sync {
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
         let _ = group;
         Ok(ids.to_vec())
+    }
+
+    /// Returns the checkpoints of each shard, if this store joins several for operators. The default implementation returns
+    /// none, which means that the store has no shards.
+    ///
+    /// An [`Inbox`] then lists, resets, releases, pauses and forgets in each of them. Its statistics find a shard's canaries
+    /// and seal with [`may_have_records`](Self::may_have_records), which should therefore be exact.
+    fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
+        Vec::new()
     }
 }
 

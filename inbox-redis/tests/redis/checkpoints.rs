@@ -2,10 +2,10 @@
 
 use std::time::SystemTime;
 
-use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::{Checkpoint, CheckpointRows, Checkpoints, ErrorKind, Inbox, Purge, Transactions};
-use inbox_redis::RedisInbox;
+use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
+use inbox_core::{BoxError, Checkpoint, CheckpointRows, Checkpoints, ErrorKind, Inbox, Purge, Transactions, Upkeep};
 use inbox_redis::redis::cmd;
+use inbox_redis::{RedisInbox, Shards};
 use inbox_test_servers::{Redis, redis_url, unique_name};
 
 use crate::{Database, id, proxy_before, until};
@@ -126,4 +126,76 @@ async fn operators_list_override_and_reset_the_checkpoints_of_all_shards() {
     write_all().await;
     all.purge_with(Purge::everything(), |_| ()).await.unwrap();
     assert_eq!(all.checkpoints().await.unwrap(), []);
+}
+
+/// Returns an inbox for each of three shards, and one for all of them.
+async fn three_shards() -> (Vec<Inbox<RedisInbox>>, Inbox<Shards>) {
+    let builder = RedisInbox::builder().prefix(format!("{{{}}}:inbox", unique_name()));
+    let shards = builder.connect_shards(&redis_url().parse().unwrap(), 3).await.unwrap();
+    shards.setup().await.unwrap();
+    let each = shards.stores().iter().map(|store| Inbox::new(store.clone(), "group"));
+    (each.map(Result::unwrap).collect(), Inbox::new(shards, "group").unwrap())
+}
+
+async fn table(inbox: &Inbox<RedisInbox>) -> CheckpointTable<'_> {
+    CheckpointTable::read(inbox.store(), inbox.group()).await.unwrap()
+}
+
+/// A shard without the mark would survey the old messages, and cover them again.
+#[tokio::test]
+async fn a_reset_leaves_its_mark_in_every_shard() {
+    let (each, all) = three_shards().await;
+    for (next, inbox) in (10..).zip(&each) {
+        let mut checkpoint = Checkpoint::new("billing", "orders/0", next, SystemTime::now());
+        checkpoint.is_open = false;
+        assert!(table(inbox).await.write(&checkpoint).await.unwrap());
+    }
+    assert_eq!(all.reset_checkpoints().await.unwrap(), 3);
+    let mut marks = Vec::new();
+    for inbox in &each {
+        marks.push(table(inbox).await.reset_at("orders/0"));
+    }
+    assert_eq!(marks, [Some(10), Some(11), Some(12)]);
+}
+
+/// The seals of all shards have the same id, and so have their first canaries.
+#[tokio::test]
+async fn statistics_leave_out_the_canaries_and_the_seal_of_every_shard() {
+    let (each, all) = three_shards().await;
+    for (index, inbox) in each.iter().enumerate() {
+        let (mut table, mut notes) = (table(inbox).await, GroupNotes::default());
+        for _ in 0..=index {
+            notes.canaries.push(notes.next_canary(table.now()));
+        }
+        assert!(table.write_notes(&notes).await.unwrap());
+        let ids = notes.canaries.iter().map(Canary::id);
+        for id in ids.chain([CheckpointTable::seal_id(), id(&format!("order-{index}"))]) {
+            let outcome = inbox.process(id, async |_| Ok::<_, BoxError>(())).await;
+            assert!(outcome.unwrap().may_acknowledge());
+        }
+    }
+    let counts = async || {
+        let stats = all.group_stats(60).await.unwrap();
+        (stats.done(), stats.done_per_minute.iter().sum::<u64>())
+    };
+    assert_eq!(counts().await, (3, 3));
+
+    // These two expire in only one shard.
+    let canary = table(&each[1]).await.notes().unwrap().canaries[0].id();
+    for id in [canary, CheckpointTable::seal_id()] {
+        assert!(each[1].store().forget(&all.key(id)).await.unwrap());
+    }
+    assert_eq!(counts().await, (3, 3));
+}
+
+/// A wrapper that does not forward `per_shard` pauses in this way.
+#[tokio::test]
+async fn a_pause_that_is_written_to_the_joined_rows_reaches_every_shard() {
+    let (each, all) = three_shards().await;
+    let read = all.store().read_checkpoints(all.group(), "paused").await.unwrap();
+    let swap = read.swap("paused", Some(r#"{"since":1}"#));
+    assert!(all.store().swap_checkpoint(all.group(), swap).await.unwrap());
+    for inbox in &each {
+        assert!(inbox.paused_since().await.unwrap().is_some());
+    }
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::checkpoint::{Canary, CheckpointTable};
+use crate::inbox::checkpoints::{Shards, read_table};
 use crate::{
     ConsumerGroup, Inbox, Message, MessageId, Pending, PendingCounts, PendingFilter, PendingMessage, PendingState,
     RecordCounts, Result, Upkeep,
@@ -108,10 +109,20 @@ impl<S: Upkeep + Pending> Inbox<S> {
     /// Returns the ages of the records that checkpoints have added: the canaries and the seal. Statistics also work where
     /// checkpoints cannot be read.
     async fn ages_without_message(&self) -> Result<Vec<Duration>> {
-        let mut ages = Vec::new();
-        if let Ok(Some(table)) = self.checkpoint_table(self.group()).await {
+        let (shards, mut ages) = (Shards::of(self.store()), Vec::new());
+        let shards = shards.each();
+        for &shard in &shards {
+            let Ok(Some(table)) = read_table(shard, self.group()).await else {
+                continue;
+            };
             let canaries = table.notes().unwrap_or_default().canaries;
-            for id in canaries.iter().map(Canary::id).chain([CheckpointTable::seal_id()]) {
+            let mut ids: Vec<_> = canaries.iter().map(Canary::id).collect();
+            ids.push(CheckpointTable::seal_id());
+            // Shards use the same ids, and write them at about the same time. `find` returns the record of any shard.
+            if shards.len() > 1 {
+                ids = shard.may_have_records(self.group(), &ids).await?;
+            }
+            for id in ids {
                 let at = self.find(id).await?.and_then(|record| record.processed_at);
                 ages.extend(at.map(|at| table.now().duration_since(at).unwrap_or_default()));
             }
