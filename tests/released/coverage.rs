@@ -88,7 +88,7 @@ impl Billing {
         self.publish_until(end);
         let output = succeed(self.command(version, ""));
         assert_processed(&output, new, &self.describe(version));
-        assert!(self.is_covered().await, "{}", self.describe(version));
+        self.assert_is_covered(version).await;
     }
 
     /// Lets both versions share the durable consumer until the checkpoints cover the events up to `end`.
@@ -144,7 +144,7 @@ impl Billing {
         let output = succeed(self.command(version, ""));
         assert_processed(&output, 0, &context);
         assert!(output.contains(" skipped in a replay"), "{context}: {output}");
-        assert!(self.is_covered().await, "{context}");
+        self.assert_is_covered(version).await;
     }
 
     /// Returns whether each shard has a checkpoint that covers all events in the stream.
@@ -152,6 +152,13 @@ impl Billing {
         let mut checkpoints = look(&self.deployment.store().url()).await.checkpoints;
         checkpoints.retain(|checkpoint| (1..=self.published as u64).all(|position| checkpoint.covers(position)));
         checkpoints.len() >= self.shards
+    }
+
+    async fn assert_is_covered(&self, version: Version) {
+        if !self.is_covered().await {
+            let checkpoints = look(&self.deployment.store().url()).await.checkpoints;
+            panic!("{}: {checkpoints:?}", self.describe(version));
+        }
     }
 
     fn describe(&self, version: Version) -> String {
