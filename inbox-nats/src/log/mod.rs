@@ -61,7 +61,7 @@ impl StreamLog {
         (!log.is_off()).then_some(log)
     }
 
-    /// Gives the deliveries of a fetch their positions.
+    /// Gives the deliveries of a fetch their positions and numbers.
     pub(crate) fn locate(&self, deliveries: &mut [Fetched<Receipt>]) {
         if self.received.context.get().is_none() {
             self.hint.call_once(|| {
@@ -80,6 +80,7 @@ impl StreamLog {
                 partition: Arc::clone(&self.partition),
                 position: fetched.receipt.position,
             });
+            fetched.number = Some(fetched.receipt.delivery);
         }
     }
 
@@ -174,6 +175,7 @@ impl StreamLog {
         (progress.delivered_until, progress.shared_until) = (durable.delivered_until(), durable.delivered_until());
         (progress.since, progress.filter) = (since, durable.filter().describe());
         progress.deliveries = durable.can_be_reset().then(|| durable.deliveries());
+        progress.last_number = Some(durable.deliveries());
         progress
     }
 }

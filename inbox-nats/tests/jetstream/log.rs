@@ -69,6 +69,7 @@ async fn floor_of_a_new_or_filtered_consumer_stays_below_unacknowledged_messages
         let (first, second) = (one(&broker).await, one(&broker).await);
         let delivered = [&first, &second].map(|delivery| delivery.position.as_ref().unwrap().position);
         assert_eq!(delivered, positions);
+        assert_eq!([new.last_number, first.number, second.number], [0, 1, 2].map(Some));
         ack(&broker, second).await;
         let open = progress(&*log).await;
         assert!(
