@@ -12,6 +12,7 @@ use inbox_consumer::broker::{LogPosition, LogProgress};
 use crate::commit::Commit;
 use crate::message::check_topic;
 use crate::partition::{Delivery, Partition, Position, Progress};
+use crate::signature::Database;
 
 /// How much memory the messages may use that wait for a fetch. Beyond that, a partition only gets its share of this.
 const BUFFER_BYTES: usize = 8 << 20;
@@ -70,6 +71,8 @@ pub(crate) struct Assignment {
     former: BTreeMap<Arc<str>, Former>,
     /// Where the next fetch begins, so that a busy partition does not starve the others.
     turn: Tenure,
+    /// The database for which this member acknowledges, if that is known.
+    pub(crate) database: Option<Database>,
 }
 
 impl Assignment {
@@ -118,11 +121,12 @@ impl Assignment {
     /// Returns the latest progress of each partition that this member has, or had.
     pub(crate) fn progress(&self) -> Vec<LogProgress> {
         let former = self.former.iter().filter_map(|(name, former)| {
-            let mut report = former.progress.report(name)?;
+            let mut report = former.progress.report(name, self.database)?;
             report.is_over = former.is_over;
             Some(report)
         });
-        let current = (self.partitions.values()).filter_map(|(name, partition)| partition.progress.report(&name.text));
+        let current = (self.partitions.values())
+            .filter_map(|(name, partition)| partition.progress.report(&name.text, self.database));
         let mut latest = BTreeMap::new();
         for report in former.chain(current) {
             latest.insert(Arc::clone(&report.partition), report);

@@ -276,12 +276,12 @@ impl fmt::Debug for Kafka {
 }
 
 fn ack(assignment: &mut Assignment, delivery: &Committed<Receipt>) -> Result<()> {
-    let receipt = delivery.receipt();
+    let (receipt, database) = (delivery.receipt(), assignment.database);
     let Some(partition) = assignment.during(receipt.tenure) else {
         let text = "Kafka has revoked the partition; its next owner will skip the message as a duplicate";
         return Err(Error::new(ErrorKind::Unavailable, text));
     };
-    partition.ack(receipt.position);
+    partition.ack(receipt.position, database);
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! [`Commit`]: an offset of the group, and what its metadata says.
 
 use crate::crashes::Note;
+use crate::signature::Signature;
 
 const MARK: &str = "inbox-since:";
 
@@ -11,6 +12,7 @@ pub(crate) struct Commit {
     pub(crate) offset: i64,
     /// From here up to `offset`, only acknowledgements have moved the group.
     pub(crate) since: i64,
+    pub(crate) signature: Option<Signature>,
     pub(crate) note: Option<Note>,
 }
 
@@ -22,17 +24,20 @@ impl Commit {
             // Some tools keep the metadata when they change the offset.
             (since.parse().ok()).filter(|since| end.parse() == Ok(offset) && (0..=offset).contains(since))
         };
+        let since = metadata.split(' ').find_map(since);
+        let fits = |signature: &Signature| since.is_some_and(|since| signature.within(since, offset) == *signature);
         Self {
             offset,
-            since: metadata.split(' ').find_map(since).unwrap_or(offset),
+            since: since.unwrap_or(offset),
+            signature: metadata.split(' ').find_map(Signature::parse).filter(fits),
             note: metadata.split(' ').find_map(Note::parse),
         }
     }
 
-    /// Older versions take this for the metadata of another program.
+    /// Older versions take this for the metadata of another program, or ignore the words that they do not know.
     pub(crate) fn metadata(&self) -> String {
-        let Self { offset, since, note } = self;
-        let note = note.map(|note| format!(" {note}")).unwrap_or_default();
-        format!("{MARK}{since}..{offset}{note}")
+        let note = self.note.map(|note| format!(" {note}")).unwrap_or_default();
+        let signature = self.signature.map(|word| format!(" {word}")).unwrap_or_default();
+        format!("{MARK}{}..{}{note}{signature}", self.since, self.offset)
     }
 }

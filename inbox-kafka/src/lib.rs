@@ -53,6 +53,7 @@ mod reader;
 mod received;
 mod settings;
 mod shared;
+mod signature;
 mod subscription;
 
 pub use assignment::Receipt;

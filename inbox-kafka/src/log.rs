@@ -11,6 +11,7 @@ use inbox_core::{Error, ErrorKind, Result};
 use crate::assignment::PartitionName;
 use crate::reader::{Found, Query, Reader};
 use crate::shared::Shared;
+use crate::signature::Database;
 
 /// Positions are offsets. It also works after its broker is closed.
 pub(crate) struct KafkaLog {
@@ -55,5 +56,9 @@ impl Log for KafkaLog {
 
     async fn end(&self, partition: &str) -> Result<u64> {
         Ok(self.ask(partition, 0..0, FetchLimit::new(1, 1)).await?.log_end)
+    }
+
+    fn work_for(&self, database: Option<&str>) {
+        self.shared.assignment.lock().database = database.and_then(Database::parse);
     }
 }

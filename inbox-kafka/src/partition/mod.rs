@@ -13,6 +13,7 @@ pub(crate) use self::progress::Progress;
 use crate::commit::Commit;
 use crate::crashes::{CrashWatch, STEP};
 use crate::received::Received;
+use crate::signature::Database;
 
 /// Identifies a message in its partition. The offset is not enough, because it repeats if Kafka truncates the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,10 +84,10 @@ impl Partition {
     /// Takes what the group has committed. Nothing is delivered before this.
     pub(crate) fn inherit(&mut self, found: Option<Commit>) {
         self.watch = Some(CrashWatch::new(found.and_then(|found| found.note)));
-        let Some(Commit { offset, since, .. }) = found else {
+        let Some(found @ Commit { offset, .. }) = found else {
             return;
         };
-        self.progress.begin(since, offset);
+        self.progress.inherit(found);
         match self.fresh.front() {
             Some(first) if first.offset < offset => self.progress.rewind(first.offset),
             Some(first) => self.note_gap(offset, first.offset),
@@ -201,11 +202,14 @@ impl Partition {
         })
     }
 
-    pub(crate) fn ack(&mut self, position: Position) {
+    pub(crate) fn ack(&mut self, position: Position, database: Option<Database>) {
         if self.find(position).is_none() {
             return;
         }
         let message = self.unfinished.remove(position.slot);
+        if !message.is_replaced {
+            self.progress.note_ack(position.offset, database);
+        }
         if let Some(due) = message.due {
             self.returned.remove(&(due, position));
             self.buffered_bytes -= message.received.memory();
@@ -257,12 +261,8 @@ impl Partition {
     pub(crate) fn running_commit(&self) -> Option<Commit> {
         let step = if self.awaits_commit() { STEP } else { 0 };
         let wanted = self.fresh.iter().take(step).map(|position| position.offset).max();
-        let offset = self.safe_offset()?;
-        let commit = Commit {
-            offset,
-            since: self.progress.since(offset),
-            note: Some(self.watch.as_ref()?.note(wanted)),
-        };
+        let note = self.watch.as_ref()?.note(wanted);
+        let commit = self.progress.commit(self.safe_offset()?, Some(note));
         (self.confirmed != Some(commit)).then_some(commit)
     }
 
@@ -283,11 +283,7 @@ impl Partition {
     /// Returns what an owner commits when it stops cleanly.
     pub(crate) fn parting_commit(&self) -> Option<Commit> {
         let offset = self.safe_offset()?;
-        Some(Commit {
-            offset,
-            since: self.progress.since(offset),
-            note: self.watch.as_ref()?.parting_note(offset),
-        })
+        Some(self.progress.commit(offset, self.watch.as_ref()?.parting_note(offset)))
     }
 
     /// Call this when Kafka has confirmed a commit.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
-use proptest::sample::Index;
+use proptest::sample::{Index, select};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use super::*;
@@ -28,6 +28,8 @@ enum Event {
     Deliver,
     Ack(Index),
     Nack(Index, u64),
+    /// The owner learns or changes the name of its database.
+    WorkFor(Option<&'static str>),
     Second,
     Commit,
     CommitWithoutAnswer,
@@ -42,6 +44,7 @@ fn event() -> impl Strategy<Value = Event> {
         12 => Just(Event::Deliver),
         12 => any::<Index>().prop_map(Event::Ack),
         4 => (any::<Index>(), 0..3_u64).prop_map(|(index, delay)| Event::Nack(index, delay)),
+        2 => select(&[None, Some("blue"), Some("green")][..]).prop_map(Event::WorkFor),
         2 => Just(Event::Second),
         6 => Just(Event::Commit),
         1 => Just(Event::CommitWithoutAnswer),
@@ -57,6 +60,9 @@ struct World {
     end: i64,
     committed: Commit,
     acked: BTreeSet<i64>,
+    database: Option<Database>,
+    /// Each acknowledgement, with its database.
+    acks: Vec<(i64, Option<Database>)>,
     now: Instant,
     owner: Partition,
     cursor: i64,
@@ -71,6 +77,8 @@ impl World {
             log,
             committed: Commit::parse(0, ""),
             acked: BTreeSet::new(),
+            database: None,
+            acks: Vec::new(),
             now: Instant::now(),
             owner: Partition::default(),
             cursor: 0,
@@ -100,6 +108,7 @@ impl World {
                 let due = self.now + Duration::from_secs(*delay);
                 self.owner.nack(*index.get(&self.receipts), due);
             }
+            Event::WorkFor(name) => self.database = name.and_then(Database::parse),
             Event::Second => self.now += Duration::from_secs(1),
             Event::Commit => {
                 if let Some(commit) = self.owner.running_commit() {
@@ -114,9 +123,31 @@ impl World {
             }
             Event::Crash => self.change_owner(),
         }
-        let progress = self.owner.progress.report(&"orders/0".into()).unwrap();
+        let progress = self.owner.progress.report(&"orders/0".into(), self.database).unwrap();
         let [since, floor] = [progress.since.unwrap(), progress.floor].map(|offset| i64::try_from(offset).unwrap());
         assert!(self.log.range(since..floor).all(|offset| self.acked.contains(offset)));
+        assert_eq!(progress.own_since.is_some(), self.database.is_some());
+        if let Some(own_since) = progress.own_since.map(|offset| i64::try_from(offset).unwrap()) {
+            assert!((since..=floor).contains(&own_since) && progress.foreign_until <= own_since.unsigned_abs());
+            let is_own = |offset: &i64| self.acks.contains(&(*offset, self.database));
+            assert!(self.log.range(own_since..floor).all(is_own), "{progress:?}");
+        }
+    }
+
+    /// Returns `own_since` and `foreign_until`.
+    fn evidence(&self) -> (Option<u64>, u64) {
+        let progress = self.owner.progress.report(&"orders/0".into(), self.database).unwrap();
+        (progress.own_since, progress.foreign_until)
+    }
+
+    /// Acknowledges the next messages for a database, and commits.
+    fn finish(&mut self, messages: usize, database: Option<&'static str>) {
+        self.play(&Event::WorkFor(database));
+        for _ in 0..messages {
+            let delivery = self.next().unwrap();
+            self.ack(delivery.position);
+        }
+        self.play(&Event::Commit);
     }
 
     fn read(&mut self) {
@@ -144,7 +175,8 @@ impl World {
 
     fn ack(&mut self, position: Position) {
         self.acked.insert(position.offset);
-        self.owner.ack(position);
+        self.acks.push((position.offset, self.database));
+        self.owner.ack(position, self.database);
     }
 
     fn store(&mut self, commit: Option<Commit>) {
@@ -253,7 +285,7 @@ fn ack_from_before_a_truncation_does_not_finish_the_new_message_at_its_offset() 
     let mut world = World::new([7].into());
     let old = world.next().unwrap();
     world.owner.receive(7, Received::default());
-    world.owner.ack(old.position);
+    world.owner.ack(old.position, None);
     assert_eq!(world.owner.safe_offset(), Some(7));
 }
 
@@ -261,12 +293,12 @@ fn ack_from_before_a_truncation_does_not_finish_the_new_message_at_its_offset() 
 fn late_reply_does_not_reach_the_next_message_in_its_slot() {
     let mut world = World::new([7].into());
     let old = world.next().unwrap().position;
-    world.owner.ack(old);
+    world.owner.ack(old, None);
     world.owner.receive(9, Received::default());
     assert_eq!(world.deliver().unwrap().position.slot, old.slot);
 
     world.owner.nack(old, world.now);
-    world.owner.ack(old);
+    world.owner.ack(old, None);
     assert_eq!((world.owner.buffered(), world.owner.safe_offset()), (0, Some(9)));
 }
 
@@ -278,4 +310,84 @@ fn commit_frees_the_room_of_a_finished_backlog() {
     }
     world.play(&Event::Commit);
     assert_eq!(world.owner.unfinished.capacity(), 0);
+}
+
+#[test]
+fn signature_counts_only_with_a_mark_that_it_fits() {
+    for (metadata, counts) in [
+        ("inbox-since:2..9 inbox-database:blue:5:3", true),
+        ("inbox-since:2..9 inbox-running:0 inbox-database:blue:2:0", true),
+        ("inbox-database:blue:9:0", false),
+        ("inbox-since:2..8 inbox-database:blue:9:0", false),
+        ("inbox-since:2..9 inbox-database:blue:1:0", false),
+        ("inbox-since:2..9 inbox-database:blue:10:0", false),
+        ("inbox-since:2..9 inbox-database:blue:5:6", false),
+        ("inbox-since:2..9 inbox-database:blue:5:-1", false),
+        ("inbox-since:2..9 inbox-database::5:3", false),
+    ] {
+        let commit = Commit::parse(9, metadata);
+        assert_eq!(commit.signature.is_some(), counts, "{metadata}");
+        assert_eq!(commit.metadata() == metadata, counts, "{metadata}");
+    }
+    let longest = "a".repeat(32);
+    assert_eq!(Database::parse(&longest).unwrap().to_string(), longest);
+    assert_eq!([&*"a".repeat(33), "a b", "a:b"].map(Database::parse), [None; 3]);
+}
+
+#[test]
+fn next_owner_knows_whose_acks_have_moved_the_group() {
+    let mut world = World::new((0..100).collect());
+    for (database, expected) in [
+        (Some("blue"), (Some(0), 0)),
+        (Some("blue"), (Some(0), 0)),
+        (Some("green"), (Some(20), 20)),
+        (Some("green"), (Some(20), 20)),
+        (None, (None, 0)),
+        (Some("green"), (Some(50), 0)),
+    ] {
+        world.play(&Event::WorkFor(database));
+        assert_eq!(world.evidence(), expected);
+        world.finish(10, database);
+        assert_eq!(world.evidence(), expected);
+        world.play(&Event::Stop);
+    }
+}
+
+#[test]
+fn owner_that_acknowledges_nothing_passes_the_signature_on() {
+    let mut world = World::new((0..100).collect());
+    world.finish(10, Some("blue"));
+    for database in [None, Some("green")] {
+        world.play(&Event::Stop);
+        world.finish(0, database);
+        assert!(world.owner.is_committed());
+    }
+    world.play(&Event::Crash);
+    world.play(&Event::WorkFor(Some("blue")));
+    assert_eq!(world.evidence(), (Some(0), 0));
+}
+
+#[test]
+fn late_name_does_not_sign_earlier_acks() {
+    let mut world = World::new((0..100).collect());
+    let early = world.next().unwrap();
+    world.ack(early.position);
+    world.finish(5, Some("blue"));
+    assert_eq!(world.evidence(), (Some(1), 0));
+}
+
+#[test]
+fn signature_stays_within_the_log_and_the_mark() {
+    let mut world = World::new((0..100).collect());
+    world.finish(10, Some("green"));
+    world.finish(10, Some("blue"));
+    world.owner.skip_to(4);
+    assert_eq!(world.evidence(), (Some(4), 4));
+
+    // A group without an offset begins at the start of the log.
+    world.owner = Partition::default();
+    world.owner.inherit(None);
+    world.owner.receive(7, Received::default());
+    world.owner.confirm(world.owner.running_commit().unwrap());
+    assert_eq!(world.evidence(), (Some(7), 0));
 }
