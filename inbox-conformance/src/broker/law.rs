@@ -30,6 +30,8 @@ macro_rules! __each_broker_law {
             LogRanges log_ranges "A read stays within its positions and its limit, and also returns beyond the end of the log.";
             LogFloor log_floor "The floor passes only acknowledged messages, and reaches `delivered_until` and `end` when all are.";
             LogClose log_close "After `close`, the progress is over, and its floor has passed the last acks.";
+            LogNumbers log_numbers "If deliveries have numbers, each has its own, and the progress knows the highest.";
+            LogDatabases log_databases "Acks for another database, or for an unknown one, never count as this database's own.";
         }
     };
 }

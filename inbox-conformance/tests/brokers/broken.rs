@@ -53,6 +53,8 @@ pub(crate) enum Flaw {
     FloorAtLastAck,
     EndAtLastMessage,
     NeverOver,
+    TagAsNumber,
+    OwnsAllAcks,
 }
 
 pub(crate) struct Queue {
@@ -199,6 +201,7 @@ impl Broken {
             Flaw::AlwaysSuspect => fetched.is_suspect = true,
             Flaw::InventsIds => fetched.invalid = None,
             Flaw::TagAsMissingId if fetched.invalid.is_some() => *id = MessageId::new(format!("tag {tag}")).unwrap(),
+            Flaw::TagAsNumber => fetched.number = Some(tag as u64 + 1),
             Flaw::CountsNothing => fetched.deliveries = 1,
             Flaw::CountsOnlyTheFirst if tag > 0 => fetched.deliveries = 1,
             _ => {}

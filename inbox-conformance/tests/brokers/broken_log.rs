@@ -41,6 +41,7 @@ impl Log for BrokenLog {
         };
         let mut progress = LogProgress::new(PARTITION, "", floor as u64);
         (progress.delivered_until, progress.shared_until) = (delivered as u64, delivered as u64);
+        progress.own_since = (self.flaw == Flaw::OwnsAllAcks).then_some(0);
         progress.is_over = self.is_closed.load(Ordering::Relaxed) && self.flaw != Flaw::NeverOver;
         Ok(vec![progress])
     }

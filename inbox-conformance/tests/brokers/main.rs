@@ -49,6 +49,8 @@ const FLAWS: &[(Flaw, Law, &str)] = &[
     (Flaw::FloorAtLastAck, Law::LogFloor, "stays behind"),
     (Flaw::EndAtLastMessage, Law::LogFloor, "but the end is"),
     (Flaw::NeverOver, Law::LogClose, "not over"),
+    (Flaw::TagAsNumber, Law::LogNumbers, "have the numbers"),
+    (Flaw::OwnsAllAcks, Law::LogDatabases, "is among the own"),
 ];
 
 #[tokio::test(start_paused = true)]

@@ -43,6 +43,11 @@ impl<'c, F: Fixture> Reader<'c, F> {
         })
     }
 
+    async fn close(self) -> Checked {
+        self.cx.step("close the client");
+        Ok(self.client.broker.close().await?)
+    }
+
     async fn receive(&mut self, id: &str) -> Checked<(u64, Delivery<F>)> {
         let delivery = self.client.receive(id).await?;
         self.locate(delivery)
@@ -267,5 +272,76 @@ pub(super) async fn close<F: Fixture>(cx: &Context<F>) -> Checked {
         a < closed.floor && closed.floor <= b,
         "a is at {a}, and b at {b}, but {closed:?}"
     );
+    Ok(())
+}
+
+pub(super) async fn numbers<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("`number` is the position of the message, or each client counts its own deliveries");
+    let mut reader = Reader::connect(cx).await?;
+    cx.publish(&["a"]).await?;
+    let (_, first) = reader.receive("a").await?;
+    reader.client.nack(&first, Duration::ZERO).await?;
+    let (_, again) = reader.receive("a").await?;
+    reader.client.ack(&again).await?;
+    reader.close().await?;
+
+    let mut reader = Reader::connect(cx).await?;
+    cx.publish(&["b"]).await?;
+    let (_, other) = reader.receive("b").await?;
+    cx.step("ask for the progress");
+    let last = reader.progress().await?.last_number;
+    let numbers = [first.number, again.number, other.number];
+    if last.is_none() && numbers == [None; 3] {
+        return Ok(());
+    }
+    ensure!(
+        Some(0) < numbers[0] && numbers.is_sorted_by(|earlier, later| earlier < later),
+        "the deliveries have the numbers {numbers:?}"
+    );
+
+    cx.likely_cause("`last_number` is not set, or leaves redeliveries out");
+    ensure!(last >= other.number, "the last number is {last:?}, after {numbers:?}");
+    Ok(())
+}
+
+pub(super) async fn databases<F: Fixture>(cx: &Context<F>) -> Checked {
+    cx.likely_cause("the name is not stored with the acks, or a client passes on the name that it has found");
+    let mut acked: Vec<(u64, Option<&str>)> = Vec::new();
+    let blue = Some("blue");
+    for (id, database) in [
+        ("a", blue),
+        ("b", blue),
+        ("c", Some("green")),
+        ("d", None),
+        ("e", Some("green")),
+    ] {
+        let mut reader = Reader::connect(cx).await?;
+        cx.step(format!("work for {database:?}"));
+        reader.log.work_for(database);
+        cx.publish(&[id]).await?;
+        let (position, delivery) = reader.receive(id).await?;
+        reader.client.ack(&delivery).await?;
+        let progress = reader.until_floor_passes(position).await?;
+        reader.close().await?;
+        acked.push((position, database));
+
+        let is_own = |position| progress.own_since.is_some_and(|since| since <= position);
+        for &(position, author) in &acked {
+            ensure!(
+                !is_own(position) || (author.is_some() && author == database),
+                "{position} was acknowledged for {author:?}, but is among the own of {progress:?}"
+            );
+        }
+        let last_foreign = acked.iter().rposition(|(_, author)| *author != database);
+        let first_own = acked.get(last_foreign.map_or(0, |index| index + 1));
+        ensure!(
+            first_own.is_none_or(|(position, _)| database.is_none() || progress.foreign_until <= *position),
+            "the acks from {first_own:?} on count as foreign in {progress:?}"
+        );
+        if progress.own_since.is_none() && acked.len() == 1 {
+            // The broker stores no names.
+            break;
+        }
+    }
     Ok(())
 }

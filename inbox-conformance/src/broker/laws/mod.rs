@@ -35,5 +35,7 @@ pub(super) fn check<F: Fixture>(law: Law, cx: &Context<F>) -> Pin<Box<dyn Future
         Law::LogRanges => Box::pin(log::ranges(cx)),
         Law::LogFloor => Box::pin(log::floor(cx)),
         Law::LogClose => Box::pin(log::close(cx)),
+        Law::LogNumbers => Box::pin(log::numbers(cx)),
+        Law::LogDatabases => Box::pin(log::databases(cx)),
     }
 }
