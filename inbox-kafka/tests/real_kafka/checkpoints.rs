@@ -21,15 +21,25 @@ use crate::support::{PATIENCE, Topic, eventually, numbers, progress, receive};
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Its state is the numbers of the messages that had an effect.
-struct Database(Inbox<MemoryInbox<Vec<usize>>>);
+pub(crate) struct Database(pub(crate) Inbox<MemoryInbox<Vec<usize>>>);
 
 impl Database {
-    fn new(effects: Vec<usize>) -> Self {
+    pub(crate) fn new(effects: Vec<usize>) -> Self {
         Self(Inbox::new(MemoryInbox::with_state(effects), "billing").unwrap())
     }
 
-    /// Runs a consumer until the group and its checkpoint are at the end. Returns how many were skipped and read again.
-    async fn consume(&self, topic: &Topic) -> (u64, u64) {
+    /// Catches up in a topic with one partition, and returns how many messages were skipped and read again.
+    pub(crate) async fn consume(&self, topic: &Topic) -> (u64, u64) {
+        let counts = self.catch_up(topic, 1).await;
+        assert_eq!(
+            (counts.unchecked, self.0.purge_delay().await.unwrap()),
+            (0, Duration::ZERO)
+        );
+        (counts.skipped, counts.reread)
+    }
+
+    /// Runs a consumer until the group and its checkpoints are at the end.
+    pub(crate) async fn catch_up(&self, topic: &Topic, partitions: i32) -> ConsumerCounts {
         let (stop, stopped) = oneshot::channel::<()>();
         let consumer = Consumer::new(topic.broker(), self.0.clone())
             .shutdown_timeout(10 * PATIENCE)
@@ -39,32 +49,30 @@ impl Database {
             tx.apply(move |effects| effects.push(number));
             Ok::<_, Error>(())
         }));
-        eventually("the end of the log", async || {
-            let (committed, end) = topic.offsets(0);
-            let checkpoints = self.0.checkpoints().await.unwrap();
-            committed == end
-                && checkpoints
-                    .iter()
-                    .any(|one| one.is_open && one.next == end.unsigned_abs() && one.unsurveyed.is_none())
-        })
-        .await;
+        for partition in 0..partitions {
+            let name = format!("{}/{partition}", topic.name);
+            eventually("the end of the log", async || {
+                let (committed, end) = topic.offsets(partition);
+                let checkpoints = self.0.checkpoints().await.unwrap();
+                let mut open = checkpoints.iter().filter(|one| one.partition == name && one.is_open);
+                committed == end && open.any(|one| one.next == end.unsigned_abs() && one.unsurveyed.is_none())
+            })
+            .await;
+        }
         drop(stop);
-        let ConsumerCounts {
-            skipped,
-            reread,
-            unchecked,
-            ..
-        } = run.await.unwrap().unwrap();
-        assert_eq!((unchecked, self.0.purge_delay().await.unwrap()), (0, Duration::ZERO));
-        (skipped, reread)
+        run.await.unwrap().unwrap()
     }
 
-    async fn purge(&self) {
+    pub(crate) fn effects(&self) -> Vec<usize> {
+        self.0.store().state(Clone::clone)
+    }
+
+    pub(crate) async fn purge(&self) {
         self.0.store().advance_clock(2 * DAY);
         assert!(self.0.purge(DAY).await.unwrap() > 0);
     }
 
-    async fn backup(&self) -> Self {
+    pub(crate) async fn backup(&self) -> Self {
         let (store, group) = (self.0.store(), self.0.group());
         let copy = Self::new(store.state(Clone::clone));
         let canaries = CheckpointTable::read(store, group)
@@ -89,8 +97,8 @@ impl Database {
     }
 
     #[track_caller]
-    fn assert_effects(&self, expected: impl Iterator<Item = usize>) {
-        let mut effects = self.0.store().state(Clone::clone);
+    pub(crate) fn assert_effects(&self, expected: impl Iterator<Item = usize>) {
+        let mut effects = self.effects();
         effects.sort_unstable();
         assert_eq!(effects, expected.collect::<Vec<_>>());
     }
@@ -104,8 +112,18 @@ async fn ten_finished(protocol: Protocol) -> (Topic, Database) {
     (topic, database)
 }
 
-fn admin(topic: &Topic) -> AdminClient<DefaultClientContext> {
+pub(crate) fn admin(topic: &Topic) -> AdminClient<DefaultClientContext> {
     topic.config.create().unwrap()
+}
+
+/// Deletes the group, as soon as it has no members.
+pub(crate) async fn lose_offsets(topic: &Topic) {
+    let admin = admin(topic);
+    eventually("the deletion of the group", async || {
+        let results = admin.delete_groups(&[&topic.name], &AdminOptions::new()).await;
+        results.is_ok_and(|results| results[0].is_ok())
+    })
+    .await;
 }
 
 async fn create_again(topic: &Topic) {
@@ -159,12 +177,7 @@ fn group_that_has_lost_its_offsets_skips_what_was_purged() {
     with_both_protocols(async |protocol| {
         let (topic, database) = ten_finished(protocol).await;
         database.purge().await;
-        let admin = admin(&topic);
-        eventually("the deletion of the group", async || {
-            let results = admin.delete_groups(&[&topic.name], &AdminOptions::new()).await;
-            results.is_ok_and(|results| results[0].is_ok())
-        })
-        .await;
+        lose_offsets(&topic).await;
         topic.fill(10..12, 1).await;
         assert_eq!(database.consume(&topic).await, (10, 0));
         database.assert_effects(0..12);
@@ -267,7 +280,7 @@ fn lost_commits_are_read_again_across_transactions() {
 }
 
 /// Returns the numbers of the messages, the end, and how many are deleted.
-async fn read(log: &dyn Log, topic: &Topic, offsets: Range<u64>) -> (Vec<usize>, u64, u64) {
+pub(crate) async fn read(log: &dyn Log, topic: &Topic, offsets: Range<u64>) -> (Vec<usize>, u64, u64) {
     let (partition, mut found) = (format!("{}/0", topic.name), None);
     eventually("an excerpt", async || {
         let result = log

@@ -7,9 +7,10 @@ use inbox_core::{Headers, Result};
 use inbox_kafka::{ID_HEADER, Kafka};
 use tokio::sync::{Mutex, MutexGuard};
 
+use crate::checkpoints::lose_offsets;
 use crate::protocols::{Protocol, concurrently, with_both_protocols};
 use crate::server::{SERVER, log_in, use_tls};
-use crate::support::{Topic, ack, eventually, fetch, numbers, receive};
+use crate::support::{Topic, ack, eventually, fetch, numbers, progress, receive};
 
 struct Subscription {
     topic: Topic,
@@ -100,5 +101,31 @@ fn member_that_was_expelled_joins_again_and_replays() {
         SERVER.proxy().silence(false);
         eventually("the replay", async || numbers(&fetch(&broker, 2).await).contains(&1)).await;
         assert!(!broker.is_current(&old[1].receipt));
+    });
+}
+
+/// With the new protocol, the answer that the group does not exist is fatal for the client.
+#[test]
+fn member_joins_again_if_the_coordinator_no_longer_knows_its_group() {
+    with_both_protocols(async |protocol| {
+        let mut subscription = Subscription::proxied(protocol).await;
+        let topic = &mut subscription.topic;
+        if protocol == Protocol::Classic {
+            topic.config.set("session.timeout.ms", "3000");
+        }
+        topic.fill(0..1, 1).await;
+        let broker = topic.broker();
+        ack(&broker, &receive(&broker, 1).await[0]).await.unwrap();
+        progress(&broker, |progress| progress.floor == 1).await;
+
+        SERVER.proxy().silence(true);
+        let mut outsider = Topic::at(&SERVER.address());
+        outsider.name.clone_from(&topic.name);
+        lose_offsets(&outsider).await;
+        SERVER.proxy().silence(false);
+        let again = receive(&broker, 1).await;
+        assert_eq!(numbers(&again), [0]);
+        ack(&broker, &again[0]).await.unwrap();
+        eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
     });
 }

@@ -6,6 +6,7 @@ mod checkpoints;
 mod conformance;
 mod group;
 mod guide;
+mod histories;
 mod java;
 mod logins;
 mod monitoring;

@@ -131,13 +131,7 @@ fn damaged_message_stops_the_consumer_after_the_messages_before_it() {
         for payload in [b"cents=200", b"cents=100", b"cents=300"] {
             topic.produce(None, &[], Some(payload)).await;
         }
-        let path = SERVER.first_segment(&topic.name, 0);
-        let at = fs::read(&path)
-            .unwrap()
-            .windows(7)
-            .position(|bytes| bytes == b"cents=1");
-        let segment = fs::File::options().write(true).open(path).unwrap();
-        segment.write_all_at(b"cents=9", at.unwrap() as u64).unwrap();
+        damage(&topic, b"cents=1");
 
         let broker = topic.broker();
         let good = receive(&broker, 1).await.remove(0);
@@ -179,6 +173,15 @@ fn deleted_messages_stop_each_start_if_the_user_wants_that() {
         assert_eq!(error.kind(), ErrorKind::Broker, "{error}");
         assert_eq!(topic.offsets(0), (1, 501));
     });
+}
+
+/// Changes the first message with this text on the server's disk.
+pub(crate) fn damage(topic: &Topic, text: &[u8]) {
+    let path = SERVER.first_segment(&topic.name, 0);
+    let stored = fs::read(&path).unwrap();
+    let at = stored.windows(text.len()).position(|bytes| bytes == text);
+    let segment = fs::File::options().write(true).open(path).unwrap();
+    segment.write_all_at(b"?", at.unwrap() as u64).unwrap();
 }
 
 /// Consumes one message, and deletes the next 500.

@@ -48,7 +48,7 @@ impl Server {
         self.configure(config).await;
     }
 
-    async fn replace_stream(&self, retention: stream::RetentionPolicy) {
+    pub(crate) async fn replace_stream(&self, retention: stream::RetentionPolicy) {
         self.context.delete_stream("ORDERS").await.unwrap();
         let config = stream::Config {
             name: "ORDERS".into(),
@@ -86,6 +86,7 @@ impl Server {
                 .await
                 .unwrap()
                 .iter()
+                .filter(|one| one.subscription == "billing")
                 .any(|one| one.next <= last || one.unsurveyed.is_some())
             {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -107,7 +108,7 @@ impl Server {
 }
 
 /// Waits for it, because a server that is starting answers before it has loaded its streams.
-async fn durable(context: &Context) -> PullConsumer {
+pub(crate) async fn durable(context: &Context) -> PullConsumer {
     for _ in 0..1_000 {
         if let Ok(consumer) = context.get_consumer_from_stream("billing", "ORDERS").await {
             return consumer;
@@ -125,7 +126,7 @@ async fn run(consumer: Consumer<JetStream, Store>) -> ConsumerCounts {
     Box::pin(consumer.run(write)).await.unwrap()
 }
 
-async fn purge(inbox: &Inbox<Store>) {
+pub(crate) async fn purge(inbox: &Inbox<Store>) {
     inbox.store().advance_clock(2 * DAY);
     assert!(inbox.purge(DAY).await.unwrap() > 0);
 }

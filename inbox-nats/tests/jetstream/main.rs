@@ -4,6 +4,7 @@
 
 mod checkpoints;
 mod conformance;
+mod histories;
 mod leaf_nodes;
 mod limits;
 mod log;

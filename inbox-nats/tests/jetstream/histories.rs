@@ -1,0 +1,296 @@
+//! Histories that look like a restore or a replay, and in which checkpoints must do no harm.
+
+use std::cell::Cell;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use inbox_consumer::{Checkpointing, Consumer, ConsumerCounts, LiveCounts};
+use inbox_core::{Checkpoint, Inbox, Result};
+use inbox_nats::JetStream;
+use inbox_nats::async_nats;
+use inbox_nats::async_nats::jetstream::consumer::pull::Config;
+use inbox_nats::async_nats::jetstream::{self, stream};
+use serde_json::json;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::checkpoints::{durable, purge};
+use crate::logs::Logs;
+use crate::{Server, Store, assert_orders, inbox, until, write};
+
+/// A consumer that runs in the background.
+struct Process {
+    counts: LiveCounts,
+    stop: oneshot::Sender<()>,
+    run: JoinHandle<Result<ConsumerCounts>>,
+}
+
+impl Process {
+    fn start(consumer: Consumer<JetStream, Store>) -> Self {
+        Self::pausing(consumer, || async {})
+    }
+
+    /// Its handler waits for `pause` before each message.
+    fn pausing<F: Future<Output = ()> + Send + 'static>(
+        consumer: Consumer<JetStream, Store>,
+        pause: impl Fn() -> F + Clone + Send + Sync + 'static,
+    ) -> Self {
+        let (counts, (stop, stopped)) = (consumer.counts(), oneshot::channel());
+        let consumer = consumer.until(async { stopped.await.unwrap_or_default() });
+        let run = tokio::spawn(consumer.run(async move |tx, message| {
+            pause().await;
+            write(tx, message).await
+        }));
+        Self { counts, stop, run }
+    }
+
+    /// Waits until a checkpoint of the durable consumer is open and as wanted, or the process has ended.
+    async fn until_checkpoint(&self, inbox: &Inbox<Store>, is_wanted: impl Fn(&Checkpoint) -> bool) {
+        let start = Instant::now();
+        while !self.run.is_finished() {
+            let all = inbox.checkpoints().await.unwrap();
+            if (all.iter()).any(|one| one.subscription == "billing" && one.is_open && is_wanted(one)) {
+                return;
+            }
+            assert!(start.elapsed() < Duration::from_secs(120), "waited in vain: {all:#?}");
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Waits until all messages are acknowledged, and the checkpoint accounts for them.
+    async fn until_caught_up(&self, server: &Server, inbox: &Inbox<Store>) {
+        Server::drained(server.context.clone()).await;
+        let last = durable(&server.context).await.cached_info().delivered.stream_sequence;
+        let has_all = |one: &Checkpoint| one.next == last + 1 && one.unsurveyed.is_none();
+        self.until_checkpoint(inbox, has_all).await;
+    }
+
+    async fn stop(self) -> ConsumerCounts {
+        drop(self.stop);
+        self.run.await.unwrap().unwrap()
+    }
+}
+
+impl Server {
+    async fn process(&self, inbox: &Inbox<Store>) -> Consumer<JetStream, Store> {
+        Consumer::new(self.broker().await, inbox.clone()).batch(50)
+    }
+
+    async fn catch_up(&self, inbox: &Inbox<Store>) -> ConsumerCounts {
+        let process = Process::start(self.process(inbox).await);
+        process.until_caught_up(self, inbox).await;
+        process.stop().await
+    }
+
+    fn volume(&self) -> PathBuf {
+        self.nats.folder().join("store")
+    }
+
+    /// Crashes the server, and starts it again after `change` has had its volume.
+    async fn restart(&mut self, change: impl FnOnce(&Path)) {
+        self.nats.kill();
+        change(&self.volume());
+        self.nats.start_again();
+        self.context = jetstream::new(async_nats::connect(self.nats.url()).await.unwrap());
+    }
+}
+
+/// Exchanges a folder with its spare, which is missing at first.
+fn swap(folder: &Path) {
+    let [spare, aside] = ["spare", "aside"].map(|extension| folder.with_extension(extension));
+    for (from, to) in [(folder, &*aside), (&spare, folder), (&aside, &spare)] {
+        if from.exists() {
+            fs::rename(from, to).unwrap();
+        }
+    }
+}
+
+async fn volume_returns_after(orders_without_it: u32) {
+    let (mut server, inbox) = (Server::with_durable(json!({})).await, inbox());
+    server.publish_both(0..200).await;
+    server.catch_up(&inbox).await;
+    purge(&inbox).await;
+
+    server.restart(swap).await;
+    let mut server = Server::on(server.nats).await;
+    server.configure(json!({})).await;
+    let all = 0..210 + orders_without_it;
+    server.publish_both(210..all.end).await;
+    server.catch_up(&inbox).await;
+
+    server.restart(swap).await;
+    durable(&server.context).await;
+    server.publish_both(200..210).await;
+    server.catch_up(&inbox).await;
+    assert_eq!(inbox.store().state(Vec::len), all.len());
+
+    purge(&inbox).await;
+    for skipped in [210, orders_without_it] {
+        durable(&server.context).await;
+        server.create_again(json!({})).await;
+        assert_eq!(server.catch_up(&inbox).await.skipped, u64::from(skipped));
+        server.restart(swap).await;
+    }
+    assert_orders(&inbox, all);
+}
+
+#[tokio::test]
+async fn start_of_the_server_without_its_volume_repeats_nothing() {
+    volume_returns_after(0).await;
+}
+
+#[tokio::test]
+async fn replays_of_two_streams_with_one_name_are_both_skipped() {
+    volume_returns_after(5).await;
+}
+
+#[tokio::test]
+async fn commits_that_are_lost_with_the_checkpoint_of_a_renamed_durable_are_reported() {
+    let (server, backup, logs) = (Server::start().await, inbox(), Logs::collect());
+    server.publish_both(0..100).await;
+    let earlier = Config {
+        durable_name: Some("invoices".into()),
+        ..Config::default()
+    };
+    let earlier = server.context.create_consumer_on_stream(earlier, "ORDERS").await;
+    let broker = JetStream::new(earlier.unwrap()).unwrap();
+    let process = Process::start(Consumer::new(broker.context(server.context.clone()), backup.clone()));
+    until("the first orders", || process.counts.get().processed == 100).await;
+    process.stop().await;
+
+    server.configure(json!({})).await;
+    server.publish_both(100..200).await;
+    server.catch_up(&inbox()).await;
+
+    let counts = server.catch_up(&backup).await;
+    assert_eq!((counts.processed, counts.unchecked), (0, 100));
+    assert!(logs.count(&["ERROR", "position=101"]) > 0);
+    // The error has named the position from which a replay completes the database.
+    server.create_again(json!({})).await;
+    server.catch_up(&backup).await;
+    assert_orders(&backup, 0..200);
+}
+
+#[tokio::test]
+async fn replay_completes_a_database_that_has_shared_its_durable_with_another() {
+    let (server, databases) = (Server::with_durable(json!({})).await, [inbox(), inbox()]);
+    let (mut processes, busy) = (Vec::new(), Arc::new(AtomicU8::new(0)));
+    for (bit, database) in [1, 2].into_iter().zip(&databases) {
+        let busy = Arc::clone(&busy);
+        let process = Process::pausing(server.process(database).await.batch(5), move || {
+            let busy = Arc::clone(&busy);
+            busy.fetch_or(bit, Ordering::Relaxed);
+            until("a message for each", move || busy.load(Ordering::Relaxed) == 3)
+        });
+        process.until_checkpoint(database, |_| true).await;
+        processes.push(process);
+    }
+    server.publish_both(0..200).await;
+    processes[0].until_caught_up(&server, &databases[0]).await;
+    for process in processes {
+        assert_eq!(process.stop().await.reread, 0);
+    }
+
+    server.create_again(json!({})).await;
+    server.catch_up(&databases[0]).await;
+    assert_eq!(databases[0].store().state(Vec::len), 200);
+    assert_orders(&databases[0], 0..200);
+}
+
+/// The durable consumer keeps its position, so the server passes the new messages up to there.
+#[tokio::test]
+async fn replay_processes_the_messages_at_positions_that_a_stream_has_lost_under_a_consumer() {
+    let (mut server, inbox) = (Server::with_durable(json!({})).await, inbox());
+    // The first restart of nats-server 2.9 changes the time of the durable's creation, which would give the loss away.
+    server.restart(|_| ()).await;
+    let messages = server.volume().join("jetstream/$G/streams/ORDERS/msgs");
+    let process = Process::start(server.process(&inbox).await);
+    server.publish_both(0..100).await;
+    process.until_caught_up(&server, &inbox).await;
+    let spare = messages.with_extension("spare");
+    // This keeps the owner, who may not be the user of the tests.
+    let copied = Command::new("cp").arg("-a").args([&messages, &spare]).status();
+    assert!(copied.unwrap().success());
+    server.publish_both(100..200).await;
+    process.until_caught_up(&server, &inbox).await;
+
+    server.restart(|_| swap(&messages)).await;
+    durable(&server.context).await;
+    server.publish_both(200..350).await;
+    until("the last orders", || process.counts.get().processed >= 250).await;
+    process.until_caught_up(&server, &inbox).await;
+    process.stop().await;
+
+    server.create_again(json!({})).await;
+    server.catch_up(&inbox).await;
+    assert_eq!(inbox.store().state(Vec::len), 350);
+    assert_orders(&inbox, 0..350);
+}
+
+#[tokio::test]
+async fn dead_letter_of_a_reused_id_is_no_lost_commit() {
+    let (server, inbox) = (Server::with_durable(json!({})).await, inbox());
+    let start = async |checkpointing| {
+        let consumer = Consumer::new(server.broker().await.id_header("Id"), inbox.clone());
+        Process::start(consumer.compare_payloads().checkpoints(checkpointing))
+    };
+    server.publish(&[("Id", "order")], "0").await;
+    let crashing = start(Checkpointing::StopAtLoss).await;
+    crashing.until_caught_up(&server, &inbox).await;
+    crashing.run.abort();
+    crashing.run.await.unwrap_err();
+
+    // This leaves what a crash between the ack and the next checkpoint does, without a race.
+    server.publish(&[("Id", "order")], "1").await;
+    let last_moment = start(Checkpointing::Off).await;
+    Server::drained(server.context.clone()).await;
+    assert_eq!(last_moment.stop().await.dead, 1);
+
+    let next = start(Checkpointing::StopAtLoss).await;
+    next.until_caught_up(&server, &inbox).await;
+    let counts = next.stop().await;
+    assert_eq!((counts.reread, counts.unchecked), (0, 0));
+    assert_orders(&inbox, 0..1);
+}
+
+#[tokio::test]
+async fn clean_restarts_on_a_work_queue_report_no_loss() {
+    let (server, inbox, logs) = (Server::start().await, inbox(), Logs::collect());
+    server.replace_stream(stream::RetentionPolicy::WorkQueue).await;
+    let published = Cell::new(0);
+    let start = async || {
+        let consumer = server.process(&inbox).await.batch(5).prefetch(20);
+        Process::pausing(consumer, || sleep(Duration::from_millis(2)))
+    };
+    // Returns while the process is in the middle of its work.
+    let keep_busy = async |process: &Process| {
+        let goal = process.counts.get().processed + 20;
+        while process.counts.get().processed < goal {
+            let first = published.replace(published.get() + 10);
+            server.publish_both(first..first + 10).await;
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let (mut old, mut unchecked) = (start().await, 0);
+    for overlaps in [true, true, false, true] {
+        keep_busy(&old).await;
+        let mut new = None;
+        if overlaps {
+            keep_busy(new.insert(start().await)).await;
+        }
+        unchecked += old.stop().await.unchecked;
+        old = match new {
+            Some(new) => new,
+            None => start().await,
+        };
+    }
+    old.until_caught_up(&server, &inbox).await;
+    unchecked += old.stop().await.unchecked;
+    assert_eq!((unchecked, logs.count(&["ERROR"])), (0, 0));
+    assert_orders(&inbox, 0..published.get());
+}
