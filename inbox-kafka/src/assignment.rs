@@ -35,7 +35,7 @@ impl Tenure {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PartitionName {
     pub(crate) topic: String,
     pub(crate) number: i32,
@@ -44,7 +44,7 @@ pub(crate) struct PartitionName {
 }
 
 impl PartitionName {
-    fn new(topic: &str, number: i32) -> Self {
+    pub(crate) fn new(topic: &str, number: i32) -> Self {
         let (topic, text) = (topic.into(), format!("{topic}/{number}").into());
         Self { topic, number, text }
     }

@@ -40,8 +40,8 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// outage of the store takes. Its partitions take turns, so the lag of one does not hold up the others.
 ///
 /// After an error, each fetch without messages fails until Kafka has accepted a commit again, and all topics and
-/// partitions can be reached. A client with a fatal error is replaced. The broker itself stops only if another process
-/// has taken its `group.instance.id`, or if continuing would skip messages.
+/// partitions can be reached. A client is replaced if it has a fatal error, or no longer reads a partition. The broker
+/// itself stops only if another process has taken its `group.instance.id`, or if continuing would skip messages.
 ///
 /// It has a [log](Broker::log), so the consumer keeps [checkpoints](inbox_consumer::Consumer::checkpoints). They need no
 /// further permission.
@@ -171,6 +171,7 @@ impl Broker for Kafka {
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         self.shared.advance_to(Phase::Running);
         let began = Instant::now();
+        *self.shared.fetched_at.lock() = Some(began);
         let mut deadline = began + WAIT;
         loop {
             let fetched = self.take_buffered(limit);

@@ -1,4 +1,4 @@
-//! [`Clients`]: creates the client of a consumer, and replaces it after a fatal error.
+//! [`Clients`]: creates the client of a consumer, and replaces it after a fatal error or a stall.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use crate::poller::{End, Poller};
 use crate::reader::Reader;
 use crate::settings::{self, ConsumerSettings};
 use crate::shared::{Phase, Shared};
+use crate::stalls::Stalls;
 use crate::subscription::Subscription;
 
 /// The time between the end of a client and the start of the next one.
@@ -41,6 +42,7 @@ impl Clients {
             shared: Arc::clone(&self.shared),
             topics: self.subscription.names(),
             offset_reset: self.settings.offset_reset,
+            patience: self.settings.patience,
         })
     }
 
@@ -52,10 +54,10 @@ impl Clients {
     pub(crate) fn run(self, first: BaseConsumer<Member>, inspector: &Weak<Inspector>) -> Result<()> {
         self.shared.block_while_unused();
         let topics = self.subscription.for_client(self.settings.protocol);
-        let mut next = Some(first);
+        let (mut next, mut stalls) = (Some(first), Stalls::default());
         while let Some(client) = next {
             let poller = Poller::new(client, Weak::clone(inspector), self.settings.commit_interval);
-            next = match poller.run(&topics) {
+            next = match poller.run(&topics, &mut stalls) {
                 End::ClientIsDead => self.replacement(),
                 End::Stopped(result) => {
                     self.shared.advance_to(Phase::Closed);

@@ -1,8 +1,8 @@
 //! [`Inspector`]: a thread that asks Kafka for what the consumer's client does not report.
 //!
-//! It finds missing topics, partitions without a leader, a group without a coordinator, and messages that were deleted
-//! unread. It has a client of its own, which never joins the group. On the consumer's connections, its requests would
-//! wait behind fetches, and their timeouts would break those.
+//! It finds missing topics, partitions without a leader, a group without a coordinator, messages that were deleted
+//! unread, and messages that nobody reads. It has a client of its own, which never joins the group. On the consumer's
+//! connections, its requests would wait behind fetches, and their timeouts would break those.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use crate::assignment::PartitionName;
 use crate::context::Member;
 use crate::error::{self, Failure};
+use crate::neglect::Neglect;
 use crate::offsets;
 use crate::partition::{Gap, Partition};
 use crate::settings::OffsetReset;
@@ -30,7 +31,7 @@ const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the thread looks for new partitions.
 const TICK: Duration = Duration::from_millis(100);
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Inspector {
     pub(crate) client: BaseConsumer<Member>,
@@ -38,6 +39,8 @@ pub(crate) struct Inspector {
     /// The topics that the subscription names, without its patterns.
     pub(crate) topics: Vec<String>,
     pub(crate) offset_reset: OffsetReset,
+    /// See [`Neglect`].
+    pub(crate) patience: Duration,
 }
 
 /// The partitions of this member, each with its gap from before the inspection.
@@ -48,6 +51,7 @@ impl Inspector {
     pub(crate) fn run(&self) {
         self.shared.block_while_unused();
         let (mut ended_at, mut inspected, mut has_failed) = (None::<Instant>, Owned::new(), false);
+        let mut neglect = Neglect::new(self.patience);
         while self.shared.phase() == Phase::Running {
             // Gets OAuth tokens. The consumer's client reports the same errors as this one.
             self.client.poll(TICK);
@@ -60,7 +64,11 @@ impl Inspector {
                 continue;
             }
             let began = Instant::now();
-            let result = self.inspect(&owned, is_well);
+            let result = self.inspect(&owned, is_well).and_then(|()| {
+                let fetched_at = *self.shared.fetched_at.lock();
+                let outage = neglect.check(&self.client, &self.topics, &owned, fetched_at);
+                outage.map_or(Ok(()), |error| Err(Failure::Cause(error)))
+            });
             has_failed = result.is_err();
             match result {
                 Ok(()) => self.shared.health.lock().inspection_has_passed(began),
@@ -87,6 +95,7 @@ impl Inspector {
                 .map_err(|error| failure(&format!("cannot look up the topic {topic}"), error))?;
         }
         self.pass_deleted_messages(owned, TIMEOUT)
+            .and_then(|()| self.find_ends(owned))
             .map_err(|error| failure("cannot reach all assigned partitions", error))?;
         offsets::find_coordinator(&self.client, TIMEOUT)
             .map_err(|error| failure("cannot reach the group's coordinator", error))
@@ -98,16 +107,36 @@ impl Inspector {
         error.map_or(Ok(()), |code| Err(KafkaError::MetadataFetch(code.into())))
     }
 
-    /// Asks each partition's leader where its log starts.
-    pub(crate) fn pass_deleted_messages(&self, owned: &Owned, timeout: Duration) -> KafkaResult<()> {
-        if owned.is_empty() {
-            return Ok(());
-        }
+    /// Asks each partition's leader for the beginning or the end of its log.
+    fn ask_leaders(&self, owned: &Owned, side: Offset, timeout: Duration) -> KafkaResult<TopicPartitionList> {
         let mut request = TopicPartitionList::new();
-        for (name, _) in owned {
-            request.add_partition_offset(&name.topic, name.number, Offset::Beginning)?;
+        if owned.is_empty() {
+            return Ok(request);
         }
-        let starts = self.client.offsets_for_times(request, timeout)?;
+        for (name, _) in owned {
+            request.add_partition_offset(&name.topic, name.number, side)?;
+        }
+        self.client.offsets_for_times(request, timeout)
+    }
+
+    /// Tells the partitions where their logs end, so that [stalls](crate::stalls) show.
+    fn find_ends(&self, owned: &Owned) -> KafkaResult<()> {
+        for element in self.ask_leaders(owned, Offset::End, TIMEOUT)?.elements() {
+            if let Some(partition) = self
+                .shared
+                .assignment
+                .lock()
+                .named(element.topic(), element.partition())
+            {
+                partition.log_end = element.error().ok().and(element.offset().to_raw());
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the partitions where their logs start.
+    pub(crate) fn pass_deleted_messages(&self, owned: &Owned, timeout: Duration) -> KafkaResult<()> {
+        let starts = self.ask_leaders(owned, Offset::Beginning, timeout)?;
         for ((PartitionName { topic, number, .. }, gap), element) in owned.iter().zip(starts.elements()) {
             element.error()?;
             let (Offset::Offset(start), OffsetReset::Earliest) = (element.offset(), self.offset_reset) else {

@@ -15,7 +15,7 @@ use rdkafka::error::KafkaResult;
 use rdkafka::message::BorrowedMessage;
 use rdkafka::{Message as _, TopicPartitionList};
 
-use crate::assignment::Tenure;
+use crate::assignment::{PartitionName, Tenure};
 use crate::context::Member;
 use crate::partition::Partition;
 use crate::received::{Blocks, Received};
@@ -45,6 +45,8 @@ pub(crate) struct Intake {
     paused: VecDeque<(String, i32)>,
     resumed_at: Instant,
     blocks: Blocks,
+    /// Whether the last read has emptied the client's queue.
+    has_drained: bool,
 }
 
 /// Messages that the client has returned in a row from one partition. They are passed on together, under one lock.
@@ -90,6 +92,7 @@ impl Intake {
             paused: VecDeque::new(),
             resumed_at: Instant::now(),
             blocks: Blocks::default(),
+            has_drained: false,
         }
     }
 
@@ -97,6 +100,7 @@ impl Intake {
     /// message that the client has returned.
     pub(crate) fn read(&mut self, client: &BaseConsumer<Member>) -> KafkaResult<()> {
         let shared = &client.context().shared;
+        self.has_drained = false;
         self.resume(client)?;
 
         let mut assignment = shared.assignment.lock();
@@ -121,6 +125,14 @@ impl Intake {
         result
     }
 
+    pub(crate) const fn has_drained(&self) -> bool {
+        self.has_drained
+    }
+
+    pub(crate) fn is_paused(&self, name: &PartitionName) -> bool {
+        (self.paused.iter()).any(|(topic, number)| *number == name.number && *topic == name.topic)
+    }
+
     fn poll(
         &mut self,
         client: &BaseConsumer<Member>,
@@ -131,6 +143,7 @@ impl Intake {
         let (shared, is_slow) = (&client.context().shared, self.filled_at.is_some());
         for _ in 0..CHUNK {
             let Some(message) = client.poll(mem::take(&mut wait)).transpose()? else {
+                self.has_drained = true;
                 break;
             };
             if let Some(run) = last.take_if(|run| run.number != message.partition() || run.topic != message.topic()) {

@@ -43,6 +43,7 @@ mod inspector;
 mod intake;
 mod log;
 mod message;
+mod neglect;
 mod oauth;
 mod offsets;
 mod openssl;
@@ -54,6 +55,7 @@ mod received;
 mod settings;
 mod shared;
 mod signature;
+mod stalls;
 mod subscription;
 
 pub use assignment::Receipt;

@@ -15,6 +15,7 @@ use crate::inspector::{Inspector, Owned};
 use crate::intake::{BUSY_WAIT, Intake};
 use crate::partition::Partition;
 use crate::shared::{Phase, Shared};
+use crate::stalls::Stalls;
 use crate::{error, offsets};
 
 /// The time between a failed commit and the next one.
@@ -67,8 +68,8 @@ impl Poller {
 
     /// Runs until the client ends. Then it leaves the group by dropping the client, which can block for as long as the
     /// group's session lasts.
-    pub(crate) fn run(mut self, topics: &[String]) -> End {
-        let consumed = self.consume(topics);
+    pub(crate) fn run(mut self, topics: &[String], stalls: &mut Stalls) -> End {
+        let consumed = self.consume(topics, stalls);
         let last_commit = match self.shared.phase() {
             Phase::Abandoned => Partition::running_commit,
             _ => Partition::parting_commit,
@@ -84,7 +85,7 @@ impl Poller {
             .unwrap_or_else(|| End::Stopped(committed.map_err(error::of_commit)))
     }
 
-    fn consume(&mut self, topics: &[String]) -> Result<(), End> {
+    fn consume(&mut self, topics: &[String], stalls: &mut Stalls) -> Result<(), End> {
         if self.shared.phase() == Phase::Running {
             let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
             let subscribed = self.client.subscribe(&topics);
@@ -94,9 +95,32 @@ impl Poller {
         while self.shared.phase() == Phase::Running {
             self.intake.read(&self.client).or_else(|error| self.report(&error))?;
             self.serve();
+            self.look_for_stalls(stalls)?;
         }
         offsets::skip_markers(&self.client, &self.shared.assignment);
         Ok(())
+    }
+
+    /// Ends the client if it no longer reads one of its partitions.
+    fn look_for_stalls(&self, stalls: &mut Stalls) -> Result<(), End> {
+        let now = Instant::now();
+        if !self.intake.has_drained() || !stalls.is_due(now) {
+            return Ok(());
+        }
+        // An outage explains the silence, and is reported already.
+        let is_working = self.shared.health.lock().is_working();
+        let mut unread = self.shared.assignment.lock().select(Partition::unread);
+        unread.retain(|(name, _)| is_working && !self.intake.is_paused(name));
+        let Some(PartitionName { topic, number, .. }) = stalls.look(now, unread) else {
+            return Ok(());
+        };
+        let text = format!(
+            "the Kafka client does not read {topic}/{number}, although messages wait there; the consumer replaces it, and \
+             joins its group again"
+        );
+        let error = Error::new(ErrorKind::Unavailable, text);
+        self.shared.fail(Failure::Cause(error));
+        Err(End::ClientIsDead)
     }
 
     fn serve(&mut self) {

@@ -12,6 +12,8 @@ const MESSAGE_TIMEOUT_MS: u32 = 10_000;
 pub(crate) struct ConsumerSettings {
     pub(crate) config: ClientConfig,
     pub(crate) commit_interval: Duration,
+    /// The setting `max.poll.interval.ms`: for how long a member may hold partitions without working on them.
+    pub(crate) patience: Duration,
     pub(crate) protocol: GroupProtocol,
     pub(crate) offset_reset: OffsetReset,
 }
@@ -76,11 +78,14 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
 
     let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
     let interval = interval.map_err(|_| invalid("set `auto.commit.interval.ms` to a number of milliseconds".into()))?;
+    // The client refuses a value that is no number.
+    let patience = config.get("max.poll.interval.ms").and_then(|text| text.parse().ok());
     let is_new_protocol = settings.is("group.protocol", &["consumer"]);
     let stops_at_gaps = settings.is("auto.offset.reset", &["error"]);
     Ok(ConsumerSettings {
         config: settings.0,
         commit_interval: Duration::from_millis(interval),
+        patience: Duration::from_millis(patience.unwrap_or(300_000)),
         protocol: if is_new_protocol {
             GroupProtocol::Consumer
         } else {

@@ -18,6 +18,8 @@ pub(crate) struct Shared {
     phase: Mutex<Phase>,
     has_advanced: Condvar,
     pub(crate) health: Mutex<Health>,
+    /// When the latest fetch began.
+    pub(crate) fetched_at: Mutex<Option<Instant>>,
     /// Wakes a waiting fetch.
     pub(crate) has_messages: Notify,
     /// Wakes the thread that waits for room in the buffer of `assignment`.

@@ -57,6 +57,8 @@ pub(crate) struct Partition {
     read_up_to: Option<i64>,
     /// Kafka has deleted the messages below this offset.
     log_start: Option<i64>,
+    /// Where the log has ended at the last inspection.
+    pub(crate) log_end: Option<i64>,
     /// The widest gap that has not been compared with the start of the log yet.
     gap: Option<Gap>,
     /// `None` until the previous owner's note is known.
@@ -159,6 +161,11 @@ impl Partition {
             lost += unread.end - unread.start;
         }
         lost
+    }
+
+    /// Returns the offset that the client reads next, if Kafka has messages there.
+    pub(crate) fn unread(&self) -> Option<i64> {
+        self.first_unread().filter(|next| Some(*next) < self.log_end)
     }
 
     fn first_unread(&self) -> Option<i64> {

@@ -205,3 +205,15 @@ async fn fetches_report_that_commits_are_refused() {
     cluster.clear_request_errors(RDKafkaApiKey::OffsetCommit);
     assert_eq!(numbers(&receive(&broker, 1).await), [0]);
 }
+
+/// The client never starts such a partition, but stays in the group, and Kafka accepts its commits.
+#[tokio::test]
+async fn partition_is_read_although_the_coordinator_has_refused_the_request_for_its_offset() {
+    let (cluster, mut topic) = mock(1);
+    // The mock cluster waits this long for a member that has left.
+    topic.config.set("session.timeout.ms", "3000");
+    topic.fill(0..1, 1).await;
+    let refusal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_ID_NOT_FOUND;
+    cluster.request_errors(RDKafkaApiKey::OffsetFetch, &[refusal]);
+    receive(&topic.broker(), 1).await;
+}

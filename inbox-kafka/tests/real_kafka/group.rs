@@ -178,6 +178,31 @@ fn member_without_partitions_has_no_outage() {
 }
 
 #[test]
+fn member_without_partitions_reports_an_outage_while_nobody_works_on_the_messages() {
+    with_both_protocols(async |protocol| {
+        let mut topic = protocol.topic(1, &[]);
+        topic.fill(0..3, 1).await;
+        // The classic protocol then leaves the partition with its owner too.
+        if protocol == Protocol::Classic {
+            topic.config.set("partition.assignment.strategy", "cooperative-sticky");
+        }
+        let owner = topic.broker();
+        let deliveries = receive(&owner, 3).await;
+        protocol.limit_silence(&mut topic, "6000");
+        let other = topic.broker();
+        let error = failure(&other, |error| error.to_string().contains("has not advanced")).await;
+        assert!(
+            error.is_retryable() && error.to_string().contains(&topic.name),
+            "{error}"
+        );
+
+        assert!(owner.is_current(&deliveries[0].receipt));
+        owner.close().await.unwrap();
+        assert_eq!(numbers(&receive(&other, 3).await), [0, 1, 2]);
+    });
+}
+
+#[test]
 fn keys_stay_in_order_across_rebalances() {
     let kinds = [
         (Protocol::Classic, "partition.assignment.strategy", "range"),
