@@ -170,6 +170,11 @@ async fn test<S: Ledger>(
         billing = (group == Group::Billing).then_some(observed);
         report(traffic, group, &found, journal).await?;
         violations += found.len();
+        if let Some(log) = system.broker.log().filter(|_| !found.is_empty()) {
+            let path = journal.with_extension("broker");
+            std::fs::write(&path, log)?;
+            println!("the broker's log is {}", path.display());
+        }
     }
     for (number, process) in system.processes.iter_mut().enumerate() {
         if let Some(status) = process.unexpected_end()? {

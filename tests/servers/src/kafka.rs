@@ -190,6 +190,12 @@ impl Kafka {
         });
     }
 
+    /// Returns the warnings and errors of all nodes, one node after another.
+    pub fn log(&self) -> String {
+        let read = |node: &Node| fs::read_to_string(node.shell.folder().join("log")).unwrap_or_default();
+        self.nodes.iter().map(read).collect()
+    }
+
     /// Returns a command that runs a Java class or source file with Kafka's libraries.
     pub fn java() -> Command {
         Command::new(program())

@@ -50,6 +50,14 @@ impl Servers {
         }
     }
 
+    /// Returns the log of a broker whose own state can stall a group.
+    pub(crate) fn log(&self) -> Option<String> {
+        match self {
+            Self::Kafka(nodes) | Self::KafkaCluster(nodes) => Some(nodes.log()),
+            _ => None,
+        }
+    }
+
     /// Returns proxies for a consumer process, and their URL.
     pub(crate) fn link(&self, process: usize) -> (Vec<Proxy>, String) {
         let before = |port| vec![Proxy::before(HOST, port)];
