@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo bench --features nats,postgres --bench nats                  # everything
-//! cargo bench --features nats,postgres --bench nats -- order retries # or: pipeline, loop, latency, memory, checkpoints
+//! cargo bench --features nats,postgres --bench nats -- order retries # or: pipeline, loop, latency, memory, checkpoints, overhead
 //! ```
 //!
 //! The programs of a comparison take turns on the same servers. Each figure is the median over all rounds. The variable
@@ -14,6 +14,7 @@ mod by_hand;
 mod consumers;
 mod latency;
 mod memory;
+mod overhead;
 mod setup;
 
 use std::time::Duration;
@@ -112,6 +113,9 @@ async fn main() {
         let whole_batches = [&programs(Calls::WholeBatches)[..], &[Program::OnlyAcks]].concat();
         compare(&setup, LONG_ROUNDS, 150_000, &whole_batches).await;
         compare(&setup, LONG_ROUNDS, 4_000, &programs(Calls::SingleMessages)).await;
+    }
+    if is_wanted("overhead") {
+        overhead::compare(&nats.url(), &postgres.url()).await;
     }
     if is_wanted("order") {
         compare(

@@ -15,9 +15,9 @@ pub(crate) const CONCURRENCY: usize = 3;
 pub(crate) const PREFETCH: usize = 1_000;
 
 pub(crate) struct Setup {
-    context: Context,
-    pool: PgPool,
-    inbox: Inbox<PostgresInbox>,
+    pub(crate) context: Context,
+    pub(crate) pool: PgPool,
+    pub(crate) inbox: Inbox<PostgresInbox>,
 }
 
 /// The messages of one run.

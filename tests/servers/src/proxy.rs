@@ -35,6 +35,8 @@ struct Faults {
     /// Both ends of all connections.
     sockets: Vec<Weak<TcpStream>>,
     is_silent: bool,
+    /// How long each answer is held back.
+    latency: Duration,
     /// Where new connections lead.
     server_port: u16,
     /// The fault of the connections that have none yet.
@@ -105,6 +107,8 @@ impl Proxy {
             for (from, to) in &proxy.faults().replacements {
                 replace(reply, from, to);
             }
+            let latency = proxy.faults().latency;
+            thread::sleep(latency);
             proxy.wait_while_silent();
             let asked = is_asked.swap(false, Ordering::SeqCst);
             proxy.round_trips.fetch_add(usize::from(asked), Ordering::SeqCst);
@@ -165,6 +169,11 @@ impl Proxy {
     /// Sets whether to hold back all data, in both directions.
     pub fn silence(&self, is_silent: bool) {
         self.faults().is_silent = is_silent;
+    }
+
+    /// Holds each answer of the server back for this time. A long answer can wait several times.
+    pub fn delay_answers(&self, latency: Duration) {
+        self.faults().latency = latency;
     }
 
     /// Forwards the next request that contains `text`, and cuts its connection when the server answers. Blocks for at
