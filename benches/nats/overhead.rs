@@ -104,8 +104,8 @@ async fn run(processes: &[Setup], checkpointing: Checkpointing, messages: u32) -
             write_effects(tx, messages.iter().map(|message| number(&message.payload)).collect()).await
         })));
     }
-    let processed = || counts.iter().map(|counts| counts.get().processed).sum::<u64>();
-    while processed() < messages.into() || work.consumer.get_info().await.unwrap().num_ack_pending > 0 {
+    let finished = || counts.iter().map(|counts| counts.get().processed).sum::<u64>();
+    while finished() < messages.into() || work.consumer.get_info().await.unwrap().num_ack_pending > 0 {
         sleep(Duration::from_millis(5)).await;
     }
     let time = start.elapsed();
