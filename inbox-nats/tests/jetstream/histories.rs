@@ -265,19 +265,21 @@ async fn clean_restarts_on_a_work_queue_report_no_loss() {
     let published = Cell::new(0);
     let start = async || {
         let consumer = server.process(&inbox).await.batch(5).prefetch(20);
-        Process::pausing(consumer, || sleep(Duration::from_millis(2)))
+        Process::pausing(consumer, || sleep(Duration::from_millis(5)))
     };
-    // Returns while the process is in the middle of its work.
+    // Returns while the process is in the middle of its work, and more messages wait.
     let keep_busy = async |process: &Process| {
         let goal = process.counts.get().processed + 20;
         while process.counts.get().processed < goal {
-            let first = published.replace(published.get() + 10);
-            server.publish_both(first..first + 10).await;
+            if (published.get() as usize) < inbox.store().state(Vec::len) + 80 {
+                let first = published.replace(published.get() + 40);
+                server.publish_both(first..first + 40).await;
+            }
             sleep(Duration::from_millis(10)).await;
         }
     };
     let (mut old, mut unchecked) = (start().await, 0);
-    for overlaps in [true, true, false, true] {
+    for overlaps in [true, false, true, false] {
         keep_busy(&old).await;
         let mut new = None;
         if overlaps {
