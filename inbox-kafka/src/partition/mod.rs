@@ -13,6 +13,7 @@ pub(crate) use self::progress::Progress;
 use crate::commit::Commit;
 use crate::crashes::{CrashWatch, STEP};
 use crate::received::Received;
+use crate::signature::Database;
 
 /// Identifies a message in its partition. The offset is not enough, because it repeats if Kafka truncates the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +57,8 @@ pub(crate) struct Partition {
     read_up_to: Option<i64>,
     /// Kafka has deleted the messages below this offset.
     log_start: Option<i64>,
+    /// Where the log has ended at the last inspection.
+    pub(crate) log_end: Option<i64>,
     /// The widest gap that has not been compared with the start of the log yet.
     gap: Option<Gap>,
     /// `None` until the previous owner's note is known.
@@ -83,10 +86,10 @@ impl Partition {
     /// Takes what the group has committed. Nothing is delivered before this.
     pub(crate) fn inherit(&mut self, found: Option<Commit>) {
         self.watch = Some(CrashWatch::new(found.and_then(|found| found.note)));
-        let Some(Commit { offset, since, .. }) = found else {
+        let Some(found @ Commit { offset, .. }) = found else {
             return;
         };
-        self.progress.begin(since, offset);
+        self.progress.inherit(found);
         match self.fresh.front() {
             Some(first) if first.offset < offset => self.progress.rewind(first.offset),
             Some(first) => self.note_gap(offset, first.offset),
@@ -160,6 +163,11 @@ impl Partition {
         lost
     }
 
+    /// Returns the offset that the client reads next, if Kafka has messages there.
+    pub(crate) fn unread(&self) -> Option<i64> {
+        self.first_unread().filter(|next| Some(*next) < self.log_end)
+    }
+
     fn first_unread(&self) -> Option<i64> {
         self.read_up_to.max(self.log_start)
     }
@@ -201,11 +209,14 @@ impl Partition {
         })
     }
 
-    pub(crate) fn ack(&mut self, position: Position) {
+    pub(crate) fn ack(&mut self, position: Position, database: Option<Database>) {
         if self.find(position).is_none() {
             return;
         }
         let message = self.unfinished.remove(position.slot);
+        if !message.is_replaced {
+            self.progress.note_ack(position.offset, database);
+        }
         if let Some(due) = message.due {
             self.returned.remove(&(due, position));
             self.buffered_bytes -= message.received.memory();
@@ -257,12 +268,8 @@ impl Partition {
     pub(crate) fn running_commit(&self) -> Option<Commit> {
         let step = if self.awaits_commit() { STEP } else { 0 };
         let wanted = self.fresh.iter().take(step).map(|position| position.offset).max();
-        let offset = self.safe_offset()?;
-        let commit = Commit {
-            offset,
-            since: self.progress.since(offset),
-            note: Some(self.watch.as_ref()?.note(wanted)),
-        };
+        let note = self.watch.as_ref()?.note(wanted);
+        let commit = self.progress.commit(self.safe_offset()?, Some(note));
         (self.confirmed != Some(commit)).then_some(commit)
     }
 
@@ -283,11 +290,7 @@ impl Partition {
     /// Returns what an owner commits when it stops cleanly.
     pub(crate) fn parting_commit(&self) -> Option<Commit> {
         let offset = self.safe_offset()?;
-        Some(Commit {
-            offset,
-            since: self.progress.since(offset),
-            note: self.watch.as_ref()?.parting_note(offset),
-        })
+        Some(self.progress.commit(offset, self.watch.as_ref()?.parting_note(offset)))
     }
 
     /// Call this when Kafka has confirmed a commit.
