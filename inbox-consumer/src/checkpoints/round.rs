@@ -20,6 +20,8 @@ pub(super) struct Round<'s> {
     /// By the store's clock.
     pub(super) now: SystemTime,
     pub(super) ended_at: Instant,
+    /// How often the broker has not answered in time so far.
+    pub(super) silences: u64,
     pub(super) timeline: String,
     pub(super) notes: GroupNotes,
     pub(super) name: Option<DatabaseName>,
@@ -43,6 +45,7 @@ impl<'s> Round<'s> {
         seal: &'s Seal,
         table: CheckpointTable<'s>,
         progress: Vec<LogProgress>,
+        silences: u64,
         hearing: Hearing<'s>,
     ) -> Result<Self> {
         let (all, mut stored) = (table.checkpoints()?, BTreeMap::<_, Vec<_>>::new());
@@ -56,6 +59,7 @@ impl<'s> Round<'s> {
             seal,
             now: table.now(),
             ended_at: Instant::now(),
+            silences,
             timeline: table.timeline().into(),
             notes: table.notes()?,
             name: table.database_name()?,

@@ -233,6 +233,15 @@ impl World {
             }
         }
         self.is_repaired.store(false, Ordering::Relaxed);
+        // A pending message must not come back to a shard that is no longer its own.
+        for (database, backups) in self.blue.iter().zip(&mut self.backups) {
+            for backup in std::mem::take(backups) {
+                if !backup.has_pending_messages().await {
+                    backups.push(backup);
+                }
+            }
+            backups.push(database.backup());
+        }
         self.shard_shift += 1;
         self.setting.shard_version = self.setting.shard_version.map(|version| version + 1);
         self.note(Action::MoveShards, self.setting.shard_version);
@@ -319,6 +328,7 @@ impl World {
                     let floor = server.floor(&self.subscription, partition);
                     server.move_to(&name, partition, floor);
                 }
+                server.damaged.retain(|_| continues);
                 self.subscription = name;
                 format!("{}", if continues { "at the floor" } else { "at the start" })
             }

@@ -43,6 +43,12 @@ pub(crate) struct Backup {
     contents: Contents,
 }
 
+impl Backup {
+    pub(crate) async fn has_pending_messages(&self) -> bool {
+        !self.memory.list_pending(&group(), None, None, 1).await.unwrap().is_empty()
+    }
+}
+
 pub(crate) struct Tx {
     memory: MemoryTx,
     pub(crate) shard: usize,

@@ -180,7 +180,7 @@ pub(crate) fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Opt
     let is_unnamed = facts.setting.kind != Kind::Owned || facts.happened(&[Action::StartWithoutCheckpoints]);
     first([
         (is_foreign && is_unnamed, Excuse::OtherDatabase),
-        (facts.happened(&[Action::Cut]), Excuse::MessagesDeleted),
+        (facts.happened(&[Action::Cut, Action::SwapVolume]), Excuse::MessagesDeleted),
         (facts.happened(&[Action::ChangeFilter]), Excuse::SubscriptionChanged),
     ])
 }

@@ -1,5 +1,6 @@
 //! [`Evidence`]: the part of a checkpoint that 0.1.3 drops when it writes the row.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::SystemTime;
 
@@ -24,6 +25,8 @@ pub struct Evidence {
     pub acked: Ranges,
     /// Running consumers have seen the database lose nothing that was delivered from this position on.
     pub watched_from: Option<u64>,
+    /// The processes that share the partition, and when each last said so. Only the last one closes the checkpoint.
+    pub sharers: BTreeMap<u64, SystemTime>,
     /// When a consumer last saw that a client of another database had acknowledged a message.
     pub shared_at: Option<SystemTime>,
     /// Whether the acks from `next` on carry this database's name, if the broker stores one.

@@ -88,8 +88,8 @@ impl Probes<'_> {
         if let Some((_, found)) = self.found.get(&anchor.position).filter(|(asked, _)| *asked == anchor) {
             return Ok(*found);
         }
-        let found = match self.log.message_at(self.partition, anchor.position).await? {
-            Some(message) if Anchor::new(anchor.position, &message) == anchor => Found::Same,
+        let found = match self.log.anchor_at(self.partition, anchor.position).await? {
+            Some(found) if found == anchor => Found::Same,
             Some(_) => Found::Another,
             None => Found::Nothing,
         };

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use inbox_core::Result;
 use inbox_core::for_consumers::meter;
+use inbox_core::uuid::Uuid;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
@@ -28,6 +29,8 @@ pub(super) struct Crew<'s> {
     pub(super) shards: &'s Shards,
     pub(super) seal: &'s Seal,
     pub(super) post: &'s Post,
+    /// Random.
+    pub(super) process: u64,
     pub(super) rounds: Rounds<'s>,
     /// The partitions for which no delivery waits take turns at the log, so that the others need not queue behind them.
     pub(super) log_turn: tokio::sync::Mutex<()>,
@@ -63,6 +66,7 @@ impl<'s> Crew<'s> {
             shards,
             seal,
             post,
+            process: Uuid::new_v4().as_u64_pair().1,
             rounds,
             log_turn: tokio::sync::Mutex::new(()),
             has_warned_of_skips: AtomicBool::new(false),

@@ -126,6 +126,8 @@ impl<'c, 's> Partition<'c, 's> {
             look: Look {
                 now: round.now,
                 ended_at: round.ended_at,
+                silences: round.silences,
+                process: crew.process,
                 timeline: &round.timeline,
                 passed_until: crew.post.lanes.lock().passed_until(&self.name),
                 asked_until: 0,
@@ -335,8 +337,13 @@ impl<'c, 's> Partition<'c, 's> {
     /// Tells the ledger what the log has. Returns that instead if it is another log, which ends the track.
     async fn recognize(&mut self, look: &Look<'_>, ledger: &mut Ledger) -> Result<Option<Recognition>, Failure> {
         let Some(watch) = &mut self.watch else { return Ok(None) };
-        let mut seen = Vec::new();
+        let (mut seen, mut before_floor) = (Vec::new(), None);
         if watch.track.is_shared(look) {
+            // The floor also passes what a filter leaves out, or another process has got.
+            let (row, floor) = (ledger.row(), look.progress.floor);
+            if row.next.max(row.recognized_until()).max(watch.track.seen_until()) < floor {
+                before_floor = Some(self.log.anchor_at(&self.name, floor - 1).await?);
+            }
             seen.extend(watch.track.anchors_to_check());
             seen.extend(
                 watch
@@ -352,6 +359,13 @@ impl<'c, 's> Partition<'c, 's> {
             Recognition::Same => {}
         }
         ledger.recognized(look, recognition);
+        match before_floor.filter(|_| recognition == Recognition::Same) {
+            // Lost messages have to be recognized by older anchors.
+            Some(_) if ledger.gap(look, &watch.track).is_some() => {}
+            Some(Some(anchor)) => ledger.anchored(&[anchor]),
+            Some(None) => ledger.floor_not_found(look),
+            None => {}
+        }
         let is_regular = watch.recognized_at.is_none_or(|time| time.elapsed() >= RECOGNITION);
         if is_regular && (ledger.row().unsurveyed.iter()).any(|left| look.reach() < left.positions.end) {
             ledger.log_ends_at(self.log.end(&self.name).await?);

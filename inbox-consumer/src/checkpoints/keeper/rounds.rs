@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::checkpoints::evidence::{Seal, newest_time, notes};
+use crate::checkpoints::ledger::PAUSE;
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site};
 use crate::checkpoints::shards::Shards;
@@ -52,6 +53,7 @@ struct Upkeep {
     notes_due: Instant,
     /// Since when each round has found a partition to read, and no pause.
     at_work_since: Option<Instant>,
+    silences: u64,
     /// The name that the broker was told.
     name: Option<DatabaseName>,
     /// They are older than the round that is under way.
@@ -70,6 +72,7 @@ impl<'s> Rounds<'s> {
         let upkeep = Upkeep {
             notes_due: Instant::now(),
             at_work_since: None,
+            silences: 0,
             name: None,
             sightings: Vec::new(),
         };
@@ -154,9 +157,11 @@ impl<'s> Rounds<'s> {
                 self.settle_name(log, upkeep).await?;
                 table = read().await?;
             }
-            progress = log.progress().await?;
+            let (asked_at, answer) = (Instant::now(), log.progress().await);
+            upkeep.silences += u64::from(answer.is_err() || asked_at.elapsed() >= PAUSE);
+            progress = answer?;
         }
-        Ok(Round::new(site, self.seal, table, progress, self.shards.hearing(site))?)
+        Ok(Round::new(site, self.seal, table, progress, upkeep.silences, self.shards.hearing(site))?)
     }
 
     async fn update_notes(&self, upkeep: &mut Upkeep) -> Result<(), Failure> {

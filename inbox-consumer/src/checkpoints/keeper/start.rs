@@ -115,9 +115,9 @@ impl<'f> FormerLogs<'f> {
 /// Returns the next message as the anchor of a checkpoint that has none. Otherwise, a backup from before the first ack could
 /// not show which log has the backlog.
 pub(super) async fn first_anchor(log: &Reader, checkpoint: &Checkpoint) -> Result<Option<Anchor>, Failure> {
-    match log.message_at(&checkpoint.partition, checkpoint.next).await {
+    match log.anchor_at(&checkpoint.partition, checkpoint.next).await {
         // The first ack brings one too.
         Err(Failure::Log(_)) => Ok(None),
-        message => Ok(message?.map(|message| Anchor::new(checkpoint.next, &message))),
+        anchor => anchor,
     }
 }

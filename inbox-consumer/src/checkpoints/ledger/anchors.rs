@@ -75,6 +75,15 @@ impl Ledger {
         self.event("anchored", |this| this.add_anchors(seen));
     }
 
+    /// The log has no message just before the floor, so it may end earlier, and get other messages there.
+    pub(crate) fn floor_not_found(&mut self, look: &Look<'_>) {
+        self.event("floor not found", |this| {
+            let (row, floor) = (&mut this.row, look.progress.floor);
+            row.add_unsurveyed(row.next.max(row.evidence.unrecognized_until)..floor, row.complete_at);
+            row.evidence.unrecognized_until = row.evidence.unrecognized_until.max(floor);
+        });
+    }
+
     /// Only the positions up to an anchor are known to be those of today's log.
     pub(crate) fn narrowed_to(&mut self, confirmed: Option<Anchor>) {
         self.event("narrowed", |this| drop(this.forget_after(confirmed)));

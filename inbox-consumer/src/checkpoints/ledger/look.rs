@@ -13,6 +13,10 @@ pub(crate) struct Look<'l> {
     /// By the store's clock.
     pub(crate) now: SystemTime,
     pub(crate) ended_at: Instant,
+    /// How often the broker has not answered in time so far.
+    pub(crate) silences: u64,
+    /// Tells this process from the others.
+    pub(crate) process: u64,
     pub(crate) timeline: &'l str,
     /// This process has never passed a delivery at or above this position to its workers.
     pub(crate) passed_until: u64,

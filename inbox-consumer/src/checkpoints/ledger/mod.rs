@@ -35,4 +35,4 @@ pub(super) use self::row::Ledger;
 pub(super) use self::scans::{Fate, Findings};
 pub(super) use self::sharding::Terms;
 pub(super) use self::subscription::Start;
-pub(super) use self::track::{LIVE, Track};
+pub(super) use self::track::{LIVE, PAUSE, Track};

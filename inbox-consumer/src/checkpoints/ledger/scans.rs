@@ -52,10 +52,10 @@ impl Ledger {
         shared_at.is_some_and(|time| self.row.complete_at < time + SHARED_FOR)
     }
 
-    /// Each message of the gap below `end` has a record now.
+    /// Each message of the gap below `end` has a record now. The log may end after the last one that was `seen`.
     pub(crate) fn gap_finished(&mut self, end: u64, seen: &[Anchor]) {
         self.event("gap finished", |this| {
-            this.cover(this.row.next..end);
+            this.cover(this.row.next..seen.last().map_or(0, |last| last.position + 1));
             (this.row.next, this.row.rereads) = (end, 0);
             this.add_anchors(seen);
         });

@@ -9,7 +9,7 @@ use super::look::Look;
 use super::past::{doubtful_until, end_of};
 use super::report::{Change, Report};
 use super::row::Ledger;
-use super::track::Track;
+use super::track::{LIVE, Track};
 
 /// How [`Checkpoint::reread_from`](inbox_core::Checkpoint::reread_from) stores that the shards have changed since the last
 /// track began. A message of the gap may have its effect in its former shard.
@@ -48,8 +48,9 @@ impl Ledger {
             }
             let has_other_filter = this.follow_filter(&progress.filter);
             // A truncation just after the anchor would go unnoticed.
-            let cut = this.row.recognized_until().max(progress.floor);
-            this.row.finished.truncate(cut);
+            let unrecognized = this.row.recognized_until()..end_of(&this.row.finished);
+            this.row.finished.truncate(unrecognized.start);
+            this.row.add_unsurveyed(unrecognized, this.row.complete_at);
             this.spare_hidden_gap(look, start.log_end, start.kept_since);
             this.follow_moves(look, has_other_filter);
 
@@ -93,7 +94,9 @@ impl Ledger {
         }
         let has_moved = look.has_moved(row);
         let moved_to = progress.since.filter(|_| has_moved);
-        let stopped_at = row.next.min(frontier);
+        // A rewind to where the subscription has begun shows only in its tenure, and its first deliveries may be under way.
+        let rewound_to = progress.since.filter(|_| row.tenure != progress.tenure);
+        let stopped_at = row.next.min(rewound_to.map_or(frontier, |since| since.max(progress.floor).min(frontier)));
         row.reread_from = match moved_to {
             _ if has_other_filter => frontier,
             Some(since) => since.max(stopped_at).max(row.reread_from.min(frontier)),
@@ -142,6 +145,7 @@ impl Ledger {
             }
             this.row.trim_unsurveyed();
             this.doubt_unless_kept(kept_since);
+            this.count_sharers(look, track);
             this.keep_open(look, track);
         });
     }
@@ -213,7 +217,21 @@ impl Ledger {
         if !row.is_open {
             row.tenure.clone_from(&progress.tenure);
         }
-        row.is_open = !progress.is_over || row.next < look.reach();
+        row.is_open = !progress.is_over || row.next < look.reach() || !row.evidence.sharers.is_empty();
         row.is_released = false;
+    }
+
+    /// Notes which processes may get deliveries of a shared partition at any moment.
+    fn count_sharers(&mut self, look: &Look<'_>, track: &Track) {
+        let sharers = &mut self.row.evidence.sharers;
+        let age = |time: SystemTime| look.now.duration_since(time).unwrap_or_default();
+        // One that is alone does not repeat itself, so its silence counts only since this one has joined.
+        sharers.retain(|process, time| *process == look.process || age(track.began.max(*time)) < 2 * LIVE);
+        let is_due = sharers.get(&look.process).is_none_or(|time| sharers.len() > 1 && age(*time) >= LIVE / 2);
+        if look.progress.is_over {
+            sharers.remove(&look.process);
+        } else if is_due && track.is_shared(look) {
+            sharers.insert(look.process, look.now);
+        }
     }
 }

@@ -19,7 +19,7 @@ pub(crate) const LIVE: Duration = Duration::from_secs(3);
 const MARKS: usize = 32;
 
 /// A server that loses the end of its log delivers nothing for at least this long.
-const PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
 /// An unbroken series of looks: at the same subscription, the same log, and a database that has lost nothing.
 #[derive(Debug)]
@@ -35,6 +35,8 @@ pub(crate) struct Track {
     pub(super) watched_from: u64,
     /// Nothing from this position on was delivered before this time.
     pub(super) milestone: (u64, SystemTime),
+    /// By the store's clock.
+    pub(super) began: SystemTime,
     /// Whether the checkpoint was released when this series began.
     pub(super) was_released: bool,
     first: Mark,
@@ -52,15 +54,17 @@ struct Mark {
     floor: u64,
     delivered_until: u64,
     last_number: Option<u64>,
+    silences: u64,
 }
 
 impl Mark {
-    const fn of(Look { ended_at, progress, .. }: &Look<'_>) -> Self {
+    const fn of(Look { ended_at, progress, silences, .. }: &Look<'_>) -> Self {
         Self {
             at: *ended_at,
             floor: progress.floor,
             delivered_until: progress.delivered_until,
             last_number: progress.last_number,
+            silences: *silences,
         }
     }
 }
@@ -85,6 +89,7 @@ impl Track {
             began_at: look.reach(),
             watched_from: look.reach(),
             milestone: (look.reach(), look.now),
+            began: look.now,
             was_released: row.is_released,
             first: Mark::of(look),
             marks: [Mark::of(look)].into(),
@@ -113,7 +118,7 @@ impl Track {
         // Another process has written that since this series began.
         self.watched_from = self.watched_from.min(row.evidence.watched_from.unwrap_or(u64::MAX));
         let (mark, state) = (Mark::of(look), |one: &Mark| {
-            (one.floor, one.delivered_until, one.last_number)
+            (one.floor, one.delivered_until, one.last_number, one.silences)
         });
         if self.marks.back().map(state) != Some(state(&mark)) {
             self.marks.drain(..self.marks.len().saturating_sub(MARKS - 1));
@@ -151,6 +156,11 @@ impl Track {
         &self.unwritten.before_pauses
     }
 
+    /// Returns the position after the last message that this process has seen since it last wrote the checkpoint.
+    pub(crate) fn seen_until(&self) -> u64 {
+        self.unwritten.anchors.last().map_or(0, |last| last.position + 1)
+    }
+
     /// Returns the position from which the database has lost no commit of a running consumer.
     pub(crate) const fn watched_from(&self) -> u64 {
         self.watched_from
@@ -183,7 +193,8 @@ impl Track {
             let is_whole = earlier.last_number.zip(later.last_number).is_some_and(|(first, last)| {
                 first == last || numbers.around(first + 1).is_some_and(|range| last < range.end)
             });
-            if is_whole {
+            // The server may have lost messages that the filter had left out, and passed others in their place.
+            if is_whole && earlier.silences == later.silences {
                 acks.add(start..later.floor);
             } else {
                 start = later.delivered_until;
@@ -209,7 +220,7 @@ fn acked_positions(sightings: &[Sighting]) -> Vec<Range<u64>> {
     let is_bridged = |a: &Sighting, b: &Sighting| {
         let are_next = a.is_first_delivery && b.is_first_delivery && a.number.is_some_and(|a| Some(a + 1) == b.number);
         let (a_at, b_at) = (a.anchor.position, b.anchor.position);
-        a.is_acked && b.is_acked && (a_at + 1 == b_at || (are_next && a_at < b_at))
+        a.is_acked && b.is_acked && (a_at + 1 == b_at || (are_next && a_at < b_at && b.arrived_at < a.arrived_at + PAUSE))
     };
     let runs = sightings.chunk_by(is_bridged).filter(|run| run[0].is_acked);
     runs.map(|run| run[0].anchor.position..run[run.len() - 1].anchor.position + 1)

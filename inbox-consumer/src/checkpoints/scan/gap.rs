@@ -76,7 +76,11 @@ impl Gap<'_, '_> {
             self.ledger.gap_deleted(excerpt.deleted);
         }
 
-        let seen = anchors(&excerpt);
+        let mut seen = anchors(&excerpt);
+        let (row, last) = (self.ledger.row(), excerpt.end - 1);
+        if !row.filter.is_empty() && seen.last().is_none_or(|seen| seen.position < last) {
+            seen.extend(self.log.anchor_at(&row.partition, last).await?);
+        }
         let (lost, foreign) = self.without_record(excerpt.messages).await?;
         let verdict = match lost.first() {
             first if was_moved => first.map(|first| (first.receipt, Reason::Moved)),

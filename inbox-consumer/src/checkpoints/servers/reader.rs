@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::operators::Anchor;
-use inbox_core::{Error, ErrorKind, Message, Result};
+use inbox_core::{Error, ErrorKind, Result};
 use tokio::time::timeout;
 
 use super::failure::Failure;
@@ -45,8 +45,10 @@ impl Reader {
         self.ask_of_messages(self.log.end(partition)).await
     }
 
-    pub(crate) async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>, Failure> {
-        self.ask_of_messages(self.log.message_at(partition, position)).await
+    /// Describes the message at a position, whatever the filter.
+    pub(crate) async fn anchor_at(&self, partition: &str, position: u64) -> Result<Option<Anchor>, Failure> {
+        let message = self.ask_of_messages(self.log.message_at(partition, position)).await?;
+        Ok(message.map(|message| Anchor::new(position, &message)))
     }
 
     pub(crate) async fn read(&self, partition: &str, positions: Range<u64>) -> Result<Excerpt, Failure> {
