@@ -6,7 +6,7 @@ use inbox_consumer::{Checkpointing, Outbox};
 use inbox_core::{Inbox, PendingCounts, PendingState};
 use tokio::time::sleep;
 
-use crate::broker::Entry;
+use crate::broker::{Entry, PartitionLog};
 use crate::database::GROUP;
 use crate::process::shard_of;
 use crate::setting::{Kind, RETENTION, Random, SECOND, Setting};
@@ -164,7 +164,7 @@ impl World {
                 truth.published(server.append(first, last.order, last.partition, now));
             }
         }
-        let ends: Vec<u64> = server.logs().iter().map(|log| log.end()).collect();
+        let ends: Vec<u64> = server.logs().iter().map(PartitionLog::end).collect();
         let details = format!("{} from m{first}, to {ends:?}", truth.entries.len() - first);
         truth.acted(action, Vec::new(), &details);
     }
@@ -263,7 +263,7 @@ impl World {
         let mut forgotten = Vec::new();
         match action {
             Action::Purge | Action::PurgeBlindly => {
-                self.pass(self.random.pick(&[SECOND, RETENTION, 2 * RETENTION])).await
+                self.pass(self.random.pick(&[SECOND, RETENTION, 2 * RETENTION])).await;
             }
             Action::Forget => {
                 let entries = &self.truth.lock().entries;
@@ -283,7 +283,7 @@ impl World {
                 (Action::Reset, _) => drop(inbox.reset_checkpoints().await.unwrap()),
                 (Action::Release, _) => drop(inbox.release_checkpoints(5 * SECOND).await.unwrap()),
                 (_, entry) => {
-                    for entry in entry.iter() {
+                    if let Some(entry) = entry {
                         inbox.forget(entry.id()).await.unwrap();
                     }
                 }
@@ -301,6 +301,17 @@ impl World {
                 };
                 self.ended(ended);
             }
+        }
+        // The server leaves no trace of a filter that is taken back before a consumer has seen it.
+        let last_change = self
+            .truth
+            .lock()
+            .steps
+            .iter()
+            .rfind(|step| step.action == action)
+            .map(|step| step.at);
+        if let Some(last) = last_change.filter(|_| action == Action::ChangeFilter) {
+            self.pass((2 * SECOND).saturating_sub(last.elapsed())).await;
         }
         let (cluster, random) = (self.cluster.clone(), &self.random);
         let mut server = cluster.lock();
@@ -330,7 +341,7 @@ impl World {
                 }
                 server.damaged.retain(|_| continues);
                 self.subscription = name;
-                format!("{}", if continues { "at the floor" } else { "at the start" })
+                format!("continues: {continues}")
             }
             Action::AddPartition if all.end < 5 => format!("{:?}", server.add_partition()),
             Action::DropPartition if self.partitions.min(all.end) > 1 => {

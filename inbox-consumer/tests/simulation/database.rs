@@ -45,7 +45,12 @@ pub(crate) struct Backup {
 
 impl Backup {
     pub(crate) async fn has_pending_messages(&self) -> bool {
-        !self.memory.list_pending(&group(), None, None, 1).await.unwrap().is_empty()
+        !self
+            .memory
+            .list_pending(&group(), None, None, 1)
+            .await
+            .unwrap()
+            .is_empty()
     }
 }
 
@@ -267,6 +272,7 @@ impl Upkeep for Database {
         self.ask(async |memory| {
             let purged = memory.purge(purge).await?;
             if purged.removed > 0 {
+                self.truth.lock().purges.push(tokio::time::Instant::now());
                 self.find_deleted(Deleter::Library).await;
             }
             Ok(purged)

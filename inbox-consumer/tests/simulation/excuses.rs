@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::actions::Action;
 use crate::broker::Entry;
-use crate::setting::{Kind, REST, RETENTION};
+use crate::setting::{Kind, REST, RETENTION, SECOND};
 use crate::truth::{Deleter, Done, Facts, Loss, Service, Step};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,15 +68,6 @@ impl Facts {
         self.steps.iter().any(|step| actions.contains(&step.action))
     }
 
-    /// Returns the last time before `time` at which the checkpoints were certainly up to date.
-    fn rest_before(&self, time: Instant) -> Instant {
-        self.rests
-            .iter()
-            .copied()
-            .rfind(|rest| *rest <= time)
-            .unwrap_or(self.steps[0].at)
-    }
-
     fn is_second_copy(&self, entry: Entry) -> bool {
         self.entries
             .iter()
@@ -112,13 +103,18 @@ pub(crate) fn for_repeat(
 ) -> Option<Excuse> {
     let has_moved = facts.happened(&[Action::MoveShards]);
     let (_, deleter) = done.deleted.or(has_moved.then_some((done.at, Deleter::Library)))?;
-    let (since, is_settled) = (facts.rest_before(done.at), done.settled_at.is_some());
+    let (since, is_settled) = (done.rested_at.unwrap_or(facts.steps[0].at), done.settled_at.is_some());
     let unsettled = |actions| {
         let mut steps = facts.steps_since(since, actions);
         steps.any(|step| done.settled_at.is_none_or(|settled| step.at < settled))
     };
     // The library's own purges wait for a checkpoint, unless it is released.
-    let was_abandoned = unsettled(&[Action::DropPartition, Action::Rename, Action::SwapVolume]);
+    let was_abandoned = unsettled(&[
+        Action::DropPartition,
+        Action::Rename,
+        Action::SwapVolume,
+        Action::StartGreen,
+    ]);
     first([
         (
             facts.was_forgotten(entry) || facts.happened_since(since, &[Action::Reset]),
@@ -132,6 +128,10 @@ pub(crate) fn for_repeat(
         ),
         (
             facts.happened_since(done.at, &[Action::RestoreRecords]),
+            Excuse::NoCheckpoint,
+        ),
+        (
+            unsettled(&[Action::FailOver]) && facts.happened_since(since, &[Action::Crash, Action::Restore]),
             Excuse::NoCheckpoint,
         ),
         (!is_settled && deleter == Deleter::Stranger, Excuse::RecordsDeleted),
@@ -180,7 +180,10 @@ pub(crate) fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Opt
     let is_unnamed = facts.setting.kind != Kind::Owned || facts.happened(&[Action::StartWithoutCheckpoints]);
     first([
         (is_foreign && is_unnamed, Excuse::OtherDatabase),
-        (facts.happened(&[Action::Cut, Action::SwapVolume]), Excuse::MessagesDeleted),
+        (
+            facts.happened(&[Action::Cut, Action::SwapVolume]),
+            Excuse::MessagesDeleted,
+        ),
         (facts.happened(&[Action::ChangeFilter]), Excuse::SubscriptionChanged),
     ])
 }
@@ -188,7 +191,7 @@ pub(crate) fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Opt
 /// A restore has lost an acknowledged message, and it has not run again.
 pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excuse, Report)> {
     use Report::{NotPossible, Required};
-    let since = facts.rest_before(loss.backup_at);
+    let since = loss.rested_at.unwrap_or(facts.steps[0].at);
     let happened = |actions| facts.happened_since(since, actions);
     let took = |actions| {
         facts
@@ -207,6 +210,23 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
         (first..=loss.backup_at).contains(&step.at) || loss.at <= step.at
     };
     let has_purged = facts.steps_since(facts.steps[0].at, &purges).any(|step| harms(&step));
+    // A consumer needs canaries from half a retention before its checkpoint. And a purge may be under way in a failover.
+    let recently = loss.backup_at.checked_sub(2 * RETENTION).unwrap_or(since)..=loss.backup_at;
+    let restores = facts
+        .steps_since(facts.steps[0].at, &[Action::Restore, Action::FailOver])
+        .map(|step| step.at);
+    let was_interrupted = restores
+        .chain(facts.lone_starts.iter().skip(1).copied())
+        .any(|at| recently.contains(&at));
+    let in_flight = if happened(&[Action::Storm]) {
+        4 * SECOND
+    } else {
+        SECOND / 50
+    };
+    let is_harmful = |at: &Instant| {
+        (was_interrupted && (recently.contains(at) || loss.at <= *at)) || (loss.at..loss.at + in_flight).contains(at)
+    };
+    let has_purged = has_purged || facts.purges.iter().any(is_harmful);
     let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
     let may_be_purged = facts.setting.retention.is_none()
         || facts

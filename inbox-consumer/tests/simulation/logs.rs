@@ -37,7 +37,7 @@ impl Subscriber for Logs {
         let mut truth = self.0.lock();
         let start = |text: &str| text.chars().take(48).collect::<String>();
         let (message, reason) = (start(text("message")), start(text("reason")));
-        truth.tell(format!(
+        truth.tell(&format!(
             "    log: {message} [{} {}] {reason}",
             text("partition"),
             text("position")

@@ -124,9 +124,9 @@ impl Program {
                 .map(relay)
                 .collect::<Vec<_>>(),
         );
-        let shared = Arc::new((Arc::clone(&self), outboxes.clone()));
+        let state = Arc::new((Arc::clone(&self), outboxes.clone()));
         let handler = async move |tx: &mut Tx, message: &Message| {
-            let (program, outboxes) = &*shared;
+            let (program, outboxes) = &*state;
             program.handle(tx, message, &outboxes[tx.shard]).await
         };
         try_join(consumer.run(handler), relays).await.map(drop)

@@ -45,6 +45,8 @@ pub(crate) struct Contents {
     pub(crate) done: BTreeMap<MessageId, Done>,
     /// The partitions in which consumers with checkpoints have been [at rest](Facts::at_rest).
     pub(crate) known_partitions: usize,
+    /// When they last were.
+    pub(crate) rested_at: Option<Instant>,
     pub(crate) taken_at: Option<Instant>,
 }
 
@@ -52,6 +54,8 @@ pub(crate) struct Contents {
 #[derive(Debug, Clone)]
 pub(crate) struct Done {
     pub(crate) at: Instant,
+    /// The last rest in the history of its database.
+    pub(crate) rested_at: Option<Instant>,
     pub(crate) has_checkpoints: bool,
     pub(crate) effects: Vec<Effect>,
     /// Since when consumers with checkpoints have had time to cover it by its record.
@@ -74,6 +78,7 @@ pub(crate) struct Loss {
     pub(crate) at: Instant,
     pub(crate) done_at: Instant,
     pub(crate) backup_at: Instant,
+    pub(crate) rested_at: Option<Instant>,
     pub(crate) known_partitions: usize,
 }
 
@@ -141,7 +146,10 @@ pub(crate) struct Facts {
     /// When a service has first and last acknowledged an entry.
     pub(crate) acks: BTreeMap<(Service, usize), (Instant, Instant)>,
     pub(crate) losses: BTreeMap<(Service, MessageId), Loss>,
-    pub(crate) rests: Vec<Instant>,
+    /// When a purge of the library has deleted anything.
+    pub(crate) purges: Vec<Instant>,
+    /// When a consumer with checkpoints has started without another one beside it.
+    pub(crate) lone_starts: Vec<Instant>,
     /// The entries that have run although their message was done.
     pub(crate) lost_repeats: BTreeSet<(Service, usize)>,
     reports: Vec<(Instant, usize, Range<u64>)>,
@@ -164,7 +172,8 @@ impl Truth {
             databases: BTreeMap::new(),
             acks: BTreeMap::new(),
             losses: BTreeMap::new(),
-            rests: Vec::new(),
+            purges: Vec::new(),
+            lone_starts: Vec::new(),
             lost_repeats: BTreeSet::new(),
             reports: Vec::new(),
             runs: Vec::new(),
@@ -192,7 +201,7 @@ impl Facts {
     }
 
     pub(crate) fn acted(&mut self, action: Action, entries: Vec<Entry>, details: &str) {
-        self.tell(format!("{action:?} {details}"));
+        self.tell(&format!("{action:?} {details}"));
         let at = Instant::now();
         self.steps.push(Step { at, action, entries });
     }
@@ -213,7 +222,7 @@ impl Facts {
         self.contents(place).done.insert(id, original);
     }
 
-    pub(crate) const fn runs(&self) -> usize {
+    pub(crate) fn runs(&self) -> usize {
         self.runs.len()
     }
 
@@ -229,6 +238,7 @@ impl Facts {
                 at: Instant::now(),
                 done_at: done.at,
                 backup_at: backup.taken_at.unwrap(),
+                rested_at: backup.rested_at,
                 known_partitions: backup.known_partitions,
             };
             self.losses.insert((place.0, *id), loss);
@@ -241,6 +251,7 @@ impl Facts {
             .map(|(_, loss)| loss)
         {
             loss.backup_at = loss.backup_at.min(backup.taken_at.unwrap());
+            loss.rested_at = loss.rested_at.min(backup.rested_at);
             loss.known_partitions = loss.known_partitions.min(backup.known_partitions);
         }
         self.databases.insert(place, backup);
@@ -259,6 +270,7 @@ impl Facts {
             .map(Entry::id)
             .collect();
         for (_, contents) in self.databases.iter_mut().filter(|(place, _)| place.0 == service) {
+            contents.rested_at = Some(now);
             contents.known_partitions = contents.known_partitions.max(partitions);
             let recorded = contents
                 .done
@@ -266,7 +278,6 @@ impl Facts {
                 .filter(|(id, done)| done.deleted.is_none() && is_read.contains(id));
             recorded.for_each(|(_, done)| _ = done.settled_at.get_or_insert(now));
         }
-        self.rests.extend((service == Service::Blue).then_some(now));
     }
 
     pub(crate) fn reported(&mut self, partition: usize, positions: Range<u64>) {
@@ -278,20 +289,20 @@ impl Facts {
         let row = text
             .filter(|_| is_verbose)
             .map(|text| serde_json::from_str::<inbox_core::Checkpoint>(text).unwrap());
-        self.trace(format!(
+        self.trace(&format!(
             "    {place:?} writes {}",
             row.map_or(name.into(), |row| describe(&row))
         ));
     }
 
-    pub(crate) fn tell(&mut self, line: String) {
+    pub(crate) fn tell(&mut self, line: &str) {
         if self.verdict.violation.is_none() {
             self.trace(line);
             self.verdict.history.extend(self.verdict.trace.last().cloned());
         }
     }
 
-    fn trace(&mut self, line: String) {
+    fn trace(&mut self, line: &str) {
         if self.verdict.violation.is_none() {
             let time = self.began_at.elapsed().as_secs_f64();
             self.verdict.trace.push(format!("{time:7.3} {line}"));
@@ -299,7 +310,7 @@ impl Facts {
     }
 
     pub(crate) fn violate(&mut self, law: &str, details: impl fmt::Debug) {
-        self.tell(format!("VIOLATION: {details:?}"));
+        self.tell(&format!("VIOLATION: {details:?}"));
         self.verdict.violation.get_or_insert_with(|| law.into());
     }
 
@@ -331,7 +342,7 @@ impl Facts {
 
     /// No false skip: an acknowledged message is done, unless a restore has just lost it.
     pub(crate) fn acked(&mut self, service: Service, entry: Entry, delivered_at: Instant) {
-        self.trace(format!(
+        self.trace(&format!(
             "    {service:?} acks m{} at {}/{}",
             entry.order, entry.partition, entry.position
         ));
@@ -353,15 +364,17 @@ impl Facts {
         let now = Instant::now();
         for effect in effects {
             let entry = self.entries[effect.serial];
-            self.trace(format!("    {place:?} commits m{} {effect:?}", entry.order));
+            self.trace(&format!("    {place:?} commits m{} {effect:?}", entry.order));
             self.runs[effect.run].0 = true;
             self.verdict.tally.effects += 1;
             self.check_effect(place.0, entry, *effect, has_checkpoints);
         }
+        let rested_at = self.contents(place).rested_at;
         // Canaries and the seal are no messages.
         for id in claimed.iter().filter(|id| self.ids.contains(id)).collect::<Vec<_>>() {
             let done = self.contents(place).done.entry(*id).or_insert(Done {
                 at: now,
+                rested_at,
                 has_checkpoints,
                 effects: Vec::new(),
                 settled_at: None,
@@ -369,6 +382,7 @@ impl Facts {
                 before: None,
             });
             done.renew(now, has_checkpoints);
+            done.rested_at = rested_at;
         }
         for effect in effects {
             let id = self.entries[effect.serial].id();
@@ -391,6 +405,10 @@ impl Facts {
                 .unwrap_or(done)
         });
         let earlier = earlier.max_by_key(|done| done.at).cloned();
+        let has_checkpoints = has_checkpoints
+            && self
+                .done(service, entry.id())
+                .all(|done| done.deleted.is_some() || done.has_checkpoints);
         let was_lost = self.losses.contains_key(&(service, entry.id()));
         let (excuse, law) = match &earlier {
             Some(earlier) if effect.is_reread => (excuses::for_rerun(self, service, entry, earlier), "a false rerun"),
@@ -426,7 +444,7 @@ impl Facts {
     }
 
     pub(crate) fn relayed(&mut self, run: usize) {
-        self.trace(format!("    the follow-up of run {run} is published"));
+        self.trace(&format!("    the follow-up of run {run} is published"));
         self.runs[run].1 = true;
         if !self.runs[run].0 {
             self.violate("a follow-up of a transaction that was rolled back", run);

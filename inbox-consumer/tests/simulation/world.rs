@@ -93,7 +93,7 @@ impl World {
 
     /// Checks the laws that hold only once all has settled.
     async fn check_the_end(&mut self) {
-        self.truth.lock().tell("the end begins".into());
+        self.truth.lock().tell("the end begins");
         self.settle().await;
         self.truth.lock().check_losses(Service::Blue);
         if self.setting.kind == Kind::Owned && self.partitions_read() > 1 && self.random.one_in(3) {
@@ -111,9 +111,7 @@ impl World {
 
     /// No lasting cost: while a replay of one partition waits for its log, the others go on.
     async fn check_that_partitions_are_independent(&mut self) {
-        self.truth
-            .lock()
-            .tell("partition 0 is rewound, and cannot be read".into());
+        self.truth.lock().tell("partition 0 is rewound, and cannot be read");
         self.cluster.lock().unreadable.insert(0);
         self.cluster.lock().move_to(&self.subscription, 0, 0);
         self.pass(SECOND).await;
@@ -192,7 +190,7 @@ impl World {
         }
         let partitions = self.partitions_read();
         self.truth.lock().at_rest(Service::Blue, partitions);
-        self.truth.lock().tell("at rest".into());
+        self.truth.lock().tell("at rest");
     }
 
     async fn drain(&mut self) {
@@ -220,6 +218,10 @@ impl World {
     }
 
     pub(crate) fn start(&mut self, service: Service, checkpointing: Checkpointing) {
+        let is_beside = |one: &Process| one.service == service && one.checkpointing != Checkpointing::Off;
+        if !self.processes.iter().any(is_beside) {
+            self.truth.lock().lone_starts.push(Instant::now());
+        }
         let by = (service, self.network.clone(), self.truth.clone());
         self.processes.push(Process::start(Program {
             setting: self.setting,
@@ -260,7 +262,7 @@ impl World {
     pub(crate) fn ended(&mut self, result: Result<()>) {
         match result {
             Err(error) if self.setting.shards > 1 && error.to_string().contains("shard_version") => {
-                self.truth.lock().tell("the shards disagree, and get a version".into());
+                self.truth.lock().tell("the shards disagree, and get a version");
                 self.setting.shard_version = u32::try_from(self.shard_shift).ok();
             }
             Err(error) => self.truth.lock().violate("a consumer has ended by itself", error),

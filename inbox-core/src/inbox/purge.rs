@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::checkpoints::{Shards, warn_if_denied};
-use crate::checkpoint::Obstacle;
+use crate::checkpoint::{CheckpointTable, Obstacle};
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
 
 impl<S: Upkeep> Inbox<S> {
@@ -77,48 +77,8 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns the errors of [`checkpoints`](Self::checkpoints), except [`ErrorKind::Denied`].
     pub async fn purge_delay(&self) -> Result<Duration> {
-        self.purge_delay_of(&self.group).await
-    }
-
-    async fn purge_delay_of(&self, group: &ConsumerGroup) -> Result<Duration> {
         let shards = Shards::of(self.store());
-        let tables = match shards.tables(group).await {
-            // Consumers notice such a purge by their canaries.
-            Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
-            tables => tables?,
-        };
-        let delays = tables.iter().filter_map(|table| {
-            let oldest = table.awaited().filter_map(|(_, one)| one.purge_limit()).min()?;
-            Some(table.age_of(oldest))
-        });
-        Ok(delays.max().unwrap_or_default())
-    }
-
-    /// Keeps one checkpoint from stopping all purges of a group that is at work.
-    async fn release_stalled(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
-        let released = async {
-            let (shards, mut released) = (Shards::of(self.store()), Vec::new());
-            for mut table in shards.tables(group).await? {
-                released.extend(table.release_stalled(retention).await?);
-            }
-            Ok::<_, Error>(released)
-        };
-        let released = match released.await {
-            Err(error) if error.kind() == ErrorKind::Denied => return Ok(()),
-            released => released?,
-        };
-        for (checkpoint, obstacle) in released {
-            let reason = match obstacle {
-                Obstacle::NoConsumer => "no consumer reads its partition",
-                Obstacle::Gap | Obstacle::Survey => "its consumer cannot read the log again",
-            };
-            tracing::warn!(
-                %group, subscription = checkpoint.subscription, partition = checkpoint.partition, reason,
-                "a checkpoint has not advanced for three retentions, so purges no longer wait for it; a replay can repeat \
-                 the messages that it does not cover"
-            );
-        }
-        Ok(())
+        Ok(delay_of(&tables(&shards, &self.group).await?))
     }
 
     /// Runs one step, which keeps records for at least `delay` longer than `purge` says, and moves its cursor.
@@ -127,8 +87,12 @@ impl<S: Upkeep> Inbox<S> {
         let mut delayed = purge.clone();
         delayed.follows_cursors = true;
         if !purge.everything {
-            self.release_stalled(group, purge.older_than).await?;
-            let delay = delay.max(self.purge_delay_of(group).await?);
+            let shards = Shards::of(self.store());
+            let mut tables = tables(&shards, group).await?;
+            for table in &mut tables {
+                release_stalled(table, group, purge.older_than).await?;
+            }
+            let delay = delay.max(delay_of(&tables));
             delayed.older_than = purge.older_than.saturating_add(delay);
         }
         let mut step = self.store.purge(&delayed).await?;
@@ -151,4 +115,41 @@ impl<S: Upkeep> Inbox<S> {
         purge.group.get_or_insert_with(|| self.group.clone());
         Ok(purge)
     }
+}
+
+async fn tables<'s>(shards: &'s Shards<'_>, group: &'s ConsumerGroup) -> Result<Vec<CheckpointTable<'s>>> {
+    match shards.tables(group).await {
+        // Consumers notice such a purge by their canaries.
+        Err(error) if error.kind() == ErrorKind::Denied => Ok(Vec::new()),
+        tables => tables,
+    }
+}
+
+fn delay_of(tables: &[CheckpointTable<'_>]) -> Duration {
+    let delays = tables.iter().filter_map(|table| {
+        let oldest = table.awaited().filter_map(|(_, one)| one.purge_limit()).min()?;
+        Some(table.age_of(oldest))
+    });
+    delays.max().unwrap_or_default()
+}
+
+/// Keeps one checkpoint from stopping all purges of a group that is at work.
+async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+    let released = match table.release_stalled(retention).await {
+        // The purge waits then, and warns of that after a day.
+        Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
+        released => released?,
+    };
+    for (checkpoint, obstacle) in released {
+        let reason = match obstacle {
+            Obstacle::NoConsumer => "no consumer reads its partition",
+            Obstacle::Gap | Obstacle::Survey => "its consumer cannot read the log again",
+        };
+        tracing::warn!(
+            %group, subscription = checkpoint.subscription, partition = checkpoint.partition, reason,
+            "a checkpoint has not advanced for three retentions, so purges no longer wait for it; a replay can repeat the \
+             messages that it does not cover"
+        );
+    }
+    Ok(())
 }

@@ -133,6 +133,7 @@ fn start(
 ) -> (oneshot::Sender<()>, JoinHandle<Result<ConsumerCounts>>) {
     let (stop, stopped) = oneshot::channel();
     let consumer = Consumer::new(broker, database.0.clone())
+        .retention(RETENTION)
         .shutdown_timeout(Duration::from_secs(5))
         .until(async { stopped.await.unwrap_or_default() });
     let run = consumer.run(async move |tx, message| {

@@ -56,10 +56,10 @@ pub(crate) async fn recognize(
         }
     }
     let is_contradicted = probes.found.values().any(|(_, found)| *found == Found::Another);
-    // Otherwise, the broker has deleted the start of the log, as its retention and work queues do.
-    if is_contradicted || confirmed.is_some() || unacked.end <= last_fault {
+    // Where the subscription has passed a position, the broker may have deleted its message, and the end says nothing.
+    if is_contradicted || unacked.end <= last_fault {
         let log_end = log.end(&checkpoint.partition).await?;
-        if is_contradicted || log_end <= last_fault {
+        if is_contradicted || (log_end <= last_fault && !has_passed(log, checkpoint, last_fault).await?) {
             return Ok(Recognition::Other { confirmed, log_end });
         }
     }
@@ -73,7 +73,16 @@ pub(crate) async fn recognize(
             excerpt => excerpt.map(|excerpt| !excerpt.messages.is_empty() || excerpt.end < older.end)?,
         };
     }
+    if !has_older && !checkpoint.finished.is_empty() && log.end(&checkpoint.partition).await? <= last_fault {
+        return Ok(Recognition::Empty);
+    }
     Ok(Recognition::Deleted { confirmed, has_older })
+}
+
+/// Asks again, because a work queue deletes a message as soon as anybody has acknowledged it.
+async fn has_passed(log: &Reader, checkpoint: &Checkpoint, position: u64) -> Result<bool, Failure> {
+    let all = log.progress().await?;
+    Ok((all.iter()).any(|one| *one.partition == checkpoint.partition && position < one.shared_until))
 }
 
 /// Reads each position once.

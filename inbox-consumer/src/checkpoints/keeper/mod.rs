@@ -103,7 +103,9 @@ impl Stewards<'_, '_> {
                 Some(Err(failure)) = self.tasks.next() => return Err(failure),
                 ticked = &mut next => {
                     let Tick { partitions, pause, trouble } = ticked?;
-                    partitions.iter().for_each(|partition| _ = self.mailbox(partition));
+                    for partition in &partitions {
+                        self.mailbox(partition);
+                    }
                     self.mailboxes.values().for_each(|mailbox| mailbox.wake());
                     next.set(tick(crew, pause, trouble));
                 }

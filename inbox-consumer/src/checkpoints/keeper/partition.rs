@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_core::for_consumers::heartbeat;
-use inbox_core::operators::Sharding;
+use inbox_core::operators::{Anchor, Sharding};
 use inbox_core::{Checkpoint, Error, ErrorKind, Message};
 use tokio::sync::{MutexGuard, Notify, oneshot};
 use tokio::time::Instant;
 
 use super::crew::Crew;
 use super::start::{FormerLogs, first_anchor, first_checkpoint};
-use crate::broker::Fetched;
+use crate::broker::{Fetched, LogProgress};
 use crate::checkpoints::evidence::{Ticket, recognize};
 use crate::checkpoints::gate::{News, Question};
 use crate::checkpoints::ledger::{
@@ -25,6 +25,9 @@ use crate::checkpoints::servers::{Failure, Reader};
 
 /// How often the log is recognized without a reason.
 const RECOGNITION: Duration = Duration::from_secs(10 * 60);
+
+/// A member that was expelled from its group learns of that within this time.
+const DISPLACEMENT: Duration = Duration::from_secs(60);
 
 pub(super) enum Outcome {
     /// Deliveries may pass, if this checkpoint spares their records and does not cover them.
@@ -51,6 +54,8 @@ pub(super) struct Partition<'c, 's> {
     name: Arc<str>,
     sharding: Option<Sharding>,
     watch: Option<Watch>,
+    /// What the broker said when another owner took the checkpoint over.
+    displaced: Option<(LogProgress, Instant)>,
     has_had_checkpoint: bool,
     /// The errors since the last write. After a failed write, the same are found again.
     reported: Vec<(u64, u64)>,
@@ -63,6 +68,40 @@ struct Watch {
     recognized_at: Option<Instant>,
     gap: GapMemory,
     survey: Option<Survey>,
+}
+
+/// What the log has shown during a track.
+struct LogState {
+    recognition: Recognition,
+    /// The message just before the floor, and the end of the log, if they were needed.
+    #[allow(clippy::option_option, reason = "the log may have no message there")]
+    before_floor: Option<Option<Anchor>>,
+    end: Option<u64>,
+}
+
+impl Watch {
+    fn is_due(&self) -> bool {
+        self.recognized_at.is_none_or(|time| time.elapsed() >= RECOGNITION)
+    }
+
+    fn note(&mut self, found: &LogState, look: &Look<'_>, ledger: &mut Ledger) {
+        ledger.recognized(look, found.recognition);
+        match found.before_floor {
+            _ if found.recognition != Recognition::Same => self.survey = None,
+            // Lost messages have to be recognized by older anchors.
+            Some(_) if ledger.gap(look, &self.track).is_some() => {}
+            Some(Some(anchor)) => ledger.anchored(&[anchor]),
+            Some(None) => ledger.floor_not_found(look),
+            None => {}
+        }
+        if let Some(end) = found.end {
+            ledger.log_ends_at(end);
+        }
+        // A stream that keeps only the last message of each subject would cause a warning in each round.
+        if self.recognized_at.is_some() {
+            ledger.take_reports();
+        }
+    }
 }
 
 /// One update.
@@ -90,6 +129,7 @@ impl<'c, 's> Partition<'c, 's> {
             name,
             sharding: None,
             watch: None,
+            displaced: None,
             has_had_checkpoint: false,
             reported: Vec::new(),
         }
@@ -148,14 +188,24 @@ impl<'c, 's> Partition<'c, 's> {
         // The next owner of the partition may have opened the checkpoint already, and must find it open.
         let is_own = |row: &&Checkpoint| sharding.is_some() && (!progress.is_over || row.tenure == progress.tenure);
         match (stored.filter(is_own), &mut self.watch) {
+            (Some(row), Some(watch)) if watch.track.is_displaced(&visit.look, row) => {
+                self.look_away();
+                self.displaced = Some((progress.clone(), Instant::now()));
+            }
             (Some(row), Some(watch)) if watch.track.continues(&visit.look, row) => {
                 watch.track.observe(&visit.look, row, sightings);
                 return self.carry_on(&visit, row).await;
             }
             _ => self.look_away(),
         }
+        // A member that has lost its partition without knowing it gets nothing more, and must not disturb the next owner.
+        let is_still = |(last, since): &(LogProgress, Instant)| last == progress && since.elapsed() < DISPLACEMENT;
+        self.displaced = self
+            .displaced
+            .take()
+            .filter(|one| is_still(one) && visit.questions().is_empty());
         match sharding {
-            _ if progress.is_over => Ok(Outcome::Over),
+            _ if progress.is_over || self.displaced.is_some() => Ok(Outcome::Over),
             Some(sharding) => self.begin(&visit, sharding).await,
             None => {
                 let others: Vec<_> = round.partitions().cloned().collect();
@@ -253,8 +303,7 @@ impl<'c, 's> Partition<'c, 's> {
         let (Visit { round, look, .. }, mut ledger) = (visit, Ledger::new(stored.clone()));
         let needs_anchors = self.needs_anchors(visit, stored);
         let has_gap = (self.watch.iter()).any(|watch| ledger.gap(look, &watch.track).is_some());
-        let is_due =
-            (self.watch.iter().flat_map(|watch| watch.recognized_at)).any(|time| time.elapsed() >= RECOGNITION);
+        let is_due = self.watch.iter().any(Watch::is_due);
         let turn = if needs_anchors || has_gap {
             let Some(turn) = self.log_turn(visit).await else {
                 return Ok(Outcome::Behind);
@@ -263,11 +312,22 @@ impl<'c, 's> Partition<'c, 's> {
         } else {
             is_due.then(|| self.crew.log_turn.try_lock().ok()).flatten()
         };
-        let recognizes = needs_anchors || (is_due && turn.is_some());
-        if recognizes {
-            if let Some(other) = self.recognize(look, &mut ledger).await? {
-                self.look_away();
-                return self.begin_in_log(visit, ledger, other).await;
+        let asks_log = needs_anchors || (is_due && turn.is_some());
+        if asks_log {
+            let found = self.ask_for_anchors(look, ledger.row()).await?;
+            let former = FormerLogs::of(&self.log.subscription, round.stored(&self.name));
+            match found.recognition {
+                Recognition::Other { .. } => {
+                    self.look_away();
+                    return self.begin_in_log(visit, ledger, found.recognition).await;
+                }
+                Recognition::Empty if !former.shelve(round, &ledger, None).await? => {
+                    return Ok(Outcome::Contended(None));
+                }
+                _ => self
+                    .watch
+                    .iter_mut()
+                    .for_each(|watch| watch.note(&found, look, &mut ledger)),
             }
         }
         let Some(watch) = &mut self.watch else {
@@ -311,7 +371,7 @@ impl<'c, 's> Partition<'c, 's> {
         if !self.write(visit, &mut ledger, &recognized, commits).await? {
             return Ok(Outcome::Contended((!has_gap).then(|| Box::new(recognized))));
         }
-        if let Some(watch) = self.watch.as_mut().filter(|_| recognizes) {
+        if let Some(watch) = self.watch.as_mut().filter(|_| asks_log) {
             watch.recognized_at = Some(Instant::now());
         }
         Ok(self.conclude(visit, ledger, may_go_on))
@@ -334,13 +394,11 @@ impl<'c, 's> Partition<'c, 's> {
                 .any(|watch| watch.recognized_at.is_none() || needs(watch))
     }
 
-    /// Tells the ledger what the log has. Returns that instead if it is another log, which ends the track.
-    async fn recognize(&mut self, look: &Look<'_>, ledger: &mut Ledger) -> Result<Option<Recognition>, Failure> {
-        let Some(watch) = &mut self.watch else { return Ok(None) };
-        let (mut seen, mut before_floor) = (Vec::new(), None);
-        if watch.track.is_shared(look) {
+    async fn ask_for_anchors(&mut self, look: &Look<'_>, row: &Checkpoint) -> Result<LogState, Failure> {
+        let (mut seen, mut before_floor, mut end) = (Vec::new(), None, None);
+        if let Some(watch) = self.watch.as_mut().filter(|watch| watch.track.is_shared(look)) {
             // The floor also passes what a filter leaves out, or another process has got.
-            let (row, floor) = (ledger.row(), look.progress.floor);
+            let floor = look.progress.floor;
             if row.next.max(row.recognized_until()).max(watch.track.seen_until()) < floor {
                 before_floor = Some(self.log.anchor_at(&self.name, floor - 1).await?);
             }
@@ -352,29 +410,16 @@ impl<'c, 's> Partition<'c, 's> {
                     .and_then(|survey| survey.findings().anchors.last()),
             );
         }
-        let recognition = recognize(self.log, ledger.row(), &seen, look.unacked()).await?;
-        match recognition {
-            Recognition::Other { .. } => return Ok(Some(recognition)),
-            Recognition::Deleted { .. } => watch.survey = None,
-            Recognition::Same => {}
+        let recognition = recognize(self.log, row, &seen, look.unacked()).await?;
+        let is_regular = self.watch.iter().any(Watch::is_due);
+        if is_regular && row.unsurveyed.iter().any(|left| look.reach() < left.positions.end) {
+            end = Some(self.log.end(&self.name).await?);
         }
-        ledger.recognized(look, recognition);
-        match before_floor.filter(|_| recognition == Recognition::Same) {
-            // Lost messages have to be recognized by older anchors.
-            Some(_) if ledger.gap(look, &watch.track).is_some() => {}
-            Some(Some(anchor)) => ledger.anchored(&[anchor]),
-            Some(None) => ledger.floor_not_found(look),
-            None => {}
-        }
-        let is_regular = watch.recognized_at.is_none_or(|time| time.elapsed() >= RECOGNITION);
-        if is_regular && (ledger.row().unsurveyed.iter()).any(|left| look.reach() < left.positions.end) {
-            ledger.log_ends_at(self.log.end(&self.name).await?);
-        }
-        // A stream that keeps only the last message of each subject would cause a warning in each round.
-        if watch.recognized_at.is_some() {
-            ledger.take_reports();
-        }
-        Ok(None)
+        Ok(LogState {
+            recognition,
+            before_floor,
+            end,
+        })
     }
 
     /// Waits for the turn at the log, unless deliveries wait. Returns `None` if some have arrived meanwhile.
@@ -467,9 +512,9 @@ impl<'c, 's> Partition<'c, 's> {
             }
         }
         self.reported.clear();
-        changes
-            .into_iter()
-            .for_each(|change| site.warn_of(change, ledger.row()));
+        for change in changes {
+            site.warn_of(change, ledger.row());
+        }
         if let Some(Watch { track, survey, .. }) = &mut self.watch {
             track.written(ledger.row());
             survey.iter_mut().for_each(Survey::note_written);

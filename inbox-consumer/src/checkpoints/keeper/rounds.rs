@@ -161,7 +161,14 @@ impl<'s> Rounds<'s> {
             upkeep.silences += u64::from(answer.is_err() || asked_at.elapsed() >= PAUSE);
             progress = answer?;
         }
-        Ok(Round::new(site, self.seal, table, progress, upkeep.silences, self.shards.hearing(site))?)
+        Ok(Round::new(
+            site,
+            self.seal,
+            table,
+            progress,
+            upkeep.silences,
+            self.shards.hearing(site),
+        )?)
     }
 
     async fn update_notes(&self, upkeep: &mut Upkeep) -> Result<(), Failure> {

@@ -86,12 +86,10 @@ impl<'f> FormerLogs<'f> {
                 }
             }
         }
-        let is_replaced = matches!(own, Recognition::Other { .. }) || (best.is_some() && own != Recognition::Same);
-        if is_replaced && ledger.row().anchor.is_some() {
-            let shelved = ledger.shelved(&self.all, best.map(|(former, _)| former), look.now);
-            if !round.write(&shelved).await? {
-                return Ok(false);
-            }
+        let may_return = matches!(own, Recognition::Other { .. } | Recognition::Empty);
+        let is_replaced = may_return || (best.is_some() && own != Recognition::Same);
+        if is_replaced && !self.shelve(round, ledger, best.map(|(former, _)| former)).await? {
+            return Ok(false);
         }
         let mut recognition = own;
         if let Some((former, its)) = best {
@@ -101,6 +99,16 @@ impl<'f> FormerLogs<'f> {
         }
         ledger.recognized(look, recognition);
         Ok(true)
+    }
+
+    /// Keeps a copy of a checkpoint for the return of its log. Returns `false` if that write has failed its comparison.
+    pub(super) async fn shelve(
+        &self,
+        round: &Round<'_>,
+        ledger: &Ledger,
+        in_use: Option<&Checkpoint>,
+    ) -> Result<bool, Failure> {
+        Ok(ledger.row().anchor.is_none() || round.write(&ledger.shelved(&self.all, in_use, round.now)).await?)
     }
 
     /// Call this after the ledger is written.

@@ -28,6 +28,8 @@ pub(crate) enum Recognition {
         /// Whether it has any message that the group has finished.
         has_older: bool,
     },
+    /// It is empty, although the subscription has passed the anchors. That may also be a server without its files.
+    Empty,
     /// It has other messages there, or ends before them.
     Other { confirmed: Option<Anchor>, log_end: u64 },
 }
@@ -37,6 +39,7 @@ impl Recognition {
     pub(crate) fn until(self, checkpoint: &Checkpoint) -> u64 {
         match self {
             Self::Same => checkpoint.recognized_until(),
+            Self::Empty => 0,
             Self::Deleted { confirmed, .. } | Self::Other { confirmed, .. } => after(confirmed),
         }
     }
@@ -66,6 +69,7 @@ impl Ledger {
         self.event("recognized", |this| match recognition {
             Recognition::Same => this.row.checked_anchor = this.row.anchor,
             Recognition::Deleted { confirmed, has_older } => this.lose_anchors(look, confirmed, has_older),
+            Recognition::Empty => this.lose_anchors(look, None, false),
             Recognition::Other { confirmed, log_end } => this.replace_log(look, confirmed, log_end),
         });
     }

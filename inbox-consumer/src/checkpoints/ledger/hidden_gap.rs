@@ -71,7 +71,7 @@ impl Ledger {
             let start = row.next.min(row.recognized_until().max(look.progress.floor));
             row.add_unsurveyed(start..end.min(log_end.unwrap_or(end)), since);
         }
-        log_end.into_iter().for_each(|end| self.limit_unsurveyed(end));
+        self.limit_unsurveyed(log_end.unwrap_or(u64::MAX));
         self.doubt_unless_kept(kept_since);
     }
 

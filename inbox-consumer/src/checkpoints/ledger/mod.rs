@@ -23,6 +23,8 @@ mod row;
 mod scans;
 mod sharding;
 mod subscription;
+#[cfg(test)]
+mod tests;
 mod track;
 
 pub(super) use self::anchors::{Recognition, thin};

@@ -96,7 +96,9 @@ impl Ledger {
         let moved_to = progress.since.filter(|_| has_moved);
         // A rewind to where the subscription has begun shows only in its tenure, and its first deliveries may be under way.
         let rewound_to = progress.since.filter(|_| row.tenure != progress.tenure);
-        let stopped_at = row.next.min(rewound_to.map_or(frontier, |since| since.max(progress.floor).min(frontier)));
+        let stopped_at = row
+            .next
+            .min(rewound_to.map_or(frontier, |since| since.max(progress.floor).min(frontier)));
         row.reread_from = match moved_to {
             _ if has_other_filter => frontier,
             Some(since) => since.max(stopped_at).max(row.reread_from.min(frontier)),
@@ -139,7 +141,10 @@ impl Ledger {
                 this.pass(floor, finished);
             }
             let unsurveyed = this.row.unsurveyed.as_ref().map_or(0..0, |left| left.positions.clone());
-            for acks in track.acks_among(&this.row.evidence.numbers).iter() {
+            for acks in track
+                .acks_among(&this.row.evidence.numbers, !this.row.filter.is_empty())
+                .iter()
+            {
                 let end = acks.end.min(unsurveyed.end).min(this.row.next);
                 this.cover_recognized(acks.start.max(unsurveyed.start)..end);
             }
@@ -227,7 +232,9 @@ impl Ledger {
         let age = |time: SystemTime| look.now.duration_since(time).unwrap_or_default();
         // One that is alone does not repeat itself, so its silence counts only since this one has joined.
         sharers.retain(|process, time| *process == look.process || age(track.began.max(*time)) < 2 * LIVE);
-        let is_due = sharers.get(&look.process).is_none_or(|time| sharers.len() > 1 && age(*time) >= LIVE / 2);
+        let is_due = sharers
+            .get(&look.process)
+            .is_none_or(|time| sharers.len() > 1 && age(*time) >= LIVE / 2);
         if look.progress.is_over {
             sharers.remove(&look.process);
         } else if is_due && track.is_shared(look) {

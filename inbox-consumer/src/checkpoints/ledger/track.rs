@@ -58,7 +58,14 @@ struct Mark {
 }
 
 impl Mark {
-    const fn of(Look { ended_at, progress, silences, .. }: &Look<'_>) -> Self {
+    const fn of(
+        Look {
+            ended_at,
+            progress,
+            silences,
+            ..
+        }: &Look<'_>,
+    ) -> Self {
         Self {
             at: *ended_at,
             floor: progress.floor,
@@ -102,6 +109,7 @@ impl Track {
     pub(crate) fn continues(&self, look: &Look<'_>, row: &Checkpoint) -> bool {
         let is_same_subscription = self.tenure == look.progress.tenure
             && self.frontier <= look.frontier()
+            && row.next <= look.reach()
             && self
                 .marks
                 .iter()
@@ -110,6 +118,12 @@ impl Track {
         let is_same_database =
             self.timeline == look.timeline && self.generation == row.generation && self.next <= row.next;
         is_same_subscription && is_same_database && !row.is_released
+    }
+
+    /// Returns whether another owner of the partition has begun since. Only one of the two still is its owner.
+    pub(crate) fn is_displaced(&self, look: &Look<'_>, row: &Checkpoint) -> bool {
+        let is_later = self.timeline == look.timeline && self.began < row.written_at;
+        is_later && !self.is_shared(look) && self.tenure == look.progress.tenure && self.tenure != row.tenure
     }
 
     /// Takes a look that [continues](Self::continues) this series, and the replies from before it.
@@ -134,7 +148,7 @@ impl Track {
         sightings.retain(|one| self.first.at < one.arrived_at);
         let numbers = sightings.iter().filter_map(|one| one.number);
         self.unwritten.numbers.extend(numbers.map(|number| number..number + 1));
-        self.acked.extend(acked_positions(&sightings));
+        self.acked.extend(acked_positions(&sightings, !row.filter.is_empty()));
         self.acked.remove(Some(0..row.next));
     }
 
@@ -185,7 +199,7 @@ impl Track {
     }
 
     /// Returns the positions that have had no other deliveries than those with these numbers, and are acknowledged.
-    pub(super) fn acks_among(&self, numbers: &Ranges) -> Ranges {
+    pub(super) fn acks_among(&self, numbers: &Ranges, has_filter: bool) -> Ranges {
         let (mut acks, mut marks) = (Ranges::default(), self.marks.iter());
         let Some(mut earlier) = marks.next() else { return acks };
         let mut start = earlier.delivered_until;
@@ -193,8 +207,10 @@ impl Track {
             let is_whole = earlier.last_number.zip(later.last_number).is_some_and(|(first, last)| {
                 first == last || numbers.around(first + 1).is_some_and(|range| last < range.end)
             });
-            // The server may have lost messages that the filter had left out, and passed others in their place.
-            if is_whole && earlier.silences == later.silences {
+            let delivered = later.last_number.unwrap_or(0) - earlier.last_number.unwrap_or(0);
+            let has_jumped = !has_filter && earlier.delivered_until + delivered < later.delivered_until;
+            // In a silence, the server may have lost messages that the filter had left out, and passed others in their place.
+            if is_whole && !has_jumped && earlier.silences == later.silences {
                 acks.add(start..later.floor);
             } else {
                 start = later.delivered_until;
@@ -216,11 +232,13 @@ impl Unwritten {
 }
 
 /// Between two first deliveries with consecutive numbers, the filter selects nothing.
-fn acked_positions(sightings: &[Sighting]) -> Vec<Range<u64>> {
+fn acked_positions(sightings: &[Sighting], has_filter: bool) -> Vec<Range<u64>> {
     let is_bridged = |a: &Sighting, b: &Sighting| {
         let are_next = a.is_first_delivery && b.is_first_delivery && a.number.is_some_and(|a| Some(a + 1) == b.number);
         let (a_at, b_at) = (a.anchor.position, b.anchor.position);
-        a.is_acked && b.is_acked && (a_at + 1 == b_at || (are_next && a_at < b_at && b.arrived_at < a.arrived_at + PAUSE))
+        a.is_acked
+            && b.is_acked
+            && (a_at + 1 == b_at || (has_filter && are_next && a_at < b_at && b.arrived_at < a.arrived_at + PAUSE))
     };
     let runs = sightings.chunk_by(is_bridged).filter(|run| run[0].is_acked);
     runs.map(|run| run[0].anchor.position..run[run.len() - 1].anchor.position + 1)

@@ -77,9 +77,9 @@ impl Gap<'_, '_> {
         }
 
         let mut seen = anchors(&excerpt);
-        let (row, last) = (self.ledger.row(), excerpt.end - 1);
-        if !row.filter.is_empty() && seen.last().is_none_or(|seen| seen.position < last) {
-            seen.extend(self.log.anchor_at(&row.partition, last).await?);
+        let (row, tail) = (self.ledger.row(), excerpt.end - 1);
+        if !row.filter.is_empty() && seen.last().is_none_or(|seen| seen.position < tail) {
+            seen.extend(self.log.anchor_at(&row.partition, tail).await?);
         }
         let (lost, foreign) = self.without_record(excerpt.messages).await?;
         let verdict = match lost.first() {

@@ -117,7 +117,7 @@ impl Site {
                  after the last message that it recognizes, and the former one stays in case its log returns"
             ),
             Change::FormerLog => {
-                tracing::warn!(%group, partition, "a former log has returned; continuing its checkpoint")
+                tracing::warn!(%group, partition, "a former log has returned; continuing its checkpoint");
             }
             Change::NoAnchor => tracing::warn!(
                 %group, partition,

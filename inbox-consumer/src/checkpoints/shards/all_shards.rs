@@ -18,8 +18,9 @@ pub(super) async fn vote(log: &Reader, checkpoint: &Checkpoint) -> Result<Option
     let mut ledger = Ledger::new(checkpoint.clone());
     match recognize(log, checkpoint, &[], checkpoint.next..checkpoint.next).await? {
         Recognition::Same => {}
-        Recognition::Deleted { confirmed, .. } => ledger.narrowed_to(confirmed),
-        Recognition::Other { .. } => return Ok(None),
+        Recognition::Other { confirmed: None, .. } => return Ok(None),
+        Recognition::Deleted { confirmed, .. } | Recognition::Other { confirmed, .. } => ledger.narrowed_to(confirmed),
+        Recognition::Empty => ledger.narrowed_to(None),
     }
     Ok(Some(ledger.into_row()))
 }

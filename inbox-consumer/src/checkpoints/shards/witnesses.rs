@@ -70,7 +70,9 @@ impl<'s> Witnesses<'s> {
                 let other = table.checkpoint(&own.subscription, &own.partition)?;
                 its.retain(|one| other.iter().any(|other| is_finished(other, &*log.log, &one.fetched)));
                 // One whose id has a record with another payload is a dead letter there.
-                its.iter_mut().for_each(|one| one.delivery = one.delivery.id().into());
+                for one in &mut its {
+                    one.delivery = one.delivery.id().into();
+                }
                 let since = table.now().checked_sub(age).unwrap_or(UNIX_EPOCH);
                 let missing = shards.sort_by_records(its).await?.missing;
                 if !missing.is_empty() {

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use self::log::Entry;
+pub(crate) use self::log::{Entry, PartitionLog};
 pub(crate) use self::server::Server;
 use self::shared::ACK_DEADLINE;
 use crate::network::{Network, unavailable};

@@ -1,0 +1,160 @@
+//! Single events, and their reports. The simulation tests them together.
+
+use std::ops::Range;
+use std::time::{Duration, SystemTime};
+
+use inbox_core::operators::{Anchor, Sharding};
+use inbox_core::{Message, MessageId};
+use tokio::time::Instant;
+
+use super::row::broken_invariant;
+use super::*;
+use crate::broker::LogProgress;
+use crate::sightings::Sighting;
+
+const START: Start = Start {
+    log_end: Some(1_000),
+    kept_since: Some(SystemTime::UNIX_EPOCH),
+    passed_elsewhere: 0,
+};
+
+fn anchor(position: u64) -> Anchor {
+    Anchor::new(
+        position,
+        &Message::new(MessageId::new(position.to_string()).unwrap(), []),
+    )
+}
+
+/// All clients share the partition, and have acknowledged one delivery for each position below the floor.
+fn shared(floor: u64) -> LogProgress {
+    let mut progress = LogProgress::new("orders", "first", floor);
+    (progress.since, progress.last_number) = (Some(0), Some(floor));
+    progress
+}
+
+fn look(progress: &LogProgress) -> Look<'_> {
+    Look {
+        now: SystemTime::UNIX_EPOCH,
+        ended_at: Instant::now(),
+        silences: 0,
+        process: 1,
+        timeline: "first",
+        passed_until: 0,
+        asked_until: 0,
+        progress,
+    }
+}
+
+fn begin(floor: u64) -> (Ledger, Track) {
+    let progress = shared(floor);
+    let mut ledger = Ledger::first("billing", &look(&progress), Sharding::default(), Absence::Unknown, &[]);
+    let track = ledger.began(&look(&progress), START);
+    (ledger, track)
+}
+
+/// The floor moves on, and this process has acknowledged its `own` positions.
+fn ack(ledger: &mut Ledger, track: &mut Track, floor: u64, own: Range<u64>) {
+    let sighting = |position| Sighting {
+        partition: "orders".into(),
+        anchor: anchor(position),
+        number: Some(position + 1),
+        is_first_delivery: true,
+        arrived_at: Instant::now() + Duration::from_secs(1),
+        is_acked: true,
+    };
+    let progress = shared(floor);
+    track.observe(&look(&progress), ledger.row(), own.map(sighting).collect());
+    ledger.acked(&look(&progress), track, START.kept_since);
+    track.written(ledger.row());
+}
+
+fn finished(ledger: &Ledger) -> Vec<(u64, u64)> {
+    ledger
+        .row()
+        .finished
+        .iter()
+        .map(|range| (range.start, range.end))
+        .collect()
+}
+
+#[test]
+fn floor_counts_once_the_processes_have_pooled_all_numbers() {
+    let ((mut ledger, mut first), (_, mut second)) = (begin(0), begin(0));
+    ack(&mut ledger, &mut first, 20, 0..10);
+    assert_eq!((ledger.row().next, finished(&ledger)), (20, vec![]));
+    ack(&mut ledger, &mut second, 20, 10..20);
+    assert_eq!((finished(&ledger), &ledger.row().unsurveyed), (vec![(0, 20)], &None));
+}
+
+#[test]
+fn acks_of_a_stranger_stay_unsurveyed_and_later_ones_count_again() {
+    let (mut ledger, mut track) = begin(0);
+    ack(&mut ledger, &mut track, 20, 0..19);
+    ack(&mut ledger, &mut track, 30, 20..30);
+    let unsurveyed = ledger.row().unsurveyed.as_ref().unwrap().positions.start;
+    assert_eq!((finished(&ledger), unsurveyed), (vec![(20, 30)], 0));
+}
+
+#[test]
+fn another_log_keeps_the_coverage_up_to_the_anchor_that_it_confirms() {
+    let (mut ledger, mut track) = begin(0);
+    ack(&mut ledger, &mut track, 100, 0..100);
+    let (confirmed, log_end) = (Some(anchor(96)), 98);
+    ledger.recognized(&look(&shared(100)), Recognition::Other { confirmed, log_end });
+    assert_eq!((finished(&ledger), ledger.row().anchor), (vec![(0, 97)], confirmed));
+    assert_eq!(ledger.take_reports(), [Report::Change(Change::OtherLog)]);
+}
+
+#[test]
+fn first_survey_reports_missing_records_unless_a_purge_explains_them() {
+    use Fate::{Explained, Missing, Unknown};
+    for (fates, expected) in [
+        (vec![(0, Unknown), (4, Unknown), (5, Explained), (9, Explained)], None),
+        (
+            vec![(0, Explained), (4, Explained), (5, Unknown), (9, Unknown)],
+            Some((5, 5)),
+        ),
+        (
+            vec![(0, Explained), (2, Missing), (3, Explained), (9, Explained)],
+            Some((2, 8)),
+        ),
+    ] {
+        let (mut ledger, _) = begin(10);
+        let findings = Findings {
+            positions: 0..10,
+            fates,
+            ..Findings::default()
+        };
+        ledger.surveyed(&findings, 10, SystemTime::UNIX_EPOCH);
+        let reported = ledger.take_reports().into_iter().map(|report| match report {
+            Report::Unchecked(one) if one.reason == Reason::NoCheckpoint => (one.position, one.positions),
+            other => panic!("{other:?}"),
+        });
+        assert!(reported.eq(expected), "{findings:?}");
+    }
+}
+
+#[test]
+fn a_million_anchors_are_thinned_to_a_few_at_all_distances() {
+    let mut anchors = Vec::new();
+    for batch in 0..1_000 {
+        anchors.extend((0..20).map(|place| anchor(batch * 1_000 + 980 + place)));
+        thin(&mut anchors);
+    }
+    let distances: Vec<u64> = anchors.iter().rev().map(|one| 999_999 - one.position).collect();
+    assert!(distances.len() <= 24 && distances[..4] == [0, 1, 2, 3], "{distances:?}");
+    assert!(
+        distances[4..].windows(2).all(|two| two[1] < 16 * two[0].max(1_000)),
+        "{distances:?}"
+    );
+    assert_eq!(anchors[0], anchor(980));
+}
+
+#[test]
+fn invariants_name_what_is_wrong() {
+    let mut row = begin(0).0.into_row();
+    assert_eq!(broken_invariant(&row), None);
+    row.finished.add(0..5);
+    row.left_out.add(4..6);
+    assert_eq!(broken_invariant(&row), Some("nothing is both finished and left out"));
+}
