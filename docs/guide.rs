@@ -41,6 +41,7 @@ pages! {
     MongoDb: "stores/mongodb.md",
     Replication: "replication.md",
     Checkpoints: "checkpoints.md",
+    Restore: "restore.md",
     Retention: "retention.md",
     Monitoring: "monitoring.md",
     OnCall: "on-call.md",

@@ -12,7 +12,6 @@ mod setting;
 mod truth;
 mod world;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -48,7 +47,7 @@ fn no_history_breaks_a_law() {
     let (next, tally, failures) = (
         AtomicU64::new(seeds.start),
         Mutex::new(Tally::default()),
-        Mutex::new(BTreeMap::new()),
+        Mutex::new(Vec::new()),
     );
     let work = || {
         while (failures.lock().len() as u64) < most_failures {
@@ -56,11 +55,16 @@ fn no_history_breaks_a_law() {
             if !seeds.contains(&seed) {
                 return;
             }
-            match std::panic::catch_unwind(|| run(seed)) {
-                Ok(verdict) if verdict.violation.is_none() => tally.lock().add(&verdict.tally),
-                Ok(verdict) => drop(failures.lock().insert(seed, verdict.to_string())),
-                Err(_) => drop(failures.lock().insert(seed, "a panic".into())),
-            }
+            let failure = match std::panic::catch_unwind(|| run(seed)) {
+                Ok(verdict) if verdict.violation.is_none() => {
+                    tally.lock().add(&verdict.tally);
+                    continue;
+                }
+                Ok(verdict) => verdict.to_string(),
+                Err(_) => "a panic".into(),
+            };
+            println!("INBOX_TEST_SEED={seed} fails: {failure}");
+            failures.lock().push(seed);
         }
     };
     let threads = number("INBOX_TEST_THREADS").unwrap_or(2);
@@ -68,10 +72,7 @@ fn no_history_breaks_a_law() {
 
     let (tally, failures) = (tally.into_inner(), failures.into_inner());
     println!("seeds {seeds:?}: {tally:#?}");
-    for (seed, failure) in &failures {
-        println!("INBOX_TEST_SEED={seed} fails: {failure}");
-    }
-    assert!(failures.is_empty(), "these seeds fail: {:?}", failures.keys());
+    assert!(failures.is_empty(), "these seeds fail: {failures:?}");
     if seeds.end - seeds.start >= SEEDS {
         // Excuses must not swallow the test.
         let (repaired, skipped) = (
