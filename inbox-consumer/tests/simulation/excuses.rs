@@ -212,10 +212,10 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
     let has_purged = facts.steps_since(facts.steps[0].at, &purges).any(|step| harms(&step));
     // A consumer needs canaries from half a retention before its checkpoint. And a purge may be under way in a failover.
     let recently = loss.backup_at.checked_sub(2 * RETENTION).unwrap_or(since)..=loss.backup_at;
-    let restores = facts
-        .steps_since(facts.steps[0].at, &[Action::Restore, Action::FailOver])
+    let breaks = facts
+        .steps_since(facts.steps[0].at, &[Action::Restore, Action::FailOver, Action::Stop])
         .map(|step| step.at);
-    let was_interrupted = restores
+    let was_interrupted = breaks
         .chain(facts.lone_starts.iter().skip(1).copied())
         .any(|at| recently.contains(&at));
     let in_flight = if happened(&[Action::Storm]) {

@@ -92,10 +92,12 @@ impl Stalls {
         let stall = |(name, checkpoint): (&String, Checkpoint)| {
             let (obstacle, position) = clock.obstacle(&checkpoint)?;
             let earlier = self.rows.get(name).filter(|earlier| earlier.position == position);
-            let mut seconds = earlier.map_or(0, |earlier| earlier.seconds + added);
-            if obstacle == Obstacle::NoConsumer {
-                seconds = seconds.max(clock.age(&checkpoint).min(at_work_for).as_secs());
-            }
+            // Its age says nothing more, because it may just have come from a backup.
+            let unnoticed = match obstacle {
+                Obstacle::NoConsumer => (2 * heartbeat(0)).min(at_work_for).as_secs(),
+                Obstacle::Gap | Obstacle::Survey => 0,
+            };
+            let seconds = earlier.map_or(unnoticed, |earlier| earlier.seconds + added);
             Some((name.clone(), Stall { position, seconds }))
         };
         self.rows = awaited.filter_map(stall).take(MOST).collect();

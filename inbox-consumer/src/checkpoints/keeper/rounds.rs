@@ -153,6 +153,11 @@ impl<'s> Rounds<'s> {
         let mut table = read().await?;
         let mut progress = Vec::new();
         if let Some(log) = &site.log {
+            // A restore has taken the canaries, without which the next one could not be repaired.
+            if table.notes()?.canaries.is_empty() {
+                self.update_notes(upkeep).await?;
+                table = read().await?;
+            }
             if upkeep.name.is_none() || upkeep.name != table.database_name()? {
                 self.settle_name(log, upkeep).await?;
                 table = read().await?;

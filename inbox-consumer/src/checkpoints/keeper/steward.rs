@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::crew::{Crew, Trouble};
 use super::partition::{Outcome, Partition, Urgency};
 use super::rounds::{After, Care};
+use super::start::FormerLogs;
 use crate::checkpoints::gate::{Answers, News, Question, Replay, Waiting};
 use crate::checkpoints::ledger::{Ledger, Past, is_spared};
 use crate::checkpoints::round::Round;
@@ -194,7 +195,7 @@ impl<'s> Steward<'_, 's> {
     ) -> Result<(), Failure> {
         let (crew, checkpoint) = (self.crew, self.replay.without_reported_doubt(checkpoint));
         let Some(questions) = questions else {
-            crew.post.lanes.lock().open(&self.name, checkpoint);
+            self.open_lane(round, checkpoint);
             return Ok(());
         };
         if !questions.iter().all(|one| is_spared(&checkpoint, one.position())) {
@@ -211,10 +212,21 @@ impl<'s> Steward<'_, 's> {
             has_warned_of_skips: &crew.has_warned_of_skips,
         };
         if let Some(answers) = self.replay.decide(waiting).await? {
-            crew.post.lanes.lock().open(&self.name, checkpoint);
+            self.open_lane(round, checkpoint);
             self.answer(answers);
         }
         Ok(())
+    }
+
+    fn open_lane(&self, round: &Round<'s>, checkpoint: Checkpoint) {
+        let former = FormerLogs::of(&self.log.subscription, round.stored(&self.name));
+        let mut lanes = self.crew.post.lanes.lock();
+        // The first delivery after an empty log may be from one that has returned.
+        if checkpoint.anchor.is_none() && !former.is_empty() {
+            lanes.close(&self.name);
+        } else {
+            lanes.open(&self.name, checkpoint);
+        }
     }
 
     fn answer(&self, answers: Answers) {

@@ -94,12 +94,8 @@ impl Gap<'_, '_> {
             self.ledger.gap_left(excerpt.end, None);
         } else {
             let (row, misses) = (self.ledger.row(), !lost.is_empty());
-            match (self
-                .round
-                .hearing
-                .explains_gap(self.log, self.look, row, foreign, misses))
-            .await
-            {
+            let hearing = &self.round.hearing;
+            match hearing.explains_gap(self.log, self.look, row, foreign, &lost).await {
                 Ok(true) if misses => {
                     let (messages, end) = (lost, excerpt.end);
                     return Ok(Step::Lost { messages, end, seen });

@@ -170,17 +170,18 @@ impl Hearing<'_> {
     }
 
     /// Returns whether no message of a gap's excerpt can have changed its shard. It has these `foreign` messages, and this
-    /// shard `misses` the records of some of its own.
+    /// shard has no records for the `lost` ones.
     pub(super) async fn explains_gap(
         &self,
         log: &Reader,
         look: &Look<'_>,
         own: &Checkpoint,
         foreign: Vec<Placed>,
-        misses: bool,
+        lost: &[Fetched<u64>],
     ) -> Result<bool, Failure> {
         let Some(witnesses) = &self.0 else { return Ok(true) };
-        let excerpt = GapExcerpt { foreign, misses };
+        let lost = lost.iter().map(|one| one.message.id.into()).collect();
+        let excerpt = GapExcerpt { foreign, lost };
         witnesses.lock().await.explain_gap(log, look, own, excerpt).await
     }
 }

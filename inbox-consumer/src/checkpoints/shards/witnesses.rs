@@ -4,7 +4,7 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::time::UNIX_EPOCH;
 
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::{Checkpoint, Result};
+use inbox_core::{Checkpoint, Delivery, Result};
 
 use super::placed::Placed;
 use super::several::{Several, ask, has_failed, unless_without_checkpoints};
@@ -24,8 +24,8 @@ pub(super) struct Witnesses<'s> {
 pub(super) struct GapExcerpt {
     /// The messages of other shards.
     pub(super) foreign: Vec<Placed>,
-    /// Whether this shard lacks records of its own messages.
-    pub(super) misses: bool,
+    /// The messages of this shard that have no record in it.
+    pub(super) lost: Vec<Delivery>,
 }
 
 enum Read<'s> {
@@ -45,15 +45,15 @@ impl<'s> Witnesses<'s> {
     }
 
     /// Returns whether they rule out a move that matters for an excerpt of a gap. They must have a record for each of the
-    /// `foreign` messages that they cover. If this shard `misses` records, they must not have purged any of that time.
+    /// `foreign` messages that they cover. They must have none for a `lost` one, and must not have purged any of that time.
     pub(super) async fn explain_gap(
         &mut self,
         log: &Reader,
         look: &Look<'_>,
         own: &Checkpoint,
-        GapExcerpt { mut foreign, misses }: GapExcerpt,
+        GapExcerpt { mut foreign, lost }: GapExcerpt,
     ) -> Result<bool, Failure> {
-        let shards = self.shards;
+        let (shards, misses) = (self.shards, !lost.is_empty());
         // Each shard has its own clock.
         let age = look.now.duration_since(records_needed_since(own)).unwrap_or_default();
         for shard in shards.except(self.site) {
@@ -80,6 +80,9 @@ impl<'s> Witnesses<'s> {
                     if missing.iter().any(|one| !forgotten.contains(&one.delivery.id())) {
                         return Ok(false);
                     }
+                }
+                if misses && !shard.recorded(lost.clone()).await?.is_empty() {
+                    return Ok(false);
                 }
                 Ok(!misses || notes::records_are_whole(shard, table.notes()?, table.now(), since).await?)
             };

@@ -27,6 +27,14 @@ impl Offset {
             ..Self::default()
         }
     }
+
+    fn sign(&mut self, database: Option<&str>, from: u64) {
+        (self.own, self.foreign_until) = match (self.own.take(), database) {
+            (_, None) => (None, 0),
+            (Some((name, since)), Some(own)) if name == own => (Some((name, since)), self.foreign_until),
+            (other, Some(own)) => (Some((own.into(), from)), other.map_or(0, |_| from)),
+        };
+    }
 }
 
 /// What a member knows of a partition that it has got. It learns of the end only with its next request.
@@ -50,11 +58,7 @@ impl Ownership {
             Offset::moved_to(log.start)
         };
         let position = committed.position;
-        (committed.own, committed.foreign_until) = match (committed.own.take(), database) {
-            (_, None) => (None, 0),
-            (Some((name, since)), Some(own)) if name == own => (Some((name, since)), committed.foreign_until),
-            (other, Some(own)) => (Some((own.into(), position)), other.map_or(0, |_| position)),
-        };
+        committed.sign(database, position);
         Self {
             tenure,
             began_at: position,
@@ -62,6 +66,13 @@ impl Ownership {
             next: position,
             open: BTreeMap::new(),
             is_over: false,
+        }
+    }
+
+    /// A consumer that could not reach its database at first learns its name later.
+    pub(super) fn learn_name(&mut self, database: Option<&str>) {
+        if self.committed.own.is_none() {
+            self.committed.sign(database, self.next);
         }
     }
 

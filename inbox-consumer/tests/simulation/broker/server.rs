@@ -203,7 +203,9 @@ impl Server {
     }
 
     pub(super) fn work_for(&mut self, client: usize, database: Option<&str>) {
-        self.clients[client].database = database.map(Into::into);
+        let client = &mut self.clients[client];
+        client.database = database.map(Into::into);
+        client.ownerships.values_mut().for_each(|one| one.learn_name(database));
     }
 
     pub(super) fn crash(&mut self, client: usize) {
