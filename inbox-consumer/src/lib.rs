@@ -32,6 +32,7 @@
 // these parts.
 mod acks;
 pub mod broker;
+mod checkpointing;
 mod checkpoints;
 mod commits;
 mod consumer;
@@ -57,6 +58,7 @@ mod run;
 mod scheduler;
 #[cfg(feature = "service")]
 mod service;
+mod shard;
 mod sightings;
 mod source;
 mod standby;
@@ -67,7 +69,7 @@ mod worker;
 
 #[doc(no_inline)]
 pub use broker::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
-pub use checkpoints::Checkpointing;
+pub use checkpointing::Checkpointing;
 pub use consumer::{Consumer, Prepared, Routed};
 pub use counts::{ConsumerCounts, LiveCounts};
 pub use handler::{BatchHandler, Handler, HandlerFn, handler_fn};

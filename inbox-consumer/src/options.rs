@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_core::{Message, RetryPolicy};
 
-use crate::checkpoints::Checkpointing;
+use crate::checkpointing::Checkpointing;
 
 /// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
 pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);

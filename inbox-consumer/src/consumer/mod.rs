@@ -12,7 +12,7 @@ use inbox_core::{BoxError, Error, Inbox, Message, Result, Transactions, Upkeep};
 
 pub use self::prepared::{Prepared, Routed};
 use crate::broker::Broker;
-use crate::checkpoints::Checkpointing;
+use crate::checkpointing::Checkpointing;
 use crate::counts::{ConsumerCounts, LiveCounts};
 use crate::handler::application::{AnyError, BatchClosure, Batches, Parallel, Single};
 use crate::handler::{BatchHandler, Handler};

@@ -8,7 +8,6 @@ use futures_util::stream::FuturesUnordered;
 use inbox_core::{Error, PendingMessage, PendingState, Result, Transactions};
 use tokio::time::{Instant, sleep_until};
 
-use super::shard_of;
 use crate::acks::Reply;
 use crate::broker::{Broker, DeliveryOrder, FetchLimit, Fetched};
 use crate::checkpoints::{Gate, News};
@@ -19,6 +18,7 @@ use crate::parts::Parts;
 use crate::receipts::DeliveryNumber;
 use crate::retention::AgeCheck;
 use crate::scheduler::{Scheduler, Source};
+use crate::shard::shard_of;
 use crate::sightings::Sighting;
 
 /// A message with more deliveries than this may have crashed its process each time.

@@ -12,8 +12,8 @@ use inbox_core::{Checkpoint, Claim, Error, ErrorKind, Key, Processed, Result, fr
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
+use crate::checkpointing::Checkpointing;
 use crate::checkpoints::ledger::Ledger;
-use crate::checkpoints::mode::Checkpointing;
 use crate::checkpoints::servers::{Failure, Site};
 
 /// The precision of a seal's time.

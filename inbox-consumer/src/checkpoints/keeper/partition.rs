@@ -13,12 +13,12 @@ use tokio::time::Instant;
 use super::crew::Crew;
 use super::start::{FormerLogs, first_anchor, first_checkpoint};
 use crate::broker::{Fetched, LogProgress};
+use crate::checkpointing::Checkpointing;
 use crate::checkpoints::evidence::{Ticket, recognize};
 use crate::checkpoints::gate::{News, Question};
 use crate::checkpoints::ledger::{
     Change, Findings, Ledger, Look, Past, Recognition, Report, Start, Track, Unchecked, needs_log_end,
 };
-use crate::checkpoints::mode::Checkpointing;
 use crate::checkpoints::round::Round;
 use crate::checkpoints::scan::{Gap, GapMemory, Step, Survey};
 use crate::checkpoints::servers::{Failure, Reader};

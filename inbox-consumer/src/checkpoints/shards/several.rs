@@ -10,7 +10,7 @@ use inbox_core::{Delivery, Error, ErrorKind, Message, Result};
 use super::placed::{Placed, Sorted};
 use crate::checkpoints::servers::{Failure, Site};
 use crate::options::{Options, Selector};
-use crate::source::shard_of;
+use crate::shard::shard_of;
 
 pub(super) struct Several {
     all: Vec<Arc<Site>>,

@@ -8,9 +8,9 @@ use inbox_core::{Checkpoint, Delivery, Result};
 
 use super::placed::Placed;
 use super::several::{Several, ask, has_failed, unless_without_checkpoints};
+use crate::checkpointing::Checkpointing;
 use crate::checkpoints::evidence::notes;
 use crate::checkpoints::ledger::{Look, is_finished, records_needed_since};
-use crate::checkpoints::mode::Checkpointing;
 use crate::checkpoints::servers::{Failure, Reader, Site};
 
 /// Lasts for one round, and reads each table at most once.

@@ -20,12 +20,12 @@ use self::requests::Taken;
 pub(crate) use self::requests::{keep_listening, release};
 pub(crate) use self::schedule::Outlook;
 use self::schedule::{Cause, Schedule};
-use super::shard_of;
 use crate::broker::Broker;
 use crate::job::{Company, Job, JobState, Origin, Task};
 use crate::options::Sources;
 use crate::parts::Parts;
 use crate::scheduler::{Draining, Scheduler, Source};
+use crate::shard::shard_of;
 use crate::worker::Worked;
 
 /// One take gets at most this share of the bytes, so that the next can run while its messages do.
