@@ -116,8 +116,6 @@ impl Action {
                 | Replay
                 | AddPartition
                 | DropPartition
-                | Compact
-                | Expire
                 | Reset
                 | Release
         )
@@ -251,9 +249,12 @@ impl World {
                 .iter()
                 .flat_map(|one| self.truth.lock().contents(one.place).recorded());
             let recorded: Vec<_> = recorded.collect();
-            for entry in entries.iter().filter(|entry| recorded.contains(&entry.id())) {
+            for entry in &entries {
                 let to = &shards[shard_of(entry.order, self.shard_shift, shards.len())];
-                to.copy_record(entry.id()).await;
+                // The data moves even if its record is purged.
+                if recorded.contains(&entry.id()) {
+                    to.copy_record(entry.id()).await;
+                }
                 self.truth.lock().copied(to.place, entry.id());
             }
         }

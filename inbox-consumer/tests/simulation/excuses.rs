@@ -114,7 +114,12 @@ pub(crate) fn for_repeat(
         Action::Rename,
         Action::SwapVolume,
         Action::StartGreen,
+        Action::StartWithoutCheckpoints,
     ]);
+    // A survey reads each position once.
+    let was_replayed = (facts.steps.iter()).any(|step| step.action == Action::Replay && step.at <= done.at);
+    let last_swap = facts.steps_since(done.at, &[Action::SwapVolume]).last();
+    let is_gone = last_swap.is_some_and(|step| step.entries.contains(&entry));
     first([
         (
             facts.was_forgotten(entry) || facts.happened_since(since, &[Action::Reset]),
@@ -123,7 +128,7 @@ pub(crate) fn for_repeat(
         (unsettled(&[Action::Release]), Excuse::Operator),
         (facts.is_second_copy(entry), Excuse::SecondCopy),
         (
-            !has_checkpoints || (!done.has_checkpoints && !is_settled),
+            !has_checkpoints || (!done.has_checkpoints && (!is_settled || was_replayed)),
             Excuse::NoCheckpoint,
         ),
         (
@@ -143,7 +148,7 @@ pub(crate) fn for_repeat(
             unsettled(&[Action::ChangeFilter, Action::Move]),
             Excuse::SubscriptionChanged,
         ),
-        (facts.lost_from(entry) > 1, Excuse::MessagesDeleted),
+        (facts.lost_from(entry) > 1 || is_gone, Excuse::MessagesDeleted),
         (
             facts.steps_since(since, &[Action::Rename]).count() > 0
                 && facts.happened(&[Action::ChangeFilter, Action::SwapVolume]),
@@ -159,7 +164,12 @@ pub(crate) fn for_repeat(
 }
 
 /// The consumer has read a message again that was done.
-pub(crate) fn for_rerun(facts: &Facts, service: Service, entry: Entry, _: &Done) -> Option<Excuse> {
+pub(crate) fn for_rerun(facts: &Facts, service: Service, entry: Entry, done: &Done) -> Option<Excuse> {
+    // A purge just after a replayed message has met its record is like one just before.
+    let is_replayed = done.deleted.is_some() && facts.happened_since(done.at, &[Action::Replay]);
+    if let Some(excuse) = for_repeat(facts, service, entry, done, true).filter(|_| is_replayed) {
+        return Some(excuse);
+    }
     // Its first run was a repetition too, which a restore has undone.
     let has_lost_repeat = facts.lost_repeats.contains(&(service, entry.serial));
     first([
@@ -241,6 +251,10 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
         ),
         (happened(&[Action::RestoreRecords]), (Excuse::NoCheckpoint, NotPossible)),
         (
+            took(&[Action::Expire]) && happened(&[Action::SwapVolume]),
+            (Excuse::MessagesDeleted, NotPossible),
+        ),
+        (
             took(&[Action::Cut, Action::Compact, Action::SwapVolume]),
             (Excuse::MessagesDeleted, NotPossible),
         ),
@@ -283,6 +297,7 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
             is_unversioned || happened(&[Action::MoveShards]),
             (Excuse::ShardsChanged, Required),
         ),
+        (happened(&[Action::Release]), (Excuse::Operator, Required)),
         (has_purged, (Excuse::RecordsDeleted, Required)),
     ])
 }

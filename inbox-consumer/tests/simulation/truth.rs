@@ -216,10 +216,9 @@ impl Facts {
     pub(crate) fn copied(&mut self, place: Place, id: MessageId) {
         let original = self
             .done(place.0, id)
-            .find(|done| done.deleted.is_none())
-            .cloned()
-            .unwrap();
-        self.contents(place).done.insert(id, original);
+            .min_by_key(|done| done.deleted.is_some())
+            .cloned();
+        self.contents(place).done.extend(original.map(|done| (id, done)));
     }
 
     pub(crate) fn runs(&self) -> usize {
@@ -527,7 +526,7 @@ fn describe(row: &inbox_core::Checkpoint) -> String {
         .collect();
     format!(
         "{}/{} {}: next {}, reread from {}, finished {:?}, passed {:?}, unsurveyed {unsurveyed:?}, anchors {anchors:?}, acked {:?}, \
-         numbers {:?}, left out {:?}, {:?}",
+         numbers up to {:?}, left out {:?}, {:?}",
         row.subscription,
         row.partition,
         row.state(),
@@ -536,7 +535,7 @@ fn describe(row: &inbox_core::Checkpoint) -> String {
         row.finished,
         row.passed,
         evidence.acked,
-        evidence.numbers,
+        evidence.numbers.last(),
         row.left_out,
         evidence.unexplained,
     )

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Anchor, Ranges};
+use super::{Anchor, Numbers, Ranges};
 
 /// What consumers have observed beside the positions of a checkpoint. Its default is always safe: consumers then read more of
 /// the log, and skip less.
@@ -20,7 +20,7 @@ pub struct Evidence {
     /// An ack below this position may have been that of a message which the log no longer has, so it covers nothing.
     pub unrecognized_until: u64,
     /// The numbers of the deliveries that consumers of this database have answered.
-    pub numbers: Ranges,
+    pub numbers: Numbers,
     /// The positions beyond `next` that consumers of this database have acknowledged, as far as later ones need to know.
     pub acked: Ranges,
     /// Running consumers have seen the database lose nothing that was delivered from this position on.

@@ -4,6 +4,7 @@
 
 mod evidence;
 mod notes;
+mod numbers;
 mod parts;
 mod ranges;
 mod stalls;
@@ -18,6 +19,7 @@ use uuid::Uuid;
 
 pub use self::evidence::{DatabaseName, Evidence, Unexplained};
 pub use self::notes::{Canary, GroupNotes};
+pub use self::numbers::Numbers;
 pub use self::parts::CheckpointParts;
 pub use self::ranges::Ranges;
 pub(crate) use self::stalls::Obstacle;

@@ -137,9 +137,9 @@ fn key(site: &Site) -> Key {
 /// Returns the time that a checkpoint needs the seal to have at least.
 fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
     let evidence = &checkpoint.evidence;
-    let covers_nothing = [&checkpoint.finished, &evidence.acked, &evidence.numbers]
-        .iter()
-        .all(|one| one.is_empty())
+    let covers_nothing = checkpoint.finished.is_empty()
+        && evidence.acked.is_empty()
+        && evidence.numbers.is_empty()
         && checkpoint.former.iter().all(|former| former.recognized_until == 0);
     checkpoint.sealed_at.filter(|_| !covers_nothing)
 }

@@ -200,10 +200,8 @@ impl<'c, 's> Partition<'c, 's> {
         }
         // A member that has lost its partition without knowing it gets nothing more, and must not disturb the next owner.
         let is_still = |(last, since): &(LogProgress, Instant)| last == progress && since.elapsed() < DISPLACEMENT;
-        self.displaced = self
-            .displaced
-            .take()
-            .filter(|one| is_still(one) && visit.questions().is_empty());
+        let has_work = !visit.questions().is_empty() || stored.is_some_and(|row| row.next < progress.floor);
+        self.displaced = self.displaced.take().filter(|one| is_still(one) && !has_work);
         match sharding {
             _ if progress.is_over || self.displaced.is_some() => Ok(Outcome::Over),
             Some(sharding) => self.begin(&visit, sharding).await,

@@ -8,7 +8,6 @@ use inbox_core::Checkpoint;
 use inbox_core::for_consumers::Unexplained;
 use inbox_core::operators::Ranges;
 
-use super::past::end_of;
 use super::report::{Reason, Report, Unchecked};
 
 #[derive(Debug, Clone)]
@@ -134,7 +133,7 @@ impl Ledger {
     /// Returns whether it relies on commits that an earlier state has not relied on. Those need a new seal.
     pub(crate) fn has_more_commits_than(&self, earlier: &Checkpoint) -> bool {
         let (new, old) = (&self.row.evidence, &earlier.evidence);
-        self.row.finished != earlier.finished || new.acked != old.acked || end_of(&new.numbers) > end_of(&old.numbers)
+        self.row.finished != earlier.finished || new.acked != old.acked || new.numbers.last() > old.numbers.last()
     }
 
     pub(super) fn cover(&mut self, positions: Range<u64>) {

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::SystemTime;
 
+use inbox_core::for_consumers::Numbers;
 use inbox_core::operators::Ranges;
 
 use super::look::Look;
@@ -15,8 +16,7 @@ use super::track::{LIVE, Track};
 /// track began. A message of the gap may have its effect in its former shard.
 pub(super) const OTHER_SHARDS: u64 = u64::MAX;
 
-/// These limits keep the row small. What does not fit is read from the log.
-const MOST_NUMBERS: usize = 1_000;
+/// This limit keeps the row small. What does not fit is read from the log.
 const MOST_ACKED: usize = 500;
 
 /// What a new track finds in the log and in the databases.
@@ -56,8 +56,8 @@ impl Ledger {
 
             let track = Track::new(look, &this.row);
             let (row, last_number) = (&mut this.row, progress.last_number.unwrap_or(0));
-            if row.tenure != progress.tenure || last_number + 1 < end_of(&row.evidence.numbers) {
-                row.evidence.numbers = Ranges::default();
+            if row.tenure != progress.tenure || Some(last_number) < row.evidence.numbers.last() {
+                row.evidence.numbers = Numbers::default();
             }
             row.evidence.acked.truncate(row.recognized_until().max(look.frontier()));
             row.evidence.unrecognized_until = row.evidence.unrecognized_until.min(look.frontier());
@@ -162,9 +162,7 @@ impl Ledger {
         self.add_anchors(&anchors);
         let evidence = &mut self.row.evidence;
         evidence.watched_from = Some(track.watched_from);
-        evidence.numbers.extend(track.unwritten.numbers.iter());
-        let too_old = evidence.numbers.iter().nth_back(MOST_NUMBERS);
-        evidence.numbers.remove(too_old.map(|range| 0..range.end));
+        evidence.numbers.merge(&track.unwritten.numbers);
 
         // The others know the rest from their own tracks, as long as one of them runs.
         let mut acked = track.acked.clone();

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::Checkpoint;
+use inbox_core::for_consumers::Numbers;
 use inbox_core::operators::{Anchor, Ranges};
 use tokio::time::Instant;
 
@@ -79,7 +80,7 @@ impl Mark {
 /// What this process has seen of its deliveries since it last wrote the checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Unwritten {
-    pub(super) numbers: Ranges,
+    pub(super) numbers: Numbers,
     pub(super) anchors: Vec<Anchor>,
     /// The highest before each pause. If the log was cut in that pause, it lacks this one.
     before_pauses: Vec<Anchor>,
@@ -147,7 +148,7 @@ impl Track {
         self.unwritten.note_anchors(&sightings);
         sightings.retain(|one| self.first.at < one.arrived_at);
         let numbers = sightings.iter().filter_map(|one| one.number);
-        self.unwritten.numbers.extend(numbers.map(|number| number..number + 1));
+        self.unwritten.numbers.extend(numbers);
         self.acked.extend(acked_positions(&sightings, !row.filter.is_empty()));
         self.acked.remove(Some(0..row.next));
     }
@@ -199,14 +200,13 @@ impl Track {
     }
 
     /// Returns the positions that have had no other deliveries than those with these numbers, and are acknowledged.
-    pub(super) fn acks_among(&self, numbers: &Ranges, has_filter: bool) -> Ranges {
+    pub(super) fn acks_among(&self, numbers: &Numbers, has_filter: bool) -> Ranges {
         let (mut acks, mut marks) = (Ranges::default(), self.marks.iter());
         let Some(mut earlier) = marks.next() else { return acks };
         let mut start = earlier.delivered_until;
         for later in marks {
-            let is_whole = earlier.last_number.zip(later.last_number).is_some_and(|(first, last)| {
-                first == last || numbers.around(first + 1).is_some_and(|range| last < range.end)
-            });
+            let is_whole = (earlier.last_number.zip(later.last_number))
+                .is_some_and(|(first, last)| numbers.contains_all(first + 1..last + 1));
             let delivered = later.last_number.unwrap_or(0) - earlier.last_number.unwrap_or(0);
             let has_jumped = !has_filter && earlier.delivered_until + delivered < later.delivered_until;
             // In a silence, the server may have lost messages that the filter had left out, and passed others in their place.

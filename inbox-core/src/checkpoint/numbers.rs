@@ -1,0 +1,128 @@
+//! [`Numbers`]: a set of the numbers that a broker gives its deliveries.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::Ranges;
+
+const WORD: u64 = u64::BITS as u64;
+
+/// These limits keep the row small.
+const MOST_RUNS: usize = 100;
+const MOST_WORDS: usize = 2_000;
+
+/// A broker deals its deliveries out to the waiting processes one by one. So the set is a bitmap until all have added theirs.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Numbers {
+    /// The places of the words that have all their bits.
+    full: Ranges,
+    /// The other words by their places, unless they have none.
+    partial: BTreeMap<u64, u64>,
+}
+
+impl Numbers {
+    pub fn is_empty(&self) -> bool {
+        self.full.is_empty() && self.partial.is_empty()
+    }
+
+    pub fn last(&self) -> Option<u64> {
+        let full = self.full.iter().next_back().map(|run| (run.end - 1, u64::MAX));
+        let partial = self.partial.last_key_value().map(|(place, bits)| (*place, *bits));
+        let (place, bits) = full.max(partial)?;
+        place.checked_mul(WORD)?.checked_add(bits.checked_ilog2()?.into())
+    }
+
+    pub fn contains_all(&self, Range { mut start, end }: Range<u64>) -> bool {
+        while start < end {
+            let (place, offset) = (start / WORD, start % WORD);
+            let next = match self.partial.get(&place) {
+                Some(bits) => start.saturating_add((bits >> offset).trailing_ones().into()),
+                None => self
+                    .full
+                    .around(place)
+                    .map_or(start, |run| run.end.saturating_mul(WORD)),
+            };
+            if next == start {
+                return false;
+            }
+            start = next;
+        }
+        true
+    }
+
+    /// Adds the numbers of another set, and forgets the lowest if there are too many.
+    pub fn merge(&mut self, other: &Self) {
+        self.full.extend(other.full.iter());
+        for (place, bits) in &other.partial {
+            *self.partial.entry(*place).or_default() |= bits;
+        }
+        self.tidy();
+    }
+
+    fn tidy(&mut self) {
+        let filled = self.partial.iter().filter(|(_, bits)| **bits == u64::MAX);
+        self.full
+            .extend(filled.map(|(place, _)| *place..place.saturating_add(1)));
+        let runs: Vec<_> = self.full.iter().collect();
+        self.partial.retain(|place, _| {
+            let around = runs.get(runs.partition_point(|run| run.end <= *place));
+            !around.is_some_and(|run| run.contains(place))
+        });
+        self.full.remove(runs.iter().nth_back(MOST_RUNS).map(|run| 0..run.end));
+        while self.partial.len() > MOST_WORDS {
+            self.partial.pop_first();
+        }
+    }
+}
+
+impl Extend<u64> for Numbers {
+    fn extend<I: IntoIterator<Item = u64>>(&mut self, numbers: I) {
+        for number in numbers {
+            *self.partial.entry(number / WORD).or_default() |= 1 << (number % WORD);
+        }
+        self.tidy();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(numbers: impl IntoIterator<Item = u64>) -> Numbers {
+        let mut all = Numbers::default();
+        all.extend(numbers);
+        all
+    }
+
+    #[test]
+    fn range_is_contained_only_if_each_of_its_numbers_is() {
+        let is_in = |number: &u64| (3..260).contains(number) && ![63, 192].contains(number);
+        let numbers = of((0..300).filter(is_in));
+        for (start, end) in (0..300).flat_map(|start| (start..300).map(move |end| (start, end))) {
+            let expected = (start..end).all(|number| is_in(&number));
+            assert_eq!(numbers.contains_all(start..end), expected, "{start}..{end}");
+        }
+        assert_eq!(
+            [numbers, of(0..128), of(0..0)].map(|one| one.last()),
+            [Some(259), Some(127), None]
+        );
+    }
+
+    #[test]
+    fn shares_that_were_dealt_one_by_one_add_up_through_a_row() {
+        let mut pool = Numbers::default();
+        for process in [0, 1, 1, 2] {
+            assert!(!pool.contains_all(0..3));
+            pool.merge(&of((process..100_000).step_by(3)));
+            let row = serde_json::to_string(&pool).unwrap();
+            assert!(row.len() < 50_000);
+            pool = serde_json::from_str(&row).unwrap();
+        }
+        assert!(pool.contains_all(0..100_000) && !pool.contains_all(0..100_001));
+        assert_eq!(pool.partial.len(), 1);
+    }
+}
