@@ -1,6 +1,7 @@
 //! The closed list of reasons for which a message may be repeated, or stay lost. They are the guide's limits.
 //!
-//! Each follows from what the simulator has done, and never from what a consumer says. None excuses a false skip.
+//! Each follows from what the simulator has done, and never from what a consumer says. None excuses a false skip,
+//! except after a restore that has [undone a move](Facts::has_undone_move).
 
 use tokio::time::Instant;
 
@@ -66,6 +67,11 @@ impl Facts {
 
     fn happened(&self, actions: &[Action]) -> bool {
         self.steps.iter().any(|step| actions.contains(&step.action))
+    }
+
+    /// Returns whether a restore has taken the data away that an operator had moved between shards.
+    pub(crate) fn has_undone_move(&self, loss: Loss) -> bool {
+        (self.steps_since(loss.backup_at, &[Action::MoveShards])).any(|step| step.at <= loss.at)
     }
 
     fn is_second_copy(&self, entry: Entry) -> bool {
@@ -250,6 +256,7 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
             (Excuse::Operator, NotPossible),
         ),
         (happened(&[Action::RestoreRecords]), (Excuse::NoCheckpoint, NotPossible)),
+        (facts.has_undone_move(loss), (Excuse::ShardsChanged, NotPossible)),
         (
             took(&[Action::Expire]) && happened(&[Action::SwapVolume]),
             (Excuse::MessagesDeleted, NotPossible),

@@ -350,7 +350,7 @@ impl Facts {
         let was_just_lost = self
             .losses
             .get(&(service, entry.id()))
-            .is_some_and(|loss| delivered_at <= loss.at);
+            .is_some_and(|loss| delivered_at <= loss.at || self.has_undone_move(*loss));
         let is_skipped = self.done(service, entry.id()).all(|done| done.deleted.is_some());
         if self.is_done(service, entry) {
             self.verdict.tally.skipped += u64::from(is_skipped);
