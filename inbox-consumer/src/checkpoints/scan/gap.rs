@@ -147,8 +147,10 @@ impl Gap<'_, '_> {
     /// record cannot have lost its own to a purge, whichever log it is in.
     async fn may_be_of_another_log(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
         let row = self.ledger.row();
+        // A member that has not noticed a change of the log can take the checkpoint back to before its first anchor.
+        let is_older = (row.evidence.unexplained.iter()).any(|left| left.positions.contains(&first.receipt));
         Ok(match first.message.published_at {
-            _ if row.anchor.is_some() => false,
+            _ if row.anchor.is_some() && !is_older => false,
             Some(time) => self.round.kept_since().await?.is_none_or(|kept| time < kept),
             None => (self.round.stored(&row.partition).iter()).any(|other| is_former_of(&row.subscription, other)),
         })
