@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
-use inbox_core::for_consumers::DatabaseName;
+use inbox_core::Checkpoint;
+use inbox_core::for_consumers::{DatabaseName, heartbeat};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::checkpoints::evidence::{Seal, newest_time, notes};
 use crate::checkpoints::ledger::PAUSE;
@@ -17,6 +19,9 @@ use crate::sightings::{Sighting, Sightings};
 
 /// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
 const NOTE_ATTEMPTS: usize = 5;
+
+/// A broker that takes longer counts as absent.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// If a partition is busy for long, its oldest sightings are dropped.
 const MOST_SIGHTINGS: usize = 1 << 18;
@@ -177,6 +182,9 @@ impl<'s> Rounds<'s> {
     }
 
     async fn update_notes(&self, upkeep: &mut Upkeep) -> Result<(), Failure> {
+        if upkeep.at_work_since.is_some() && self.is_broker_to_blame().await? {
+            upkeep.at_work_since = None;
+        }
         let (site, at_work_for) = (self.site, upkeep.at_work_since.map(|since| since.elapsed()));
         for _ in 0..NOTE_ATTEMPTS {
             if notes::update(site, &mut site.table().await?, at_work_for.unwrap_or_default()).await? {
@@ -191,6 +199,23 @@ impl<'s> Rounds<'s> {
         }
         upkeep.notes_due = Instant::now() + notes::interval(site.retention);
         Ok(())
+    }
+
+    /// Returns whether a checkpoint is behind while the broker does not answer. Purges must go on waiting for it then. A client
+    /// can report its partitions from memory, so a round does not show that.
+    async fn is_broker_to_blame(&self) -> Result<bool, Failure> {
+        let last = self.last(After::START, Care::Plain).and_then(Result::ok);
+        let partition = last.and_then(|round| round.partitions().next().cloned());
+        let (Some(log), Some(partition)) = (&self.site.log, partition) else {
+            return Ok(false);
+        };
+        let table = self.site.table().await?;
+        let is_behind = |one: &Checkpoint| {
+            let is_old = one.complete_at + 2 * heartbeat(0) < table.now();
+            !one.is_released && ((one.is_open && is_old) || one.unsurveyed.is_some())
+        };
+        let has_late = table.checkpoints()?.iter().any(is_behind);
+        Ok(has_late && !matches!(timeout(ANSWER_TIME, log.end(&partition)).await, Ok(Ok(_))))
     }
 
     /// Tells the broker the database's name, once that is stored. A failover may have lost it.
