@@ -1,6 +1,7 @@
 //! What a consumer checks before its first message.
 
 use inbox_core::for_consumers::{self, Reading};
+use inbox_core::store::try_rollback;
 use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
 
 use crate::broker::Broker;
@@ -50,6 +51,8 @@ pub(crate) async fn shard<S: Transactions>(
 ) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     health.wait_for(inbox).await?;
+    let proof = || for_consumers::answer(inbox, try_rollback(inbox.store(), inbox.group()));
+    health.ask(proof).await?;
     if let Some(retention) = retention {
         health.ask(|| retention.keep_records(inbox)).await?;
     }

@@ -1,5 +1,6 @@
 //! Checks the server, the collections, the privileges and the write concern.
 
+use inbox_core::store::try_rollback;
 use inbox_core::{Checkpoints, ConsumerGroup, Error, Health, Result, try_tables};
 use mongodb::bson::{Bson, Document, doc};
 
@@ -59,7 +60,8 @@ impl MongoInbox {
     async fn try_collections(&self) -> Result<()> {
         let mut tx = self.begin_own().await?;
         let tried = try_tables(self, &mut tx).await;
-        tried.and(tx.roll_back().await)
+        tried.and(tx.roll_back().await)?;
+        try_rollback(self, &ConsumerGroup::internal()).await
     }
 
     async fn check_checkpoints(&self, topology: Topology, privileges: &Privileges) -> Result<()> {

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
 use futures_util::future::{try_join, try_join_all};
-use inbox_core::{Error, ErrorKind, Result, SchemaVersion};
+use inbox_core::store::try_rollback;
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Result, SchemaVersion};
 use mongodb::bson::{Bson, Document, doc};
 use mongodb::options::{ReadPreference, SelectionCriteria};
 
@@ -175,7 +176,12 @@ impl MongoInbox {
             Err(error) if error.kind() == ErrorKind::Denied => tracing::debug!(%error, "there are no checkpoints"),
             created => created?,
         }
-        self.verify().await
+        self.verify().await?;
+        match try_rollback(self, &ConsumerGroup::internal()).await {
+            // An administrator may be allowed to create indexes, but not to write.
+            Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
+            tried => tried,
+        }
     }
 
     async fn create(&self, part: Part, topology: Topology) -> Result<()> {

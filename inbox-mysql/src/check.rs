@@ -1,6 +1,7 @@
 //! Reports settings and tables with which effects can be lost or repeated.
 
-use inbox_core::{Error, ErrorKind, Health, Result, Transactions};
+use inbox_core::store::try_rollback;
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Health, Result, Transactions};
 
 use crate::claim::MAX_BATCH;
 use crate::script::parse;
@@ -74,7 +75,11 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
             "run ALTER TABLE .. ENGINE = InnoDB on those that handlers write to",
         );
     }
-    if let Some(error) = refusal(store.try_tables().await)? {
+    let claims = async {
+        store.try_tables().await?;
+        try_rollback(store, &ConsumerGroup::internal()).await
+    };
+    if let Some(error) = refusal(claims.await)? {
         health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
         return Ok(health);
     }

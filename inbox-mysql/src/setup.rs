@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use inbox_core::store::try_rollback;
 use inbox_core::{
-    Error, ErrorKind, InboxStore, Result, SchemaVersion, SetupProgress, Transactions, Upkeep, try_tables,
+    ConsumerGroup, Error, ErrorKind, InboxStore, Result, SchemaVersion, SetupProgress, Transactions, Upkeep, try_tables,
 };
 use sqlx::{AssertSqlSafe, raw_sql};
 
@@ -40,6 +41,7 @@ impl MySqlInbox {
 
     pub(crate) async fn set_up(&self, progress: Progress<'_>) -> Result<()> {
         self.create_or_migrate(progress).await?;
+        try_rollback(self, &ConsumerGroup::internal()).await?;
         if self.try_checkpoints().await.is_err() {
             // Consumers work without this table, so the user need not be able to create it. `check` reports it.
             let create = || self.change_schema(self.sql.checkpoints.create(), self.sessions.longest_wait);

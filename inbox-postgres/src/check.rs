@@ -1,6 +1,7 @@
 //! Looks for settings and tables with which PostgreSQL can lose commits or refuse claims.
 
-use inbox_core::{ErrorKind, Health, Result, Severity, Transactions, try_tables};
+use inbox_core::store::try_rollback;
+use inbox_core::{ConsumerGroup, ErrorKind, Health, Result, Severity, Transactions, try_tables};
 
 use crate::connection::one;
 use crate::driver::Pool;
@@ -83,7 +84,14 @@ impl<P: Pool> PostgresInbox<P> {
             );
         }
         let mut tx = self.begin_read_committed().await?;
-        match self.examine(&mut tx, &mut health).await {
+        let mut examined = self.examine(&mut tx, &mut health).await;
+        if examined.is_ok() {
+            self.rollback(tx).await?;
+            if health.is_healthy() {
+                examined = try_rollback(self, &ConsumerGroup::internal()).await;
+            }
+        }
+        match examined {
             // The server answered, so this is not an outage.
             Err(error)
                 if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Denied)
@@ -91,10 +99,7 @@ impl<P: Pool> PostgresInbox<P> {
             {
                 health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
             }
-            examined => {
-                examined?;
-                self.rollback(tx).await?;
-            }
+            examined => examined?,
         }
         Ok(health)
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use inbox_core::store::try_rollback;
 use inbox_core::{
     ConsumerGroup, Error, ErrorKind, Health, Key, Purge, Purged, Record, RecordAges, RecordCounts, Result,
     SchemaVersion, SetupProgress, Transactions, Upkeep, async_trait, from_ticks, try_tables,
@@ -69,6 +70,7 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         let is_sequence_behind = self.is_sequence_behind(&mut tx, None).await?;
         let has_checkpoints = !self.is_needed(&mut tx, &self.sql.schema.create_checkpoints).await?;
         self.rollback(tx).await?;
+        try_rollback(self, &ConsumerGroup::internal()).await?;
         if is_sequence_behind {
             self.complete(&self.sql.positions.repair, progress).await?;
         }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, Health, Result, Transactions, blocking, try_tables};
+use inbox_core::store::try_rollback;
+use inbox_core::{ConsumerGroup, ErrorKind, Health, Result, Transactions, blocking, try_tables};
 
 use crate::{SqliteInbox, SqliteTable, log};
 
@@ -59,7 +60,16 @@ impl SqliteInbox {
         }
         self.check_checkpoints(health).await?;
         match tokio::time::timeout(LOCK_PATIENCE, self.lock()).await {
-            Ok(Ok(mut tx)) => try_tables(self, &mut tx).await,
+            Ok(Ok(mut tx)) => try_tables(self, &mut tx).await?,
+            Ok(Err(error)) if error.kind() != ErrorKind::Busy => return Err(error),
+            _ => return Ok(()),
+        }
+        self.try_rollback_unless_busy().await
+    }
+
+    /// Gives up if somebody else is writing. A consumer's start waits for its turn instead.
+    pub(crate) async fn try_rollback_unless_busy(&self) -> Result<()> {
+        match tokio::time::timeout(LOCK_PATIENCE, try_rollback(self, &ConsumerGroup::internal())).await {
             Ok(Err(error)) if error.kind() != ErrorKind::Busy => Err(error),
             _ => Ok(()),
         }

@@ -72,7 +72,12 @@ impl Upkeep for SqliteInbox {
                 Step::Reached(version) => return version.require_current(),
             }
         }
-        self.add_checkpoints().await
+        self.add_checkpoints().await?;
+        match self.try_rollback_unless_busy().await {
+            // A program that only reads may call `setup`, too. `check` reports why a claim fails.
+            Err(error) if error.downcast_ref::<rusqlite::Error>().is_some() => Ok(()),
+            tried => tried,
+        }
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {

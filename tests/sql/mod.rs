@@ -3,6 +3,7 @@
 
 mod enqueue;
 mod handover;
+mod rollback;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

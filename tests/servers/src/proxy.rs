@@ -46,6 +46,7 @@ struct Faults {
     /// The answer to the next request that contains these bytes is dropped.
     drop_answer_to: Option<&'static [u8]>,
     replacements: Vec<(Vec<u8>, Vec<u8>)>,
+    rewritten_statements: Vec<(String, String)>,
 }
 
 impl Proxy {
@@ -95,6 +96,9 @@ impl Proxy {
             }
             asked.store(true, Ordering::SeqCst);
             proxy.wait_while_silent();
+            for (from, to) in &proxy.faults().rewritten_statements {
+                replace(request, from.as_bytes(), to.as_bytes());
+            }
             let contains = |text: &[u8]| request.windows(text.len()).any(|part| part == text);
             let is_chosen = proxy.faults().drop_answer_to.take_if(|text| contains(text)).is_some();
             if is_chosen || (proxy.cut_at_commit.load(Ordering::SeqCst) && COMMIT.into_iter().all(contains)) {
@@ -195,6 +199,12 @@ impl Proxy {
     pub fn replace_in_answers(&self, from: Vec<u8>, to: Vec<u8>) {
         assert_eq!(from.len(), to.len());
         self.faults().replacements.push((from, to));
+    }
+
+    /// Replaces SQL in requests, unless it arrives in two parts. `to` is filled up with spaces, and must not be longer.
+    pub fn rewrite_statement(&self, from: &str, to: &str) {
+        let to = format!("{to:width$}", width = from.len());
+        self.faults().rewritten_statements.push((from.to_owned(), to));
     }
 
     /// Returns the port to connect to, on `127.0.0.1`.
