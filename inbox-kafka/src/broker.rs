@@ -59,7 +59,7 @@ pub struct Kafka {
 
 impl Kafka {
     /// Creates a broker for `topics`. A name that begins with `^` is a regular expression, which need not match
-    /// to the end of a name. It reads message ids from the header [`id`](ID_HEADER).
+    /// to the end of a name, and leaves out Kafka's internal topics. It reads message ids from the header [`id`](ID_HEADER).
     ///
     /// `config` needs `bootstrap.servers` and `group.id`. Other settings, such as those for TLS and SASL, are passed to
     /// the client. This function does not wait for Kafka: the broker joins its group at the first fetch.

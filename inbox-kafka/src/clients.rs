@@ -30,6 +30,7 @@ pub(crate) struct Clients {
 impl Clients {
     pub(crate) fn member(&self) -> Result<BaseConsumer<Member>> {
         let member = Member::new(Arc::clone(&self.shared), self.tokens.clone());
+        let member = member.leaving_out(self.subscription.left_out());
         let client = self.settings.config.create_with_context(member);
         client.map_err(error::of_settings)
     }

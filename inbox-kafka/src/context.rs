@@ -62,14 +62,25 @@ impl ClientContext for Sender {
 pub(crate) struct Member {
     pub(crate) shared: Arc<Shared>,
     tokens: Tokens,
+    /// Topics whose partitions stay paused, and are not part of the assignment. A pattern cannot exclude them, because with
+    /// the new group protocol, the server matches it.
+    left_out: Vec<&'static str>,
     /// The explanation of the error that the current poll returns, which itself has only a code.
     pub(crate) reason: Mutex<Option<String>>,
 }
 
 impl Member {
     pub(crate) fn new(shared: Arc<Shared>, tokens: Tokens) -> Self {
-        let reason = Mutex::default();
-        Self { shared, tokens, reason }
+        Self {
+            shared,
+            tokens,
+            left_out: Vec::new(),
+            reason: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn leaving_out(self, left_out: Vec<&'static str>) -> Self {
+        Self { left_out, ..self }
     }
 
     fn assign(&self, partitions: &TopicPartitionList) {
@@ -77,7 +88,24 @@ impl Member {
         self.shared.health.lock().member_has_joined();
         let mut assignment = self.shared.assignment.lock();
         for element in partitions.elements() {
-            assignment.assign(element.topic(), element.partition());
+            if !self.left_out.contains(&element.topic()) {
+                assignment.assign(element.topic(), element.partition());
+            }
+        }
+    }
+
+    fn pause_left_out(&self, client: &BaseConsumer<Self>, partitions: &TopicPartitionList) {
+        let mut unread = TopicPartitionList::new();
+        for topic in &self.left_out {
+            for element in partitions.elements_for_topic(topic) {
+                unread.add_partition(topic, element.partition());
+            }
+        }
+        if unread.count() == 0 {
+            return;
+        }
+        if let Err(error) = client.pause(&unread) {
+            tracing::warn!(%error, "cannot pause Kafka's internal topics; their messages are fetched, but not processed");
         }
     }
 
@@ -121,6 +149,12 @@ impl ClientContext for Member {
 }
 
 impl ConsumerContext for Member {
+    fn post_rebalance(&self, client: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+        if let Rebalance::Assign(partitions) = rebalance {
+            self.pause_left_out(client, partitions);
+        }
+    }
+
     fn pre_rebalance(&self, client: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         match rebalance {
             Rebalance::Assign(partitions) => self.assign(partitions),

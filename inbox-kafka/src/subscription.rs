@@ -5,6 +5,9 @@ use inbox_core::{Error, ErrorKind, Result};
 use crate::message::check_topic;
 use crate::settings::GroupProtocol;
 
+/// Kafka's own topics. Each commit of a consumer writes to the first, so reading it would never end.
+const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
+
 /// Names and patterns, sorted.
 #[derive(Debug)]
 pub(crate) struct Subscription(Vec<String>);
@@ -29,6 +32,12 @@ impl Subscription {
     /// Returns the topics that are not patterns.
     pub(crate) fn names(&self) -> Vec<String> {
         self.0.iter().filter(|topic| !is_pattern(topic)).cloned().collect()
+    }
+
+    /// Returns the topics that are not read even if a pattern matches them: the internal ones, unless they are named.
+    pub(crate) fn left_out(&self) -> Vec<&'static str> {
+        let is_unnamed = |internal: &&str| !self.0.iter().any(|topic| topic == internal);
+        INTERNAL_TOPICS.into_iter().filter(is_unnamed).collect()
     }
 
     /// Returns what the client subscribes to.

@@ -125,6 +125,29 @@ fn pattern_matches_the_beginning_of_a_name_unless_it_has_an_end() {
 }
 
 #[test]
+fn pattern_leaves_out_internal_topics_but_a_name_does_not() {
+    with_both_protocols(async |protocol| {
+        let topic = protocol.topic(1, &[]);
+        topic.fill(0..=0, 1).await;
+        // This creates the internal topic, and writes to it.
+        topic.move_to(0, "").await;
+        // Unlike `^.*`, this does not match the topics of other tests.
+        let broker = Kafka::new(&topic.config, &[&format!("^(__.*|{})$", topic.name)]).unwrap();
+        let first = receive(&broker, 1).await.remove(0);
+        assert_eq!(first.message.subject, topic.name);
+        ack(&broker, &first).await.unwrap();
+        eventually("a commit", async || topic.offsets(0).0 == 1).await;
+        topic.fill(1..=1, 1).await;
+        assert_eq!(receive(&broker, 1).await[0].message.subject, topic.name);
+        assert_eq!(broker.log().unwrap().progress().await.unwrap().len(), 1);
+        broker.close().await.unwrap();
+
+        let named = Kafka::new(&protocol.missing_topic().config, &["__consumer_offsets"]).unwrap();
+        assert_eq!(receive(&named, 1).await[0].message.subject, "__consumer_offsets");
+    });
+}
+
+#[test]
 fn damaged_message_stops_the_consumer_after_the_messages_before_it() {
     with_both_protocols(async |protocol| {
         let topic = protocol.topic(1, &[]);
