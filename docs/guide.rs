@@ -28,6 +28,7 @@ pages! {
     Processing: "processing.md",
     OwnTransaction: "own-transaction.md",
     Ids: "ids.md",
+    Payloads: "payloads.md",
     Outbox: "outbox.md",
     Concurrency: "concurrency.md",
     Http: "http.md",

@@ -65,6 +65,8 @@ mod memory;
 mod message;
 pub mod operators;
 mod outcome;
+#[doc(hidden)]
+pub mod reading;
 mod retry;
 pub mod store;
 mod telemetry;

@@ -1,9 +1,9 @@
 //! Reads the id of a CloudEvent.
 
+use inbox_core::reading::Envelope;
 use inbox_core::{Message, MessageId, Result};
-use serde_json::Value;
 
-use super::header::{header, invalid};
+use super::header::{NoId, header, invalid};
 
 /// The headers for `source` and `id` in the bindings for Kafka, NATS and AMQP, which has two spellings.
 const BINDINGS: [[&str; 2]; 4] = [
@@ -14,33 +14,41 @@ const BINDINGS: [[&str; 2]; 4] = [
 ];
 
 /// Returns the message id, and the event's attribute `id`.
-pub(super) fn read(message: &Message) -> Result<(MessageId, String)> {
+pub(super) fn read(message: &Message) -> Result<(MessageId, String), NoId> {
     let headers = &message.headers;
     let is_set = |wanted: &&str| headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted));
     if let Some([source, id]) = BINDINGS.iter().find(|names| names.iter().any(is_set)) {
-        return combine(header(headers, source)?, header(headers, id)?);
+        let attribute = |name| header(headers, name).map_err(|why| NoId::Malformed(why.into_error()));
+        return combine(attribute(source)?, attribute(id)?);
     }
 
     let not_an_event = |problem: &str| {
         invalid(format!(
-            "the message is not a CloudEvent: it has no header such as ce_id, and its payload {problem}; configure the \
-             producer to send CloudEvents, or read the id from another place"
+            "the message is not a CloudEvent: it has no header such as ce_id, and {problem}; configure the producer to \
+             send CloudEvents, or read the id from another place"
         ))
     };
-    let event: Value =
-        serde_json::from_slice(&message.payload).map_err(|error| not_an_event("is not JSON").with_source(error))?;
-    let attribute = |name: &str| {
-        let text = event[name].as_str().map(str::as_bytes);
-        text.ok_or_else(|| not_an_event(&format!("has no text field `{name}`")))
-    };
     // In other JSON, `id` is often that of an entity, whose later messages would be skipped as duplicates.
-    attribute("specversion")?;
-    combine(attribute("source")?, attribute("id")?)
+    let envelope = Envelope::parse(&message.payload).map_err(|not| {
+        if not.resembles_event {
+            NoId::Malformed(invalid(format!(
+                "cannot read the id of this CloudEvent: {}",
+                not.problem
+            )))
+        } else {
+            NoId::Absent(not_an_event(&not.problem))
+        }
+    })?;
+    let attribute = |name: &str| {
+        let missing = || NoId::Malformed(not_an_event(&format!("its payload has no text field `{name}`")));
+        envelope.text(name).ok_or_else(missing)
+    };
+    combine(attribute("source")?.as_bytes(), attribute("id")?.as_bytes())
 }
 
-fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String)> {
+fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), NoId> {
     Ok((
-        MessageId::from_parts([source, id])?,
+        MessageId::from_parts([source, id]).map_err(NoId::Malformed)?,
         String::from_utf8_lossy(id).into_owned(),
     ))
 }

@@ -2,21 +2,36 @@
 
 use inbox_core::{Error, ErrorKind, Headers, Result};
 
+/// Why a source has no id for a message.
+pub(super) enum NoId {
+    /// The producer has put none there, so another source may have one.
+    Absent(Error),
+    /// The producer has put one there, but it cannot be used.
+    Malformed(Error),
+}
+
+impl NoId {
+    pub(super) fn into_error(self) -> Error {
+        let (Self::Absent(error) | Self::Malformed(error)) = self;
+        error
+    }
+}
+
 /// Returns the only value of a header.
-pub(super) fn header<'h>(headers: &'h Headers, name: &str) -> Result<&'h [u8]> {
+pub(super) fn header<'h>(headers: &'h Headers, name: &str) -> Result<&'h [u8], NoId> {
     let mut values = headers
         .iter()
         .filter(|(other, _)| other.eq_ignore_ascii_case(name))
         .map(|(_, value)| value);
     let Some(value) = values.next() else {
-        return Err(invalid(format!(
+        return Err(NoId::Absent(invalid(format!(
             "the message has no header {name}; configure the producer to set it to a unique id"
-        )));
+        ))));
     };
     if values.any(|other| other != value) {
-        return Err(invalid(format!(
+        return Err(NoId::Malformed(invalid(format!(
             "the message has several headers {name} with different values; configure the producer to set only one"
-        )));
+        ))));
     }
     Ok(value)
 }

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use inbox_core::uuid::Uuid;
 use inbox_core::{BoxError, Message, MessageId, Result};
 
-use self::header::{header, invalid};
+use self::header::{NoId, header, invalid};
 use crate::broker::Fetched;
 use crate::handler::guard::without_panic;
 
@@ -27,9 +27,13 @@ enum Place {
     CloudEvents,
     Position,
     Function(Arc<Derive>),
+    Either {
+        sources: Arc<[IdSource; 2]>,
+        has_position: bool,
+    },
 }
 
-type Derive = dyn Fn(&Message) -> Result<MessageId, BoxError> + Send + Sync;
+type Derive = dyn Fn(&Message) -> Result<(MessageId, String), BoxError> + Send + Sync;
 
 impl IdSource {
     /// Reads the id from a header. The name is not case-sensitive. If the header occurs several times, all values must
@@ -54,17 +58,53 @@ impl IdSource {
         Self(Place::Position)
     }
 
-    /// Returns `true` for [`position`](Self::position), which a broker without positions must refuse.
+    /// Returns `true` for [`position`](Self::position), also as a [fallback](Self::or). A broker without positions must refuse
+    /// it.
     pub const fn is_position(&self) -> bool {
-        matches!(self.0, Place::Position)
+        matches!(self.0, Place::Position | Place::Either { has_position: true, .. })
     }
 
     /// Derives the id with a function, for example from the payload. The function must not read the message's own `id`
     /// and `original_id`, which are not set yet. A panic counts as an error.
+    ///
+    /// Logs and the page then show only a UUID. If the producer's id is a text, prefer [`from_text_fn`](Self::from_text_fn).
     pub fn from_fn<E: Into<BoxError>>(read: impl Fn(&Message) -> Result<MessageId, E> + Send + Sync + 'static) -> Self {
         Self(Place::Function(Arc::new(move |message| {
-            read(message).map_err(Into::into)
+            read(message).map(without_text).map_err(Into::into)
         })))
+    }
+
+    /// Like [`from_fn`](Self::from_fn), with a function that returns the id as the producer wrote it. This text becomes the
+    /// [`original_id`](Message::original_id), which logs and the page show.
+    ///
+    /// The id is `MessageId::new(text)`. So this can replace a `from_fn` that calls that function, and the ids stay the same.
+    pub fn from_text_fn<E: Into<BoxError>>(
+        read: impl Fn(&Message) -> Result<String, E> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Place::Function(Arc::new(move |message| {
+            let text = read(message).map_err(Into::into)?;
+            Ok((MessageId::new(&text)?, text))
+        })))
+    }
+
+    /// Reads the id from `fallback` if this source finds none. Use it if the producers of a topic put their ids in different
+    /// places. Messages for which this source finds an id keep it.
+    ///
+    /// A source finds none if its header is missing or blank, if the message is no CloudEvent, or if its function returns an
+    /// error. So a function must answer the same for every delivery. A malformed id still makes a dead letter: a header with
+    /// several values, an incomplete CloudEvent, or a panic.
+    ///
+    /// ```
+    /// use inbox_consumer::IdSource;
+    ///
+    /// let ids = IdSource::cloud_events().or(IdSource::header("Event-Id"));
+    /// ```
+    #[must_use]
+    pub fn or(self, fallback: Self) -> Self {
+        Self(Place::Either {
+            has_position: self.is_position() || fallback.is_position(),
+            sources: Arc::new([self, fallback]),
+        })
     }
 
     /// Creates a message without an id. For brokers, which set its other fields and then call
@@ -89,35 +129,50 @@ impl IdSource {
     pub fn identify<R>(&self, message: Message, receipt: R) -> Fetched<R> {
         let mut fetched = Fetched::new(message, receipt);
         let message = &mut fetched.message;
-        (message.id, message.original_id) = self.read(message).unwrap_or_else(|error| {
-            fetched.invalid = Some(error);
-            let id = position(message);
-            (id, id.to_string())
+        (message.id, message.original_id) = self.read(message).unwrap_or_else(|why| {
+            fetched.invalid = Some(why.into_error());
+            without_text(position(message))
         });
         fetched
     }
 
     /// Returns the id, and its text as the producer wrote it.
-    fn read(&self, message: &Message) -> Result<(MessageId, String)> {
-        let id = match &self.0 {
+    fn read(&self, message: &Message) -> Result<(MessageId, String), NoId> {
+        match &self.0 {
             Place::Header(name) => {
                 let value = header(&message.headers, name)?;
-                return Ok(match std::str::from_utf8(value) {
-                    Ok(text) => (MessageId::new(text)?, text.to_owned()),
-                    Err(_) => (MessageId::from_bytes(value)?, String::from_utf8_lossy(value).into()),
-                });
+                let id = MessageId::from_bytes(value).map_err(NoId::Absent)?;
+                Ok((id, String::from_utf8_lossy(value).into()))
             }
-            Place::CloudEvents => return cloud_events::read(message),
+            Place::CloudEvents => cloud_events::read(message),
             Place::Position if message.published_at.is_none() => {
                 let text = "the message has no timestamp, so its position may repeat; read the id from a header";
-                return Err(invalid(text.into()));
+                Err(NoId::Absent(invalid(text.into())))
             }
-            Place::Position => position(message),
-            Place::Function(derive) => without_panic(|| derive(message))?
-                .map_err(|error| invalid("cannot derive the id of the message".into()).with_source(error))?,
-        };
-        Ok((id, id.to_string()))
+            Place::Position => Ok(without_text(position(message))),
+            Place::Function(derive) => without_panic(|| derive(message))
+                .map_err(NoId::Malformed)?
+                .map_err(|error| {
+                    NoId::Absent(invalid("cannot derive the id of the message".into()).with_source(error))
+                }),
+            Place::Either { sources, .. } => {
+                let first = match sources[0].read(message) {
+                    Err(NoId::Absent(error)) => error,
+                    read => return read,
+                };
+                sources[1].read(message).map_err(|why| match why {
+                    NoId::Absent(second) => {
+                        NoId::Absent(invalid(format!("{}; or: {}", first.details(), second.details())))
+                    }
+                    malformed @ NoId::Malformed(_) => malformed,
+                })
+            }
+        }
     }
+}
+
+fn without_text(id: MessageId) -> (MessageId, String) {
+    (id, id.to_string())
 }
 
 impl fmt::Debug for IdSource {

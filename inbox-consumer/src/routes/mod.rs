@@ -1,29 +1,37 @@
 //! [`Routes`]: one handler for each type of message.
 
+mod candidate;
 mod endpoint;
 mod functions;
+mod keys;
 mod payload;
 mod route;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 
+use self::candidate::Candidate;
 pub use self::endpoint::Next;
 use self::endpoint::{Direct, Endpoint, WithStep};
 pub use self::functions::{RouteFn, StepFn, WrapperFn};
+use self::keys::Keys;
 #[cfg(feature = "json")]
 pub use self::payload::Json;
 pub use self::payload::Payload;
 pub use self::route::Route;
+use self::route::{KeyFn, key_fn};
 use crate::handler::Handler;
-use crate::handler::plan::{Order, Plan, Stepped};
-use crate::options::Selector;
+use crate::handler::plan::{Plan, Stepped};
 
 /// A route without an endpoint ignores its messages.
 type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
+
+/// The endpoint for a message, and the message as that endpoint gets it.
+type Chosen<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
 
 /// One `async fn` for each type of message. Run them with [`Consumer::run_parallel`](crate::Consumer::run_parallel), or in
 /// one task with [`Consumer::routes`](crate::Consumer::routes).
@@ -73,6 +81,7 @@ pub struct Routes<Tx, State = ()> {
     state: Arc<State>,
     table: Vec<Entry<Tx>>,
     wrappers: Vec<Box<dyn for<'a> WrapperFn<'a, Tx>>>,
+    key: Option<KeyFn>,
     ignores_unknown: bool,
     has_steps: bool,
     lease: Option<Duration>,
@@ -85,6 +94,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             state: Arc::new(state),
             table: Vec::new(),
             wrappers: Vec::new(),
+            key: None,
             ignores_unknown: false,
             has_steps: false,
             lease: None,
@@ -141,6 +151,25 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
+    /// Takes the [ordering key](crate::Consumer::in_order_of) of all messages from their payload, also of those that match no
+    /// route. So the dead letter of an unknown type can [block its key](crate::Consumer::dead_letters_block_keys).
+    ///
+    /// Give the function a type with only the key's field, which every type of message has. If a route is for
+    /// [CloudEvents](Route::cloud_event), the function gets the data of every event. A route's [own key](Route::in_order_of)
+    /// comes first. If the payload cannot be decoded, the consumer warns, and the message has the consumer's key, or none.
+    /// Enqueued messages keep the key that they were given there.
+    ///
+    /// ```
+    /// # use inbox_consumer::Routes;
+    /// # let routes = Routes::<inbox_core::MemoryTx<()>>::new(());
+    /// // Each payload begins with its account, as in "account-7 250".
+    /// let routes = routes.in_order_of(|text: String| text.split(' ').next().unwrap_or_default().to_owned());
+    /// ```
+    pub fn in_order_of<P: Payload, K: ToString>(mut self, key: impl Fn(P) -> K + Send + Sync + 'static) -> Self {
+        self.key = Some(key_fn(key));
+        self
+    }
+
     /// Lets the messages of a route count as processed, without an effect.
     pub fn ignore(mut self, route: impl Into<Route>) -> Self {
         self.table.push((route.into(), None));
@@ -148,6 +177,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     }
 
     /// [Ignores](Self::ignore) all messages that match no route. A route that you add later does not get them again.
+    ///
+    /// If a route is for [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead letter.
     pub const fn ignore_unknown(mut self) -> Self {
         self.ignores_unknown = true;
         self
@@ -173,15 +204,25 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     }
 
     /// Returns `None` for a message that is ignored.
-    fn endpoint(&self, message: &Message) -> Result<Option<&dyn Endpoint<Tx>>> {
-        match self.table.iter().find(|(route, _)| route.matches(message)) {
-            Some((_, endpoint)) => Ok(endpoint.as_deref()),
-            None if self.ignores_unknown => Ok(None),
-            None => Err(Error::poison(format!(
-                "no route matches this message with the subject {:?}; add one and retry it, or ignore its type",
-                message.subject
-            ))),
+    fn endpoint<'a>(&'a self, message: &'a Message) -> Result<Option<Chosen<'a, Tx>>> {
+        let candidate = Candidate::new(message);
+        match self.table.iter().find(|(route, _)| route.matches(&candidate)) {
+            Some((route, Some(endpoint))) => Ok(Some((&**endpoint, route.read(&candidate)?))),
+            Some((_, None)) => Ok(None),
+            None => self.unknown(&candidate).map(|()| None),
         }
+    }
+
+    /// Fails for a message that matches no route, unless it is ignored.
+    fn unknown(&self, candidate: &Candidate<'_>) -> Result<()> {
+        candidate.require_readable()?;
+        if self.ignores_unknown {
+            return Ok(());
+        }
+        let facts = candidate.describe(self.table.iter().filter_map(|(route, _)| route.header_name()));
+        Err(Error::poison(format!(
+            "no route matches this message with {facts}; add one and retry it, or ignore its type"
+        )))
     }
 
     fn mistake(&self) -> Option<String> {
@@ -211,37 +252,40 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
         if let Some(mistake) = self.mistake() {
             return Err(Error::new(ErrorKind::InvalidInput, mistake));
         }
-        let routes: Vec<Route> = self.table.iter().map(|(route, _)| route.clone()).collect();
-        let (has_keys, has_order) = (routes.iter().any(Route::has_key), routes.iter().any(Route::has_order));
-        let order = move |message: &Message| {
-            let route = routes.iter().find(|route| route.matches(message));
-            route.map_or(Order::OfTheConsumer, |route| route.order_of(message))
+        let routes = self.table.iter();
+        let keys = Keys {
+            routes: routes
+                .map(|(route, endpoint)| (route.clone(), endpoint.is_none()))
+                .collect(),
+            shared: self.key.clone(),
+            ignores_unknown: self.ignores_unknown,
         };
         Ok(Plan {
             has_steps: self.has_steps,
             lease: self.lease,
-            order: has_order.then(|| Selector(Arc::new(order))),
-            has_keys,
+            has_keys: keys.has_keys(),
+            order: keys.into_selector(),
         })
     }
 
     async fn route_step(&self, message: &Message) -> Result<Stepped, BoxError> {
         // The handler reports an unknown message, so that its duplicates fail nothing.
         let endpoint = self.has_steps.then(|| self.endpoint(message).ok()).flatten().flatten();
-        match endpoint.and_then(|endpoint| endpoint.step(message)) {
+        let step = endpoint.as_ref().and_then(|(endpoint, message)| endpoint.step(message));
+        match step {
             Some(step) => step.await,
             None => Ok(Stepped::default()),
         }
     }
 
     async fn route_handle(&self, tx: &mut Tx, message: &Message, stepped: &Stepped) -> Result<(), BoxError> {
-        let Some(endpoint) = self.endpoint(message)? else {
+        let Some((endpoint, message)) = self.endpoint(message)? else {
             return Ok(());
         };
         let next = Next {
             wrappers: &self.wrappers,
             endpoint,
-            message,
+            message: &message,
             stepped,
         };
         next.run(tx).await

@@ -1,5 +1,6 @@
 //! [`Payload`]: what the handler of a route gets of a message.
 
+use inbox_core::reading::{other_format, unmarked};
 use inbox_core::{BoxError, Error, Message};
 
 /// A decoded payload, as the handler of a [route](crate::Routes) takes it.
@@ -23,6 +24,7 @@ use inbox_core::{BoxError, Error, Message};
     message = "a route cannot decode its payload into `{Self}`",
     label = "the handler's second argument must be an owned `Payload`",
     note = "for JSON, write `Json(value): Json<YourType>`, derive `serde::Deserialize`, and enable the feature `json`",
+    note = "if you have written that, import `inbox::Json`, not `axum::Json` or the `Json` of another crate",
     note = "you can also take `String`, `Vec<u8>`, `Message` or `()`, or implement `Payload`"
 )]
 pub trait Payload: Sized + Send + 'static {
@@ -45,17 +47,36 @@ impl Payload for () {
     }
 }
 
+/// The exact bytes.
 impl Payload for Vec<u8> {
     fn decode(message: &Message) -> Result<Self, BoxError> {
         Ok(message.payload.clone())
     }
 }
 
-/// Requires UTF-8.
+/// Requires UTF-8, or UTF-16 with a byte order mark. The mark is not part of the text.
 impl Payload for String {
     fn decode(message: &Message) -> Result<Self, BoxError> {
-        Self::from_utf8(message.payload.clone()).map_err(|error| format!("the payload is not text: {error}").into())
+        Self::from_utf8(unmarked(&message.payload).into_owned()).map_err(|error| {
+            let problem = other_format(error.as_bytes());
+            problem
+                .unwrap_or_else(|| format!("the payload is not text: {error}"))
+                .into()
+        })
     }
+}
+
+/// `None` for a [tombstone](Message::is_tombstone). Any other payload must be a valid `P`, even if it is empty.
+#[diagnostic::do_not_recommend]
+impl<P: Payload> Payload for Option<P> {
+    fn decode(message: &Message) -> Result<Self, BoxError> {
+        (!is_tombstone(message)).then(|| P::decode(message)).transpose()
+    }
+}
+
+/// A payload wins over the header, which may have been copied from another message.
+fn is_tombstone(message: &Message) -> bool {
+    message.payload.is_empty() && message.is_tombstone()
 }
 
 /// A copy of the whole message.
@@ -66,6 +87,7 @@ impl Payload for Message {
 }
 
 /// A payload in JSON. Take it as `Json(order): Json<Order>`. If it does not fit `T`, the dead letter's error names the field.
+/// If it is not JSON, the error says what it seems to be. It must be in UTF-8, or in UTF-16 with a byte order mark.
 ///
 /// [`NewMessage::json`](inbox_core::NewMessage::json) writes such payloads.
 #[cfg(feature = "json")]
@@ -76,14 +98,32 @@ pub struct Json<T>(pub T);
 #[diagnostic::do_not_recommend]
 impl<T: serde::de::DeserializeOwned + Send + 'static> Payload for Json<T> {
     fn decode(message: &Message) -> Result<Self, BoxError> {
+        if is_tombstone(message) {
+            let problem = "the message is a tombstone, which has no payload; to accept it, take `Option<Json<T>>`";
+            return Err(problem.into());
+        }
+        let json = unmarked(&message.payload);
         // Following the path is slower, so only a payload that has failed is read in that way.
-        serde_json::from_slice(&message.payload).map(Self).map_err(|error| {
-            let again =
-                serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&message.payload));
-            match again.err().filter(|traced| traced.path().iter().next().is_some()) {
-                Some(traced) => format!("the field `{}` of its JSON is invalid: {error}", traced.path()).into(),
-                None => format!("its JSON is invalid: {error}").into(),
+        serde_json::from_slice(&json).map(Self).map_err(|error| {
+            let again = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&json));
+            let field = again.err().and_then(|traced| field_at(traced.path()));
+            let mut problem = inbox_core::reading::json_problem(&json, &error, field.as_deref());
+            if inbox_core::reading::CloudEvent::is_structured(message) {
+                problem += "; the payload is the envelope of a CloudEvent, and only `Route::cloud_event` with its type \
+                            gets the data";
             }
+            problem.into()
         })
+    }
+}
+
+/// Returns `None` for the whole payload.
+#[cfg(feature = "json")]
+fn field_at(path: &serde_path_to_error::Path) -> Option<String> {
+    let text = path.to_string();
+    match path.iter().next_back()? {
+        // The error is in place of a field's name, so it belongs to the object around it.
+        serde_path_to_error::Segment::Unknown => text.strip_suffix(".?").map(Into::into),
+        _ => Some(text),
     }
 }

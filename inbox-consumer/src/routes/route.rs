@@ -1,16 +1,24 @@
 //! [`Route`]: which messages a handler gets, and in which order.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
-use inbox_core::Message;
+use inbox_core::reading::CloudEvent;
+use inbox_core::{Message, Result};
 
 use super::Payload;
-use crate::handler::plan::Order;
+use super::candidate::Candidate;
 use crate::options::Selector;
 
-/// The header of a CloudEvent's type for Kafka, for NATS, and twice for AMQP.
-const CLOUD_EVENT_TYPES: [&str; 4] = ["ce_type", "ce-type", "cloudEvents_type", "cloudEvents:type"];
+/// Reads an ordering key. Returns `None` if the payload cannot be decoded.
+pub(super) type KeyFn = Selector<Option<String>>;
+
+pub(super) fn key_fn<P: Payload, K: ToString>(key: impl Fn(P) -> K + Send + Sync + 'static) -> KeyFn {
+    Selector(Arc::new(move |message| Some(key(P::decode(message).ok()?).to_string())))
+}
 
 /// Says which messages a handler gets, and in which order. A plain text stands for [`Route::subject`].
 ///
@@ -25,7 +33,9 @@ const CLOUD_EVENT_TYPES: [&str; 4] = ["ce_type", "ce-type", "cloudEvents_type", 
 #[must_use = "a route does nothing until it has a handler"]
 pub struct Route {
     matcher: Matcher,
-    ordering: Ordering,
+    pub(super) ordering: Ordering,
+    /// Whether the log has said that this route gets envelopes of CloudEvents.
+    has_warned: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,10 +47,10 @@ enum Matcher {
 }
 
 #[derive(Debug, Clone)]
-enum Ordering {
+pub(super) enum Ordering {
     OfTheConsumer,
     None,
-    By(Selector<Option<String>>),
+    By(KeyFn),
 }
 
 impl Route {
@@ -63,18 +73,22 @@ impl Route {
         })
     }
 
-    /// Matches CloudEvents of this type, in the binary mode of any broker, which has the type in a header.
+    /// Matches CloudEvents of this type, in the binary mode of any broker, and in structured mode with JSON.
+    ///
+    /// The route's functions and the wrappers get every event in binary mode: the payload is the event's `data`, or its decoded
+    /// `data_base64`. [`Message::cloud_event_attribute`] returns the attributes. The store keeps what the broker has delivered.
+    ///
+    /// Other kinds of routes get the whole envelope of a structured event, and warn of that once.
     pub fn cloud_event(event_type: impl Into<String>) -> Self {
         Self::new(Matcher::CloudEvent(event_type.into()))
     }
 
     /// Takes the [ordering key](crate::Consumer::in_order_of) of this route's messages from their payload, instead of using the
-    /// consumer's. Equal keys of different routes are one key.
+    /// [shared one](super::Routes::in_order_of) or the consumer's. Equal keys of different routes are one key.
     ///
     /// Enqueued messages keep the key that they were given there.
     pub fn in_order_of<P: Payload, K: ToString>(mut self, key: impl Fn(P) -> K + Send + Sync + 'static) -> Self {
-        let key = move |message: &Message| P::decode(message).ok().map(|payload| key(payload).to_string());
-        self.ordering = Ordering::By(Selector(Arc::new(key)));
+        self.ordering = Ordering::By(key_fn(key));
         self
     }
 
@@ -84,22 +98,49 @@ impl Route {
         self
     }
 
-    const fn new(matcher: Matcher) -> Self {
+    fn new(matcher: Matcher) -> Self {
         Self {
             matcher,
             ordering: Ordering::OfTheConsumer,
+            has_warned: Arc::default(),
         }
     }
 
-    pub(super) fn matches(&self, message: &Message) -> bool {
+    pub(super) fn matches(&self, candidate: &Candidate<'_>) -> bool {
+        let message = candidate.message;
         match &self.matcher {
             Matcher::Subject(subject) => *subject == message.subject,
             Matcher::Pattern(pattern) => fits(pattern, &message.subject),
             Matcher::Header { name, value } => message.headers.get(name) == Some(value),
-            Matcher::CloudEvent(event_type) => message.headers.iter().any(|(name, value)| {
-                // Bridges from HTTP write `Ce-Type`.
-                value == event_type.as_bytes() && CLOUD_EVENT_TYPES.iter().any(|known| known.eq_ignore_ascii_case(name))
-            }),
+            Matcher::CloudEvent(event_type) => candidate.event().is_some_and(|event| event.has_type(event_type)),
+        }
+    }
+
+    /// Returns a message that matches as the functions of this route get it.
+    pub(super) fn read<'m>(&self, candidate: &Candidate<'m>) -> Result<Cow<'m, Message>> {
+        if self.is_for_cloud_events() {
+            return candidate.unwrapped();
+        }
+        let (message, has_warned) = (candidate.message, &self.has_warned);
+        if !has_warned.load(Relaxed) && CloudEvent::is_structured(message) && !has_warned.swap(true, Relaxed) {
+            tracing::warn!(
+                message_id = message.original_id, route = %self,
+                "this route gets the whole envelope of a CloudEvent, whose fields such as `id` are not those of its data; \
+                 to get the data, use `Route::cloud_event`"
+            );
+        }
+        Ok(Cow::Borrowed(message))
+    }
+
+    pub(super) const fn is_for_cloud_events(&self) -> bool {
+        matches!(self.matcher, Matcher::CloudEvent(_))
+    }
+
+    /// Returns the name of the header by which this route matches.
+    pub(super) fn header_name(&self) -> Option<&str> {
+        match &self.matcher {
+            Matcher::Header { name, .. } => Some(name),
+            _ => None,
         }
     }
 
@@ -127,32 +168,6 @@ impl Route {
         is_wrong.then(|| {
             format!("the route {self} is invalid; write `*` alone between dots, and `>` alone after the last dot")
         })
-    }
-
-    pub(super) const fn has_key(&self) -> bool {
-        matches!(self.ordering, Ordering::By(_))
-    }
-
-    pub(super) const fn has_order(&self) -> bool {
-        !matches!(self.ordering, Ordering::OfTheConsumer)
-    }
-
-    pub(super) fn order_of(&self, message: &Message) -> Order {
-        match &self.ordering {
-            Ordering::OfTheConsumer => Order::OfTheConsumer,
-            Ordering::None => Order::None,
-            Ordering::By(key) => key.0(message).map_or_else(
-                || {
-                    tracing::warn!(
-                        message_id = %message.id, route = %self,
-                        "cannot decode the payload for its ordering key, so later messages with that key do not wait for this \
-                         one; read the key with a type that has only its field"
-                    );
-                    Order::OfTheConsumer
-                },
-                Order::Key,
-            ),
-        }
     }
 }
 

@@ -83,3 +83,44 @@ fn binary_keys_stay_distinct_as_ordering_keys() {
     assert!(!key(&[0, 0, 0, 7]).contains('\0'));
     assert_eq!(message(&[], "").ordering_key(), None);
 }
+
+#[test]
+fn text_function_keeps_the_id_and_gives_logs_the_text() {
+    let source = IdSource::from_text_fn(|message| String::from_utf8(message.payload.clone()));
+    let read = source.identify(message(&[], "pay-17"), ()).message;
+    assert_eq!(
+        (read.id, &*read.original_id),
+        (MessageId::new("pay-17").unwrap(), "pay-17")
+    );
+    assert!(
+        id(&source, message(&[], " "))
+            .unwrap_err()
+            .contains("missing message id")
+    );
+}
+
+#[test]
+fn fallback_is_for_an_absent_id_and_not_for_a_malformed_one() {
+    let source = IdSource::header("a")
+        .or(IdSource::cloud_events())
+        .or(IdSource::header("b"));
+    let event = r#"{"specversion":"1.0","source":"/shop","id":"17"}"#;
+    for (headers, payload, expected) in [
+        (&[("a", "1"), ("b", "2")][..], event, MessageId::new("1")),
+        (&[("b", "2")], event, MessageId::from_parts(["/shop", "17"])),
+        (&[("a", ""), ("b", "2")], r#"{"id":"other"}"#, MessageId::new("2")),
+    ] {
+        assert_eq!(id(&source, message(headers, payload)), Ok(expected.unwrap()));
+    }
+    for (headers, payload, reason) in [
+        (&[("a", "1"), ("a", "3"), ("b", "2")][..], "", "several headers"),
+        (&[("ce_id", "17"), ("b", "2")], "", "no header ce_source"),
+        (&[("b", "2")], &event[..30], "cut off"),
+        (&[], "{}", "no header a"),
+        (&[], "{}", "no header b"),
+    ] {
+        let error = id(&source, message(headers, payload)).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+    assert!(!source.is_position() && source.or(IdSource::position()).is_position());
+}

@@ -6,6 +6,8 @@ mod batches;
 mod brokers;
 mod chaos;
 mod checkpoints;
+#[cfg(feature = "json")]
+mod cloud_events;
 mod delays;
 mod destinations;
 mod early_ends;
@@ -22,6 +24,8 @@ mod order;
 mod outages;
 mod outbox;
 mod pause;
+#[cfg(feature = "json")]
+mod payloads;
 mod retention;
 mod reused_ids;
 #[cfg(feature = "json")]

@@ -10,20 +10,25 @@ use crate::Result;
 ///
 /// Fails if the bytes are in another encoding than these and UTF-8. The error names the likely one.
 pub fn decode(what: &str, bytes: &[u8]) -> Result<String> {
-    let converted = match bytes {
-        [0xff, 0xfe, 0, 0, ..] => None,
-        [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
-        _ => None,
-    };
-    if let Some(text) = converted {
+    if let Some(text) = marked_utf_16(bytes) {
         return Ok(text);
     }
     let bytes = bytes.strip_prefix(UTF_8_MARK).unwrap_or(bytes);
     require_utf_8(what, bytes).map(Into::into)
 }
 
-const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
+/// The byte order mark of UTF-8.
+pub const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// Converts valid UTF-16 that begins with a byte order mark.
+pub(crate) fn marked_utf_16(bytes: &[u8]) -> Option<String> {
+    match bytes {
+        [0xff, 0xfe, 0, 0, ..] => None,
+        [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
+        _ => None,
+    }
+}
 
 fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
     let pairs = bytes.chunks(2).map(|pair| pair.try_into().ok().map(unit));
@@ -37,12 +42,12 @@ pub(super) fn has_mark(bytes: &[u8]) -> bool {
 }
 
 /// Returns whether the bytes could be text in UTF-8, or in an encoding with one byte per character.
-pub(super) fn is_narrow_text(bytes: &[u8]) -> bool {
+pub(crate) fn is_narrow_text(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace())
 }
 
 /// Recognizes UTF-16 and UTF-32 by their mark, or by the zeros in their first characters.
-pub(super) fn wide_encoding(bytes: &[u8]) -> Option<&'static str> {
+pub(crate) fn wide_encoding(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..]
         | [0, 0, 0xfe, 0xff, ..]

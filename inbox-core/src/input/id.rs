@@ -1,4 +1,4 @@
-//! Message ids, and the keys of HTTP requests.
+//! Message ids, those of CloudEvents, and the keys of HTTP requests.
 
 use uuid::Uuid;
 
@@ -12,13 +12,17 @@ pub const MAX_ID: usize = 128 * 1024;
 pub const HTTP_KEY_HINT: &str =
     "for an HTTP request, write its method, path and key, and its caller if it has one, as in 'POST /webhooks event-1'";
 
+/// Tells someone who has not found an id how [`ids`] reads that of a CloudEvent.
+pub const CLOUD_EVENT_HINT: &str = "for a CloudEvent, write its source and its id, as in '/shop pay-17'";
+
 /// Returns the ids that a typed text can mean. Look them up in this order, and use the first that is known:
 ///
 /// 1. the exact text, as [`MessageId::new`] reads it,
 /// 2. the text without the spaces around it, then without quotes, and then with the invisible characters that its
 ///    [escapes](super::printable) stand for,
 /// 3. the UUID that it is apart from braces, spaces, hyphens and `urn:uuid:`,
-/// 4. for `METHOD /PATH KEY` and `METHOD /PATH KEY CALLER`, the [id of that request](http_id).
+/// 4. for `METHOD /PATH KEY` and `METHOD /PATH KEY CALLER`, the [id of that request](http_id),
+/// 5. for several words, the id that has them as its [parts](MessageId::from_parts), such as `SOURCE ID` for a CloudEvent.
 ///
 /// # Errors
 ///
@@ -32,6 +36,7 @@ pub fn ids(text: &str) -> Result<Vec<MessageId>> {
     ids.extend([trimmed, bare, &*unescaped(bare)].into_iter().flat_map(MessageId::new));
     ids.extend(uuid(bare));
     ids.extend(requests(bare).into_iter().flatten());
+    ids.extend(parts(bare).into_iter().flatten());
     ids.dedup();
     Ok(ids)
 }
@@ -57,6 +62,13 @@ fn uuid(text: &str) -> Option<MessageId> {
         .replace(|c: char| c.is_whitespace() || "{}-".contains(c), "");
     let digits = digits.trim_start_matches("urn:uuid:").trim_start_matches("0x");
     MessageId::from_uuid(Uuid::try_parse(digits).ok()?).ok()
+}
+
+fn parts(text: &str) -> Option<Vec<MessageId>> {
+    // A space can also belong to the first or the last part.
+    let pairs = [text.split_once(' ')?, text.rsplit_once(' ')?].map(|(first, last)| vec![first.trim(), last.trim()]);
+    let readings = pairs.into_iter().chain([text.split_whitespace().collect()]);
+    Some(readings.flat_map(MessageId::from_parts).collect())
 }
 
 fn requests(text: &str) -> Option<Vec<MessageId>> {

@@ -3,14 +3,14 @@
 //! Input past [`MAX_TEXT`], [`MAX_ID`], [`MAX_PAYLOAD`] or [`MAX_DEPTH`] is refused before it is parsed. All errors have
 //! the kind [`InvalidInput`](crate::ErrorKind::InvalidInput), and are worded for the person who typed.
 
-mod encoding;
+pub(crate) mod encoding;
 mod id;
 mod payload;
 mod text;
 mod times;
 
 pub use encoding::decode;
-pub use id::{HTTP_KEY_HINT, MAX_ID, http_id, ids};
+pub use id::{CLOUD_EVENT_HINT, HTTP_KEY_HINT, MAX_ID, http_id, ids};
 pub use payload::{MAX_DEPTH, MAX_PAYLOAD, check_payload, payload};
 pub(crate) use text::unescaped;
 pub use text::{MAX_TEXT, is_invisible, printable, printable_lines, search_text, short};

@@ -2,7 +2,7 @@
 
 use serde::de::IgnoredAny;
 
-use super::encoding::{decode, has_mark, is_narrow_text, require_utf_8, wide_encoding};
+use super::encoding::{UTF_8_MARK, decode, has_mark, is_narrow_text, require_utf_8, wide_encoding};
 use super::text::{check_size, invalid};
 use crate::Result;
 
@@ -40,6 +40,11 @@ pub fn check_payload(new: &[u8], previous: &[u8]) -> Result<()> {
     if new.is_empty() {
         return Err(invalid("the payload is empty; give the whole corrected payload"));
     }
+    // A consumer whose producer sends the mark can read a payload with or without it.
+    let (new, previous) = match previous.strip_prefix(UTF_8_MARK) {
+        Some(previous) => (new.strip_prefix(UTF_8_MARK).unwrap_or(new), previous),
+        None => (new, previous),
+    };
     // This does not look at the bytes inside strings.
     let check_json = |bytes| serde_json::from_slice::<IgnoredAny>(bytes).map(drop);
     let was_json = matches!(previous.trim_ascii_start(), [b'{' | b'[', ..]) && check_json(previous).is_ok();

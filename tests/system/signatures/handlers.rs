@@ -27,6 +27,14 @@ async fn no_deserialize(_: &mut Tx, _: Json<Order>) -> Done {
     Ok(())
 }
 
+mod axum {
+    pub struct Json<T>(pub T);
+}
+
+async fn other_json(_: &mut Tx, _: axum::Json<u64>) -> Done {
+    Ok(())
+}
+
 async fn owned_tx(_: Tx, _: Json<u64>) -> Done {
     Ok(())
 }
@@ -59,6 +67,7 @@ fn does_not_compile() {
     let _ = routes().on("a", |_: &mut Tx, _: Json<u64>| Done::Ok(())); // write `async` before
     let _ = routes().on("a", no_json); // write `Json(value): Json<YourType>`
     let _ = routes().on("a", no_deserialize); // derive `serde::Deserialize`
+    let _ = routes().on("a", other_json); // import `inbox::Json`, not `axum::Json`
     let _ = routes().on("a", owned_tx); // take the transaction first, as `&mut`
     let _ = routes().on("a", shared_tx); // take the transaction first, as `&mut`
     let _ = routes().on("a", tx_second); // take the transaction first, as `&mut`

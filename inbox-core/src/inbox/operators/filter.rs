@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use crate::input::{printable, unescaped};
+use crate::reading::unmarked;
 use crate::{PendingMessage, PendingState, stored_ordering_key};
 
 /// Says which pending messages to list, count, change or export. A message must meet all conditions that are set.
@@ -25,6 +26,10 @@ use crate::{PendingMessage, PendingState, stored_ordering_key};
 pub struct PendingFilter {
     /// The message has one of these states. Empty for any state.
     pub states: Vec<PendingState>,
+    /// It is [scheduled](PendingMessage::is_scheduled), or is not. Set this to `false` before you retry waiting messages.
+    pub scheduled: Option<bool>,
+    /// Its producer gave it exactly this [id](crate::Message::original_id). CloudEvents of different sources can share one.
+    pub original_id: Option<String>,
     /// Its error has exactly this [pattern](PendingMessage::error_pattern), or had it in an earlier version.
     pub error_group: Option<String>,
     /// Its error contains this text, or has it as its pattern.
@@ -53,6 +58,20 @@ impl PendingFilter {
     #[must_use]
     pub fn state(mut self, state: PendingState) -> Self {
         self.states.push(state);
+        self
+    }
+
+    /// Sets [`scheduled`](field@Self::scheduled).
+    #[must_use]
+    pub const fn scheduled(mut self, is_scheduled: bool) -> Self {
+        self.scheduled = Some(is_scheduled);
+        self
+    }
+
+    /// Sets [`original_id`](field@Self::original_id).
+    #[must_use]
+    pub fn original_id(mut self, original_id: impl Into<String>) -> Self {
+        self.original_id = Some(original_id.into());
         self
     }
 
@@ -117,11 +136,14 @@ impl PendingFilter {
             readings(key).any(|key| stored == Some(stored_ordering_key(&key)))
         };
         let has_subject = |subject| readings(subject).any(|subject| subject == pending.message.subject);
+        let has_id = |id| readings(id).any(|id| id == pending.message.original_id);
         let is_in_group = |group| patterns(pending).any(|pattern| pattern == printable(group));
         let was_discarded = |period: &Range<SystemTime>| {
             pending.state == PendingState::Discarded && pending.available_at.is_some_and(|at| period.contains(&at))
         };
         (self.states.is_empty() || self.states.contains(&pending.state))
+            && self.scheduled.is_none_or(|wanted| wanted == pending.is_scheduled())
+            && self.original_id.as_deref().is_none_or(has_id)
             && self.since.is_none_or(|since| pending.created_at >= since)
             && self.until.is_none_or(|until| pending.created_at < until)
             && self.discarded_at.as_ref().is_none_or(was_discarded)
@@ -141,10 +163,11 @@ impl PendingFilter {
             let field = field.to_uppercase();
             texts.iter().any(|text| field.contains(text.as_str()))
         };
+        let payload = unmarked(&message.payload);
         is_in(&message.original_id)
             || is_in(error)
-            || is_in(&String::from_utf8_lossy(&message.payload))
-            || without_escapes(&message.payload).is_some_and(|json| is_in(&json))
+            || is_in(&String::from_utf8_lossy(&payload))
+            || without_escapes(&payload).is_some_and(|json| is_in(&json))
             // Only the whole of a derived UUID counts, because an order number could occur in it by chance.
             || text.parse() == Ok(message.id.as_uuid())
     }

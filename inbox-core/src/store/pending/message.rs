@@ -57,6 +57,14 @@ impl PendingMessage {
         }
     }
 
+    /// Returns whether the message is *scheduled*: it waits, has never failed, and is not due yet by this machine's clock.
+    /// A reminder that was enqueued with a [delay](crate::NewMessage::delay()) is an example. A retry would run it early.
+    pub fn is_scheduled(&self) -> bool {
+        self.state == PendingState::Waiting
+            && self.error.is_empty()
+            && self.available_at.is_some_and(|due| due > SystemTime::now())
+    }
+
     /// Returns the consumer group and the message id.
     pub fn key(&self) -> Key {
         Key::new(self.group.clone(), self.message.id)

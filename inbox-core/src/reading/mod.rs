@@ -1,0 +1,9 @@
+//! The one reading of a message that ids, routes, keys, searches and the page share. Only for the crates of this project.
+//!
+//! A reading never changes what is stored or fingerprinted: that is always what the broker has delivered.
+
+mod cloud_event;
+mod payload;
+
+pub use cloud_event::{CloudEvent, Envelope, NoEnvelope};
+pub use payload::{UTF_8_MARK, json_problem, other_format, unmarked};
