@@ -1,9 +1,12 @@
 //! [`Session`]: the open store, with what all commands need.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use inbox::{ConsumerGroup, ErrorKind, Inbox, MessageId, Pending, PendingMessage, Transactions, Upkeep, input};
+use inbox::{
+    ConsumerGroup, ErrorKind, Inbox, MessageId, Pending, PendingFilter, PendingMessage, Transactions, Upkeep, input,
+};
 use serde::Serialize;
 
 use crate::args::Id;
@@ -68,17 +71,52 @@ impl<S: Store> Session<S> {
 
     /// Chooses the first reading of a typed id that a group knows.
     pub(crate) async fn resolve(&self, typed: &Id) -> Result<Id> {
-        if typed.readings.len() > 1 {
-            let inboxes = self.inboxes().await?;
-            for &id in &typed.readings {
-                for inbox in &inboxes {
-                    if inbox.find_pending(id).await?.is_some() || inbox.find(id).await?.is_some() {
-                        return Ok(Id { id, ..typed.clone() });
-                    }
+        let known = match typed.readings[..] {
+            [_] => None,
+            _ => self.first_known(typed).await?,
+        };
+        Ok(typed.meaning(known))
+    }
+
+    /// Like [`resolve`](Self::resolve). If no group knows a reading, looks for the pending message to which its producer gave
+    /// this id. The inbox derives another one for a CloudEvent.
+    pub(crate) async fn resolve_or_search(&self, typed: &Id) -> Result<Id> {
+        const MOST: u32 = 10;
+        /// Larger groups are not searched, because there is no index, and a misspelled id must not take minutes.
+        const FEW: u64 = 10_000;
+        if let known @ Some(_) = self.first_known(typed).await? {
+            return Ok(typed.meaning(known));
+        }
+        let (filter, mut ids) = (PendingFilter::new().original_id(typed.text.trim()), BTreeSet::new());
+        for inbox in self.inboxes().await? {
+            let counts = inbox.count_pending().await?;
+            if counts.waiting + counts.dead + counts.discarded <= FEW {
+                let found = inbox.search(&filter, None, MOST).await?;
+                ids.extend(found.iter().map(|pending| pending.message.id));
+            }
+        }
+        if ids.len() > 1 {
+            let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
+            return Err(Failure::usage(format!(
+                "several messages have the id {}; {}; or choose one of {}",
+                echo(&typed.text),
+                input::CLOUD_EVENT_HINT,
+                ids.join(", ")
+            )));
+        }
+        Ok(typed.meaning(ids.pop_first()))
+    }
+
+    async fn first_known(&self, typed: &Id) -> Result<Option<MessageId>> {
+        let inboxes = self.inboxes().await?;
+        for &id in &typed.readings {
+            for inbox in &inboxes {
+                if inbox.find_pending(id).await?.is_some() || inbox.find(id).await?.is_some() {
+                    return Ok(Some(id));
                 }
             }
         }
-        Ok(typed.clone())
+        Ok(None)
     }
 
     /// Returns the inbox of the only group that `has` this message.
@@ -115,8 +153,9 @@ impl<S: Store> Session<S> {
             } else {
                 format!(
                     "the message {name} is unknown; check the spelling, also upper and lower case; otherwise, no group has \
-                     processed it, or its record was purged; `{}` searches payloads; {}",
+                     processed it, or its record was purged; `{}` searches payloads; {}; {}",
                     self.suggest.command("pending list --text TEXT"),
+                    input::CLOUD_EVENT_HINT,
                     input::HTTP_KEY_HINT
                 )
             },

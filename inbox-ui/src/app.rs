@@ -14,12 +14,16 @@ use crate::options::Options;
 use crate::patience::{finished, patiently, within};
 use crate::problem::Problem;
 use crate::recent::{Jobs, Selections};
+use crate::tab::Tab;
 
 /// Viewers share counts for this long, or for longer if counting takes long.
 const FRESH: Duration = Duration::from_secs(2);
 
 /// The most errors to count separately.
 const ERRORS: usize = 1_000;
+
+/// Up to this number, a page can read all pending messages of a group without becoming slow.
+pub(crate) const FEW: u64 = 10_000;
 
 /// The state that all requests share.
 pub(crate) struct App<S> {
@@ -41,6 +45,8 @@ struct Counted {
 pub(crate) struct Group {
     pub(crate) stats: GroupStats,
     pub(crate) errors: ErrorGroups,
+    /// How many of the waiting messages are scheduled. `None` if too many wait to count that.
+    pub(crate) scheduled: Option<u64>,
     /// Also `None` if the pause cannot be read, as on a standby.
     pub(crate) paused_since: Option<SystemTime>,
 }
@@ -54,9 +60,23 @@ impl Group {
         };
         let paused_since = inbox.paused_since().await.unwrap_or_default();
         Ok(Self {
+            scheduled: scheduled(inbox, stats.pending.waiting).await?,
             stats,
             errors,
             paused_since,
+        })
+    }
+
+    /// Returns the number of messages in a tab. Scheduled messages that are not counted belong to the waiting ones.
+    pub(crate) fn amount(&self, tab: Tab) -> Option<u64> {
+        let pending = &self.stats.pending;
+        Some(match tab {
+            Tab::Scheduled => self.scheduled?,
+            Tab::State(PendingState::Waiting) => pending.waiting.saturating_sub(self.scheduled.unwrap_or_default()),
+            Tab::State(PendingState::Dead) => pending.dead,
+            Tab::State(PendingState::Running) => pending.running,
+            Tab::State(PendingState::Leased) => pending.leased,
+            Tab::State(PendingState::Discarded) => pending.discarded,
         })
     }
 }
@@ -134,6 +154,7 @@ impl<S: Upkeep + Pending> App<S> {
         if let Some(group) = group {
             group.paused_since = self.in_time(inbox.paused_since()).await.unwrap_or_default();
             group.stats.pending = self.in_time(inbox.count_pending()).await?;
+            group.scheduled = scheduled(inbox, group.stats.pending.waiting).await?;
             group.errors = errors(inbox, &dead_letters()).await?;
         }
         Ok(())
@@ -151,6 +172,15 @@ impl<S: Upkeep + Pending> App<S> {
 /// Groups the messages that match by error.
 pub(crate) async fn errors<S: Pending>(inbox: &Inbox<S>, filter: &PendingFilter) -> Result<ErrorGroups> {
     patiently(inbox.group_errors(filter, ERRORS)).await
+}
+
+async fn scheduled<S: Pending>(inbox: &Inbox<S>, waiting: u64) -> Result<Option<u64>> {
+    let filter = PendingFilter::new().state(PendingState::Waiting).scheduled(true);
+    match waiting {
+        0 => Ok(Some(0)),
+        1..=FEW => patiently(inbox.count_matching(&filter)).await.map(Some),
+        _ => Ok(None),
+    }
 }
 
 fn dead_letters() -> PendingFilter {

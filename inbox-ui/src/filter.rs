@@ -7,6 +7,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::html::{hidden, link, short};
+use crate::tab::Tab;
 
 /// A longer condition is refused, and not kept for a correction.
 const LONGEST: usize = 2 * input::MAX_TEXT;
@@ -16,6 +17,8 @@ const LONGEST: usize = 2 * input::MAX_TEXT;
 #[serde(default)]
 pub(crate) struct Filter {
     pub(crate) state: String,
+    /// `yes` for only the scheduled messages, and `no` for all others.
+    pub(crate) scheduled: String,
     /// An error pattern. The empty one selects the messages without an error.
     pub(crate) error: Option<String>,
     pub(crate) text: String,
@@ -34,17 +37,35 @@ struct Field<'f> {
 }
 
 impl Filter {
-    pub(crate) fn with_state(self, state: PendingState) -> Self {
+    pub(crate) fn with_tab(self, tab: Tab) -> Self {
+        let scheduled = match tab {
+            Tab::Scheduled => "yes",
+            Tab::State(PendingState::Waiting) => "no",
+            Tab::State(_) => "",
+        };
         Self {
-            state: state.as_str().into(),
+            state: tab.state().as_str().into(),
+            scheduled: scheduled.into(),
             ..self
         }
+    }
+
+    pub(crate) fn tab(&self) -> Option<Tab> {
+        PendingState::from_name(&self.state).map(|state| match state {
+            PendingState::Waiting if self.is_scheduled() => Tab::Scheduled,
+            state => Tab::State(state),
+        })
+    }
+
+    pub(crate) fn is_scheduled(&self) -> bool {
+        self.scheduled == "yes"
     }
 
     /// Sets the condition with this name, if there is one.
     pub(crate) fn set(&mut self, name: &str, value: String) {
         match name {
             "state" => self.state = value,
+            "scheduled" => self.scheduled = value,
             "error" => self.error = Some(value),
             "text" => self.text = value,
             "subject" => self.subject = value,
@@ -89,6 +110,11 @@ impl Filter {
             let unknown = || Error::new(ErrorKind::InvalidInput, "there is no such state");
             filter = filter.state(PendingState::from_name(&self.state).ok_or_else(unknown)?);
         }
+        filter.scheduled = match self.scheduled.as_str() {
+            "" => None,
+            "yes" | "no" => Some(self.is_scheduled()),
+            _ => return Err(Error::new(ErrorKind::InvalidInput, "`scheduled` must be `yes` or `no`")),
+        };
         filter.error_group.clone_from(&self.error);
         filter.text = text(&self.text)?;
         (filter.subject, filter.ordering_key) = (exact(&self.subject), exact(&self.key));
@@ -112,14 +138,14 @@ impl Filter {
         })
     }
 
-    /// Returns whether there is a condition apart from the state and the error.
+    /// Returns whether there is a condition apart from the tab and the error.
     pub(crate) fn is_search(&self) -> bool {
         self.typed().iter().any(|field| !field.value.is_empty())
     }
 
     /// Returns the names and values of the conditions that are set.
     pub(crate) fn fields(&self) -> Vec<(&'static str, &str)> {
-        let mut fields = vec![("state", self.state.as_str())];
+        let mut fields = vec![("state", self.state.as_str()), ("scheduled", &self.scheduled)];
         fields.extend(self.typed().map(|field| (field.name, field.value)));
         fields.retain(|(_, value)| !value.is_empty());
         fields.extend(self.error.as_deref().map(|error| ("error", error)));
@@ -136,6 +162,7 @@ impl Filter {
         html! {
             form #filter action="group" aria-label="Filter" {
                 (hidden(&[("name", group), ("state", &self.state)]))
+                @if self.is_scheduled() { (hidden(&[("scheduled", "yes")])) }
                 @if let Some(error) = &self.error { (hidden(&[("error", error)])) }
                 @for field in self.typed() {
                     label {
@@ -152,7 +179,8 @@ impl Filter {
     /// Shows the conditions as entries of a description list.
     pub(crate) fn description(&self) -> Markup {
         html! {
-            @if !self.state.is_empty() { dt { "State" } dd { (short(&self.state)) } }
+            @if self.is_scheduled() { dt { "State" } dd { "scheduled" } }
+            @else if !self.state.is_empty() { dt { "State" } dd { (short(&self.state)) } }
             @if let Some(error) = &self.error { dt { "Error" } dd { (short(error)) } }
             @for field in self.typed() { @if !field.value.is_empty() { dt { (field.label) } dd { (short(field.value)) } } }
         }

@@ -10,13 +10,15 @@ use crate::app::{App, Group};
 use crate::chart::{chart, failure_rate, rate};
 use crate::html::{Page, count, link, number, relative};
 use crate::problem::Problem;
+use crate::tab::Tab;
 
 pub(crate) async fn groups<S: Upkeep + Pending>(State(app): State<Arc<App<S>>>) -> Result<Page, Problem> {
     let mut groups = app.groups().await?;
     // Groups with dead letters first. The sort is stable, so the others stay in alphabetical order.
     groups.sort_by_key(|group| group.stats.pending.dead == 0);
     let dead = groups.iter().map(|group| group.stats.pending.dead).sum();
-    let waiting = groups.iter().map(|group| group.stats.pending.waiting).sum();
+    let total = |tab| groups.iter().filter_map(|group| group.amount(tab)).sum::<u64>();
+    let (waiting, scheduled) = (total(Tab::WAITING), total(Tab::Scheduled));
     let paused = groups.iter().filter(|group| group.paused_since.is_some()).count() as u64;
     let title = match dead {
         0 => "No dead letters".into(),
@@ -28,7 +30,8 @@ pub(crate) async fn groups<S: Upkeep + Pending>(State(app): State<Arc<App<S>>>) 
             p { "The store works, but no consumer has processed a message." }
         } @else {
             h1.bad[dead > 0].good[dead == 0] { (title) }
-            @if dead > 0 || paused == 0 { p { (summary(dead, waiting)) } }
+            @if dead > 0 || paused == 0 { p { (summary(dead, waiting, scheduled)) } }
+            @if scheduled > 0 { p { (count(scheduled, "message")) " scheduled for later." } }
             @if paused > 0 { p.bad { "Messages wait in " (count(paused, "paused group")) ". To resume a group, select it." } }
             table.groups {
                 thead {
@@ -36,21 +39,23 @@ pub(crate) async fn groups<S: Upkeep + Pending>(State(app): State<Arc<App<S>>>) 
                         th scope="col" { "Group" }
                         th.number scope="col" { "Dead" }
                         th.number scope="col" { "Waiting" }
+                        @if scheduled > 0 { th.number.wide scope="col" { "Scheduled" } }
                         th.number.wide scope="col" { "Running" }
                         th.number.wide scope="col" { "Done" }
                         th.wide scope="col" { "Last hour" }
                         th.number.wide scope="col" { "Per minute" }
                     }
                 }
-                tbody { @for group in &groups { (row(group)) } }
+                tbody { @for group in &groups { (row(group, scheduled > 0)) } }
             }
         }
     };
     Ok(Page::new(title, content))
 }
 
-fn summary(dead: u64, waiting: u64) -> String {
+fn summary(dead: u64, waiting: u64, scheduled: u64) -> String {
     match (dead, waiting) {
+        (0, 0) if scheduled > 0 => "Every message that is due is processed.".into(),
         (0, 0) => "Every message that arrived is processed.".into(),
         (0, waiting) => format!(
             "{} failed or must wait, and will be retried automatically.",
@@ -60,7 +65,7 @@ fn summary(dead: u64, waiting: u64) -> String {
     }
 }
 
-fn row(group: &Group) -> Markup {
+fn row(group: &Group, shows_scheduled: bool) -> Markup {
     let (name, records, pending) = (group.stats.group.as_str(), &group.stats.records, &group.stats.pending);
     let errors = group.errors.groups.len() as u64;
     html! {
@@ -78,7 +83,8 @@ fn row(group: &Group) -> Markup {
                 }
             }
             td.number.bad[pending.dead > 0] { (amount(pending.dead)) }
-            td.number { (amount(pending.waiting)) }
+            td.number { (amount(group.amount(Tab::WAITING).unwrap_or_default())) }
+            @if shows_scheduled { td.number.wide { @if let Some(scheduled) = group.scheduled { (amount(scheduled)) } } }
             td.number.wide { (amount(pending.running)) }
             td.number.wide { (done(group.stats.done(), records)) }
             td.wide { (chart(&group.stats)) }

@@ -52,6 +52,7 @@ mod repair;
 mod reveal;
 mod routes;
 mod search;
+mod tab;
 
 use std::io;
 

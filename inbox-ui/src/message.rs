@@ -91,6 +91,7 @@ pub(crate) fn reasons(id: MessageId) -> Markup {
             li { "It was processed so long ago that its record is purged." }
             li { "It belongs to another group, or to another database." }
             li { "The consumer uses another field of the message as its id." }
+            li { "Its id has several parts: " (input::CLOUD_EVENT_HINT) "." }
             li { "It is an idempotency key: " (input::HTTP_KEY_HINT) "." }
         }
         p.quiet { "In the database, this id is " code { (id) } "." }
@@ -192,6 +193,10 @@ fn state(pending: &PendingMessage) -> Markup {
                     "Restore it to make it a dead letter, or retry it."
                 }
             }
+        },
+        PendingState::Waiting if pending.is_scheduled() => html! {
+            h2 { "Scheduled" }
+            p { "It has never failed, and runs by itself " (relative(at)) "." }
         },
         PendingState::Waiting if at > now => html! {
             h2 { "Waiting" }

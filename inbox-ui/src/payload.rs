@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use inbox_core::reading::unmarked;
 use serde::de::IgnoredAny;
 
 /// The maximum number of bytes to show. The rest can be downloaded.
@@ -10,8 +11,8 @@ const BINARY_LIMIT: usize = 512;
 
 /// The beginning of a payload as text for people, as the page shows it.
 ///
-/// JSON is indented, and otherwise unchanged: long numbers stay exact, and fields keep their order. Payloads that are
-/// not text are shown in hexadecimal.
+/// JSON is indented, and otherwise unchanged: long numbers stay exact, and fields keep their order. A byte order mark
+/// is left out. Payloads that are not text are shown in hexadecimal.
 ///
 /// ```
 /// let payload = inbox_ui::PayloadText::new(br#"{"order":17}"#);
@@ -31,7 +32,7 @@ pub struct PayloadText {
 impl PayloadText {
     /// Converts a payload to text.
     pub fn new(payload: &[u8]) -> Self {
-        let (format, (text, is_cut)) = match std::str::from_utf8(payload) {
+        let (format, (text, is_cut)) = match std::str::from_utf8(&unmarked(payload)) {
             Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => ("JSON", cut(&indented(text))),
             Ok(text) if !text.contains(is_binary) => ("text", cut(text)),
             _ => {

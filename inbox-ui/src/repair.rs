@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use inbox_core::reading::UTF_8_MARK;
 use inbox_core::{Error, ErrorKind, Fingerprint, Inbox, Pending, PendingMessage, Result, Revision, Upkeep, input};
 use maud::html;
 use percent_encoding::percent_decode;
@@ -66,7 +67,8 @@ impl Correction {
 
     fn unchanged(message: &PendingMessage) -> Self {
         let payload = &message.message.payload;
-        let text = std::str::from_utf8(payload).ok().and_then(editable);
+        let text = payload.strip_prefix(UTF_8_MARK).unwrap_or(payload);
+        let text = std::str::from_utf8(text).ok().and_then(editable);
         Self {
             base64: text.is_none(),
             payload: text.unwrap_or_else(|| BASE64_STANDARD.encode(payload)),
@@ -74,9 +76,12 @@ impl Correction {
         }
     }
 
-    fn bytes(&self) -> Result<Vec<u8>> {
+    fn bytes(&self, previous: &[u8]) -> Result<Vec<u8>> {
         if !self.base64 {
-            return Ok(self.payload.replace("\r\n", "\n").into());
+            let text = self.payload.replace("\r\n", "\n");
+            // The form does not show a byte order mark, but the consumer may expect it.
+            let lacks_mark = previous.starts_with(UTF_8_MARK) && !text.is_empty() && !text.starts_with('\u{feff}');
+            return Ok([if lacks_mark { UTF_8_MARK } else { &[] }, text.as_bytes()].concat());
         }
         let decoded = BASE64_STANDARD.decode(self.payload.replace(char::is_whitespace, ""));
         decoded.map_err(|error| Error::new(ErrorKind::InvalidInput, format!("the text is not Base64: {error}")))
@@ -84,7 +89,7 @@ impl Correction {
 
     /// Returns `false` if the message is no longer as it was shown.
     async fn apply<S: Pending>(&self, inbox: &Inbox<S>, message: &PendingMessage) -> Result<bool> {
-        let payload = self.bytes()?;
+        let payload = self.bytes(&message.message.payload)?;
         // Compared with the original, so that a wrong repair can always be taken back.
         input::check_payload(&payload, message.original_payload().unwrap_or(&message.message.payload))?;
         Ok(self.shown == revision(message) && patiently(inbox.repair(message, payload)).await?)
@@ -95,6 +100,7 @@ impl Correction {
             p.parent { (link_to(message)) }
             h1 { "Correct the payload" }
             p { "The consumer gets the same message with this payload. The original is kept until the message is processed." }
+            @if message.is_scheduled() { p.state { "This message is scheduled for later. A correction runs it now." } }
             @if let Some(error) = message.error.lines().next() { p.error { (short(error)) } }
             @if let Some(problem) = problem { p.state.bad role="alert" { "Nothing was changed: " (problem) "." } }
             form method="post" action=(page_of(message, "repair")) {

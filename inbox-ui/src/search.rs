@@ -5,13 +5,15 @@ use std::sync::Arc;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
-use inbox_core::{MessageId, Pending, PendingMessage, PendingState, Upkeep, input};
+use inbox_core::{Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::app::{App, Found, find};
+use crate::app::{App, FEW, Found, find};
 use crate::html::{Page, link, relative, short};
 use crate::message::reasons;
+use crate::names::page_of;
+use crate::patience::patiently;
 use crate::problem::Problem;
 
 #[derive(Deserialize)]
@@ -33,6 +35,14 @@ pub(crate) async fn search<S: Upkeep + Pending>(
             found.push((message, group.as_str(), link));
         }
     }
+    if found.is_empty() {
+        for group in &groups {
+            for message in named(&app.inbox_of(group.as_str())?, search.id.trim()).await? {
+                let link = page_of(&message, "message");
+                found.push((Found::Pending(Box::new(message)), group.as_str(), link));
+            }
+        }
+    }
     if let [(_, _, only)] = found.as_slice() {
         return Ok(Redirect::to(only).into_response());
     }
@@ -52,7 +62,11 @@ pub(crate) async fn search<S: Upkeep + Pending>(
             }
             (reasons(MessageId::new(search.id.trim())?))
         } @else {
-            p { "Each group processes the message separately:" }
+            @if found.windows(2).any(|pair| pair[0].1 == pair[1].1) {
+                p { "Several messages have this id, such as CloudEvents of different sources:" }
+            } @else {
+                p { "Each group processes the message separately:" }
+            }
             ul.rows {
                 @for (message, group, link) in &found { li { div { a href=(link) { (group) } " " (state(message)) } } }
             }
@@ -66,6 +80,17 @@ pub(crate) async fn search<S: Upkeep + Pending>(
     Ok(page.into_response())
 }
 
+/// Finds the first pending messages to which producers gave this id, although the inbox has derived another one.
+async fn named<S: Pending>(inbox: &Inbox<S>, id: &str) -> Result<Vec<PendingMessage>> {
+    const MOST: u32 = 20;
+    // There is no index, and a misspelled id must not take minutes.
+    let counts = patiently(inbox.count_pending()).await?;
+    if counts.waiting + counts.dead + counts.discarded > FEW {
+        return Ok(Vec::new());
+    }
+    patiently(inbox.search(&PendingFilter::new().original_id(id), None, MOST)).await
+}
+
 /// Shows what a group did with the message.
 fn state(found: &Found) -> Markup {
     let since = |pending: &PendingMessage| match pending.state {
@@ -74,7 +99,9 @@ fn state(found: &Found) -> Markup {
     };
     match found {
         Found::Pending(pending) => html! {
-            span.bad[pending.state == PendingState::Dead] { (pending.state.as_str()) }
+            span.bad[pending.state == PendingState::Dead] {
+                @if pending.is_scheduled() { "scheduled" } @else { (pending.state.as_str()) }
+            }
             span.quiet { " (" (relative(since(pending))) ")" }
             @if let Some(error) = pending.error.lines().next() { p.error { (short(error)) } }
         },

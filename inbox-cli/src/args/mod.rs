@@ -80,6 +80,7 @@ What you need most:
 Words:
   group        A consumer, such as `billing`. Each group processes every message once
   waiting      The message failed, or waits for an earlier one. The consumer will try it by itself
+  scheduled    The message waits for its time, and has never failed. A reminder is an example
   running      The consumer is processing a message that it has stored, such as a retry
   dead letter  The message failed too often. Nobody tries again until you retry it
   discarded    Somebody decided not to process the message. `inbox pending restore` undoes this
@@ -310,6 +311,7 @@ Says for each group whether it has processed the message, will try again, or has
 and why. The payload is only stored until the message is processed.
 
 For an HTTP request, write 'METHOD /PATH KEY' or 'METHOD /PATH KEY CALLER' as the ID.
+For a CloudEvent, write 'SOURCE ID'. Until it is processed, its id alone is usually enough.
 
 Exit codes: 0 if a group knows the message, 3 if none does.";
 

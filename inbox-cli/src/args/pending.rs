@@ -38,14 +38,15 @@ const LIST: &str = "\
 `inbox --help` explains the states.
 
 JSON: id, message_id (the producer's own text), group, state, attempts, error, subject,
-available_at, created_at. With --by-error: group, error, example, count, oldest, shown.
-With --blocked: the message that blocks, ordering_key, behind";
+available_at, created_at, is_scheduled. With --by-error: group, error, example, count, oldest,
+shown. With --blocked: the message that blocks, ordering_key, behind";
 
 const RETRY: &str = "\
 The running consumers process the messages, and count their attempts from 1 again. This command
 waits for the results, for at most 5 seconds.
 
-Without an ID or a state, it selects among the dead letters.
+Without an ID or a state, it selects among the dead letters. Scheduled messages run early only if
+you give their IDs, or --scheduled.
 
 JSON: group, result, count, and without --no-wait: processed, running, waiting, discarded, failed,
 error
@@ -97,9 +98,13 @@ struct State {
     #[arg(long)]
     dead: bool,
 
-    /// Only messages that wait for their next attempt
+    /// Only messages that wait for their next attempt. `retry` leaves out the scheduled ones
     #[arg(long)]
     waiting: bool,
+
+    /// Only waiting messages that have never failed and are not due yet, such as reminders
+    #[arg(long)]
+    scheduled: bool,
 
     /// Only messages that are being processed
     #[arg(long)]
@@ -152,7 +157,7 @@ impl Filter {
         let Self { state, conditions } = self;
         let states = [
             (state.dead, PendingState::Dead),
-            (state.waiting, PendingState::Waiting),
+            (state.waiting || state.scheduled, PendingState::Waiting),
             (state.running, PendingState::Running),
             (
                 state.discarded || conditions.discarded_at.is_some(),
@@ -164,6 +169,7 @@ impl Filter {
             .find_map(|(is_chosen, state)| is_chosen.then_some(state));
         let mut filter = PendingFilter::new();
         filter.states = chosen.map_or_else(|| usual.into(), |state| vec![state]);
+        filter.scheduled = state.scheduled.then_some(true);
         filter.text.clone_from(&conditions.text);
         filter.error.clone_from(&conditions.error);
         filter.error_group.clone_from(&conditions.error_group);

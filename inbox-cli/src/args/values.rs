@@ -18,6 +18,16 @@ pub(crate) struct Id {
     pub(crate) text: String,
 }
 
+impl Id {
+    /// Returns this text with the id that it has turned out to mean, if any.
+    pub(crate) fn meaning(&self, id: Option<MessageId>) -> Self {
+        Self {
+            id: id.unwrap_or(self.id),
+            ..self.clone()
+        }
+    }
+}
+
 impl FromStr for Id {
     type Err = inbox::Error;
 

@@ -28,7 +28,7 @@ struct Found {
 }
 
 pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Result<()> {
-    let id = &session.resolve(&options.message.id).await?;
+    let id = &session.resolve_or_search(&options.message.id).await?;
     let mut found = Vec::new();
     for inbox in session.inboxes().await? {
         found.extend(find(&inbox, id).await?);
@@ -164,7 +164,9 @@ impl Found {
             let at = self
                 .processed_at()
                 .map(|at| format!(" at {} ({} ago)", time(at), age(at)));
-            return format!("{group}: processed{}\n", at.unwrap_or_default());
+            // With `IdSource::from_fn`, the logs have only this id.
+            return format!("{group}: processed{}\n", at.unwrap_or_default())
+                + &field("id", &self.key.id().to_string());
         };
         let state = self.blocker().map_or_else(
             || state(pending),
@@ -209,9 +211,10 @@ impl Found {
                 field("try again", &retry) + &field("correct it", &command("repair", " --payload FILE"))
             }
             PendingState::Dead => field("try again", &command("retry", "")),
-            PendingState::Waiting if !is_over(pending) && self.blocker().is_none() => {
-                field("try now", &command("retry", ""))
-            }
+            PendingState::Waiting if !is_over(pending) && self.blocker().is_none() => field(
+                if pending.is_scheduled() { "run early" } else { "try now" },
+                &command("retry", ""),
+            ),
             PendingState::Discarded if pending.error.is_empty() => {
                 field("undo this", &command("restore", "")) + &field("it then", "waits again, and is due at once")
             }
@@ -294,6 +297,9 @@ fn state(pending: &PendingMessage) -> String {
             attempt + 1,
             age(until)
         ),
+        PendingState::Waiting if pending.is_scheduled() => {
+            format!("scheduled for {}, and has never failed", time(until))
+        }
         PendingState::Waiting => format!("waiting for attempt {} at {}", attempt + 1, time(until)),
         PendingState::Running if is_over => format!("attempt {attempt} was interrupted; the next one is due now"),
         PendingState::Leased if is_over => {

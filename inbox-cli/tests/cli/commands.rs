@@ -134,7 +134,7 @@ fn list_shows_pending_messages(store: &Store) {
         *waiting,
         json!({
             "id": uuid, "message_id": "b", "group": "billing", "state": "waiting", "attempts": 2, "error": "timeout",
-            "subject": "orders.created", "available_at": waiting["available_at"], "created_at": waiting["created_at"],
+            "is_scheduled": false, "subject": "orders.created", "available_at": waiting["available_at"], "created_at": waiting["created_at"],
             "blocks_key": false,
         })
     );

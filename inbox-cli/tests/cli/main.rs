@@ -13,6 +13,7 @@ mod options;
 mod page;
 mod pause;
 mod repair;
+mod scheduled;
 mod search;
 mod store;
 mod suggestions;

@@ -109,3 +109,30 @@ fn http_keys_are_found() {
         assert_eq!(store.run(["show", typed, "--json"]).json()[0]["id"], id);
     }
 }
+
+#[test]
+fn cloud_event_is_found_by_what_its_producer_knows() {
+    let store = Store::sqlite();
+    let id = |source, id| inbox::MessageId::from_parts([source, id]).unwrap();
+    let event = |source, name| {
+        let mut message = dead(name, "refused");
+        message.message.id = id(source, name);
+        message
+    };
+    let processed = id("/shop", "pay-17").to_string();
+    store.process("billing", &[&processed]);
+    let events = [("/shop", "pay-18"), ("/shop", "pay-19"), ("/till", "pay-19")];
+    store.park("billing", events.map(|(source, name)| event(source, name)).into());
+
+    let text = store.run(["show", "/shop pay-17"]).success();
+    assert!(
+        text.starts_with("billing: processed at") && text.contains(&processed),
+        "{text}"
+    );
+    store.run(["show", "pay-17"]).fails(3, "its source and its id");
+    assert!(store.run(["show", "pay-18"]).success().contains("dead letter"));
+    let other = id("/till", "pay-19").to_string();
+    store.run(["discard", "pay-19"]).fails(2, &other);
+    store.run(["discard", "pay-18", "/till pay-19"]).success();
+    assert_eq!(store.listed("--dead"), "pay-19");
+}

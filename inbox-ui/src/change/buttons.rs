@@ -7,10 +7,20 @@ use super::target::Target;
 use crate::filter::Filter;
 use crate::html::number;
 use crate::names::{id_of, name_of};
+use crate::tab::Tab;
 
 pub(super) const CHANGES: [PendingChange; 3] = [PendingChange::Retry, PendingChange::Restore, PendingChange::Discard];
 
-pub(super) const fn verb(change: PendingChange) -> &'static str {
+/// Returns the label of a button. `what` is empty, or begins with a space. A scheduled message has had no try to repeat.
+pub(super) fn label(change: PendingChange, filter: &Filter, what: &str) -> String {
+    if change == PendingChange::Retry && filter.is_scheduled() {
+        format!("Run{what} now")
+    } else {
+        format!("{}{what}", verb(change))
+    }
+}
+
+const fn verb(change: PendingChange) -> &'static str {
     match change {
         PendingChange::Retry => "Retry",
         PendingChange::Discard => "Discard",
@@ -26,7 +36,8 @@ fn changes_from(state: PendingState) -> impl Iterator<Item = PendingChange> {
 /// messages are poison, a retry probably does not help.
 pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, about: &str, is_poison: bool) -> Markup {
     // If the form cannot say exactly which messages were counted, a confirmation counts them again.
-    let is_exact = target.shown.is_some() || !target.messages.is_empty();
+    // It also warns before many messages run early.
+    let is_exact = target.shown.is_some() && !target.filter.is_scheduled() || !target.messages.is_empty();
     let amount = if target.messages.is_empty() {
         format!(" {}", number(amount))
     } else {
@@ -35,7 +46,7 @@ pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, about: 
     html! {
         div.buttons {
             @for change in changes_from(state) {
-                @let verb = verb(change);
+                @let label = label(change, &target.filter, if is_exact { &amount } else { " all" });
                 @if change == PendingChange::Discard {
                     form action="discard" {
                         (target.inputs())
@@ -44,12 +55,12 @@ pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, about: 
                 } @else if is_exact {
                     form method="post" action=(change.as_str()) {
                         (target.inputs())
-                        button.quiet[is_poison] aria-label={ (verb) (amount) ": " (about) } { (verb) (amount) }
+                        button.quiet[is_poison] aria-label={ (label) ": " (about) } { (label) }
                     }
                 } @else {
                     form action={ "confirm-" (change.as_str()) } {
                         (target.inputs())
-                        button.quiet[is_poison] aria-label={ (verb) " all: " (about) } { (verb) " all…" }
+                        button.quiet[is_poison] aria-label={ (label) ": " (about) } { (label) "…" }
                     }
                 }
             }
@@ -61,31 +72,32 @@ pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, about: 
 pub(crate) fn buttons_of(message: &PendingMessage, back: &str) -> Markup {
     let target = Target {
         messages: vec![id_of(message)],
-        ..in_state(message.group.as_str(), message.state, back)
+        ..in_tab(message.group.as_str(), Tab::of(message), back)
     };
     buttons(&target, message.state, 1, &name_of(message), message.is_poison())
 }
 
 /// Shows the form `selected`, to which the checkboxes of a list belong.
-pub(crate) fn buttons_of_selected(group: &str, state: PendingState, back: &str) -> Markup {
+pub(crate) fn buttons_of_selected(group: &str, tab: Tab, back: &str) -> Markup {
+    let target = in_tab(group, tab, back);
     html! {
         form #selected .buttons method="post" {
-            (in_state(group, state, back).inputs())
-            @for change in changes_from(state) {
+            (target.inputs())
+            @for change in changes_from(tab.state()) {
                 @if change == PendingChange::Discard {
                     button.quiet formmethod="get" formaction="discard" { "Discard selected…" }
                 } @else {
-                    button formaction=(change.as_str()) { (verb(change)) " selected" }
+                    button formaction=(change.as_str()) { (label(change, &target.filter, " selected")) }
                 }
             }
         }
     }
 }
 
-pub(super) fn in_state(group: &str, state: PendingState, back: &str) -> Target {
+pub(super) fn in_tab(group: &str, tab: Tab, back: &str) -> Target {
     Target {
         group: group.into(),
-        filter: Filter::default().with_state(state),
+        filter: Filter::default().with_tab(tab),
         back: back.into(),
         ..Target::default()
     }

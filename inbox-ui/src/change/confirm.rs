@@ -5,7 +5,7 @@ use std::sync::Arc;
 use inbox_core::{Inbox, Pending, PendingChange, Result, Selection};
 use maud::html;
 
-use super::buttons::verb;
+use super::buttons::label;
 use super::target::Target;
 use crate::app::App;
 use crate::html::{Page, count, number};
@@ -40,7 +40,7 @@ pub(super) async fn page<S: Pending>(
         confirmed: Some(app.selections.add(inbox.group(), amount, Arc::new(selection))),
         ..target
     };
-    let action = format!("{} {}", verb(change), count(amount as u64, "message"));
+    let action = label(change, &target.filter, &format!(" {}", count(amount as u64, "message")));
     let is_discard = change == PendingChange::Discard;
     let content = html! {
         h1 { (action) "?" }
@@ -63,6 +63,9 @@ pub(super) async fn page<S: Pending>(
                         " I have checked that they are not stored. Without this, such messages are left out."
                     }
                 }
+            }
+            @if change == PendingChange::Retry && target.filter.is_scheduled() {
+                p.state.bad { "These messages have never failed. They would run before their time, and you cannot undo that." }
             }
             @if is_discard && has_blocking {
                 p { "The later messages of blocked ordering keys then run, and an undo does not block the keys again." }

@@ -4,12 +4,13 @@ use inbox_core::{Inbox, Pending, PendingChange, PendingState, Result, Selection,
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::buttons::{CHANGES, in_state};
+use super::buttons::{CHANGES, in_tab};
 use super::target::{MAX_IDS, Target};
 use crate::app::App;
 use crate::html::{count, link, number};
 use crate::patience::patiently;
 use crate::recent::{Job, Stage};
+use crate::tab::Tab;
 
 /// The query parameters that say what the last button did.
 #[derive(Deserialize)]
@@ -93,7 +94,7 @@ impl Notice {
                         shown: snapshot_for_form(&changed),
                         confirmed: Some(*entry),
                         discarded_from: earlier_state(&changed),
-                        ..in_state(group, PendingState::Discarded, here)
+                        ..in_tab(group, Tab::State(PendingState::Discarded), here)
                     });
                 html! {
                     p {

@@ -22,7 +22,8 @@ pub(crate) struct Target {
     pub(crate) group: String,
     /// Changes only these messages, if they still have the filter's state.
     pub(crate) messages: Vec<String>,
-    /// Changes all messages that match the filter. If it has no state, these are dead letters.
+    /// Changes all messages that match the filter. If it has no state, these are dead letters. Scheduled messages are
+    /// left out, unless the filter asks for them.
     pub(crate) all: bool,
     pub(crate) filter: Filter,
     /// The messages that the page has counted. Any process can check this.
@@ -112,6 +113,8 @@ impl Target {
             } else {
                 filter.state(PendingState::Dead)
             };
+            // A scheduled message would run early after a retry, and also after a discard that is undone.
+            let filter = filter.scheduled(self.filter.is_scheduled());
             let selection = patiently(inbox.select(&filter)).await?;
             return Ok(match self.shown {
                 Some(shown) => selection.up_to(shown),

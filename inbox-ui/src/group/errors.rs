@@ -46,7 +46,7 @@ fn row(error: &ErrorCount, view: &View) -> Markup {
                 }
             }
             @if view.has_buttons() {
-                (buttons(&view.target(filter, Some(error.snapshot)), view.state, error.count, pattern, error.is_poison()))
+                (buttons(&view.target(filter, Some(error.snapshot)), view.tab.state(), error.count, pattern, error.is_poison()))
             }
         }
     }

@@ -15,6 +15,7 @@ use crate::filter::Filter;
 use crate::html::{count, relative, short};
 use crate::names::{link_to, name_of};
 use crate::patience::patiently;
+use crate::tab::Tab;
 
 /// The number of messages on a page.
 const PAGE: u16 = 50;
@@ -31,24 +32,29 @@ pub(super) async fn section<S: Pending>(
     messages.truncate(PAGE.into());
     let (here, is_filtered) = (view.link(), view.filter.is_search() || view.filter.error.is_some());
     let title = count(total.count, if is_filtered { "matching message" } else { "message" });
+    let title = if total.is_upper_bound {
+        format!("At most {title}")
+    } else {
+        title
+    };
     Ok(html! {
         section #messages {
             div.heading {
                 h2 { (title) }
-                @if is_filtered { a href=(view.first_page(&Filter::default().with_state(view.state))) { "Clear the filter" } }
+                @if is_filtered { a href=(view.first_page(&Filter::default().with_tab(view.tab))) { "Clear the filter" } }
                 @if total.count > 0 { a href=(view.filter.link("export", &[("group", &view.group)])) { "Export" } }
                 @if total.count > 1 && view.has_buttons() {
-                    (buttons(&view.target(view.filter.clone(), total.shown), view.state, total.count, &title, false))
+                    (buttons(&view.target(view.filter.clone(), total.shown), view.tab.state(), total.count, &title, false))
                 }
             }
             @if messages.is_empty() {
-                p.quiet { @if is_filtered { "Messages in the other states may match." } @else { (nothing(view.state)) } }
+                p.quiet { @if is_filtered { "Messages in the other states may match." } @else { (nothing(view.tab)) } }
             }
             ul.rows.messages {
-                @if view.has_buttons() && !messages.is_empty() && PendingChange::Retry.starts_from(view.state) {
+                @if view.has_buttons() && !messages.is_empty() && PendingChange::Retry.starts_from(view.tab.state()) {
                     li #selection {
                         div { label.scripted { input #page type="checkbox"; span.quiet { "Select this page" } } }
-                        (buttons_of_selected(&view.group, view.state, &here))
+                        (buttons_of_selected(&view.group, view.tab, &here))
                     }
                 }
                 @for message in &messages { (row(message, view, &here)) }
@@ -65,8 +71,9 @@ pub(super) async fn section<S: Pending>(
     })
 }
 
-const fn nothing(state: PendingState) -> &'static str {
-    match state {
+const fn nothing(tab: Tab) -> &'static str {
+    match tab.state() {
+        _ if matches!(tab, Tab::Scheduled) => "No messages are scheduled for later.",
         PendingState::Dead => "No dead letters.",
         PendingState::Discarded => "No messages are discarded.",
         PendingState::Waiting => "No messages wait for a retry.",
@@ -93,7 +100,7 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
                 }
                 @if let Some(error) = message.error.lines().next() {
                     p.error { (short(error)) }
-                } @else if let Some(key) = &message.ordering_key {
+                } @else if let Some(key) = message.ordering_key.as_ref().filter(|_| !message.is_scheduled()) {
                     p { "Waits for earlier messages with the ordering key " (short(key)) }
                 }
                 (blocked::mark(message))

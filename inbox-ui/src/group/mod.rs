@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
-use inbox_core::{ErrorGroups, Inbox, Pending, PendingCounts, PendingFilter, PendingState, Result, Upkeep, input};
+use inbox_core::{ErrorGroups, Inbox, Pending, PendingFilter, PendingState, Result, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -23,6 +23,7 @@ use crate::html::{Page, number, relative, short};
 use crate::options::Mode;
 use crate::patience::patiently;
 use crate::problem::Problem;
+use crate::tab::Tab;
 use crate::{blocked, pause};
 
 #[derive(Deserialize)]
@@ -52,13 +53,12 @@ pub(crate) async fn group<S: Upkeep + Pending>(
         }
         None => return Err(Problem::unknown_group(options.name)),
     };
-    let pending = &group.stats.pending;
-    let state = PendingState::from_name(&filter.state).unwrap_or_else(|| most_important(pending));
-    let filter = filter.with_state(state);
+    let tab = filter.tab().unwrap_or_else(|| most_important(&group));
+    let filter = filter.with_tab(tab);
     let parsed = filter.parse();
     let view = View {
         group: options.name,
-        state,
+        tab,
         filter: filter.shortened(),
         after: options.after.as_deref().map(short),
         mode: app.options.mode,
@@ -74,7 +74,7 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     let content = html! {
         (history(&group, can_pause))
         @if let Ok(Some(since)) = pause { (pause::banner(&view.group, since, view.mode)) }
-        (tabs(pending, &view)) (view.filter.form(&view.group)) (results)
+        (tabs(&group, &view)) (view.filter.form(&view.group)) (results)
         (checkpoints::section(checkpoints))
     };
     let notice = notice.text(&app, &inbox, &view.link()).await?;
@@ -92,17 +92,15 @@ async fn results<S: Pending>(inbox: &Inbox<S>, group: &Group, view: &View, filte
     let total = if let Some(errors) = &errors {
         Total::of(errors)
     } else {
-        let count = counts(&group.stats.pending).find(|(state, _)| *state == view.state);
         Total {
-            count: count.map_or(0, |(_, count)| count),
+            count: group.amount(view.tab).unwrap_or(group.stats.pending.waiting),
+            is_upper_bound: view.tab.state() == PendingState::Waiting && group.scheduled.is_none(),
             shown: None,
         }
     };
-    let causes = match (view.state, &errors) {
-        (PendingState::Dead, Some(errors)) => errors::section(errors, view),
-        (PendingState::Waiting, _) => {
-            blocked::section(inbox, filter.ordering_key.as_deref(), &view.link(), view.mode).await?
-        }
+    let causes = match (view.tab, &errors) {
+        (Tab::DEAD, Some(errors)) => errors::section(errors, view),
+        (Tab::WAITING, _) => blocked::section(inbox, filter.ordering_key.as_deref(), &view.link(), view.mode).await?,
         _ => html! {},
     };
     let messages = list::section(inbox, view, filter, total).await?;
@@ -117,7 +115,7 @@ async fn matching_errors<S: Pending>(
     view: &View,
     filter: &PendingFilter,
 ) -> Result<Option<ErrorGroups>> {
-    let (mut shared, is_dead) = (group.errors.clone(), view.state == PendingState::Dead);
+    let (mut shared, is_dead) = (group.errors.clone(), view.tab == Tab::DEAD);
     match (view.filter.is_search(), &filter.error_group) {
         (false, None) => Ok(is_dead.then_some(shared)),
         (false, Some(only)) if is_dead && shared.left_out == 0 => {
@@ -133,17 +131,20 @@ async fn matching_errors<S: Pending>(
     }
 }
 
-fn tabs(pending: &PendingCounts, view: &View) -> Markup {
+fn tabs(group: &Group, view: &View) -> Markup {
     let filter = Filter {
         error: None,
         ..view.filter.clone()
     };
     html! {
         nav.states aria-label="States" {
-            @for (state, amount) in counts(pending) {
-                a.bad[state == PendingState::Dead && amount > 0] aria-current=[(state == view.state).then_some("page")]
-                    href=(view.first_page(&filter.clone().with_state(state))) {
-                    (label(state)) " " b { (number(amount)) }
+            @for tab in Tab::ALL {
+                @let amount = group.amount(tab);
+                @if tab.is_common() || amount != Some(0) {
+                    a.bad[tab == Tab::DEAD && amount > Some(0)] aria-current=[(tab == view.tab).then_some("page")]
+                        href=(view.first_page(&filter.clone().with_tab(tab))) {
+                        (tab.label()) @if let Some(amount) = amount { " " b { (number(amount)) } }
+                    }
                 }
             }
         }
@@ -177,33 +178,8 @@ fn history(group: &Group, can_pause: bool) -> Markup {
     }
 }
 
-fn counts(pending: &PendingCounts) -> impl Iterator<Item = (PendingState, u64)> {
-    let counts = [
-        (PendingState::Dead, pending.dead),
-        (PendingState::Waiting, pending.waiting),
-        (PendingState::Running, pending.running),
-        (PendingState::Leased, pending.leased),
-        (PendingState::Discarded, pending.discarded),
-    ];
-    // Most groups never have messages in the last two states.
-    let is_common = |state| !matches!(state, PendingState::Leased | PendingState::Discarded);
-    counts
-        .into_iter()
-        .filter(move |&(state, amount)| is_common(state) || amount > 0)
-}
-
-/// Returns the first state that has messages.
-fn most_important(pending: &PendingCounts) -> PendingState {
-    let state = counts(pending).find(|&(_, amount)| amount > 0);
-    state.map_or(PendingState::Dead, |(state, _)| state)
-}
-
-const fn label(state: PendingState) -> &'static str {
-    match state {
-        PendingState::Dead => "Dead",
-        PendingState::Discarded => "Discarded",
-        PendingState::Waiting => "Waiting",
-        PendingState::Running => "Running",
-        PendingState::Leased => "Leased",
-    }
+/// Returns the first tab that has messages.
+fn most_important(group: &Group) -> Tab {
+    let tab = Tab::ALL.into_iter().find(|&tab| group.amount(tab) > Some(0));
+    tab.unwrap_or(Tab::DEAD)
 }

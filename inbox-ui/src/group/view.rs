@@ -1,14 +1,15 @@
 //! [`View`], which messages the page of a group shows.
 
-use inbox_core::{ErrorGroups, PendingState, Snapshot};
+use inbox_core::{ErrorGroups, Snapshot};
 
 use crate::change::Target;
 use crate::filter::Filter;
 use crate::options::Mode;
+use crate::tab::Tab;
 
 pub(super) struct View {
     pub(super) group: String,
-    pub(super) state: PendingState,
+    pub(super) tab: Tab,
     pub(super) filter: Filter,
     /// The position of the last message on the previous page.
     pub(super) after: Option<String>,
@@ -53,6 +54,8 @@ impl View {
 #[derive(Clone, Copy)]
 pub(super) struct Total {
     pub(super) count: u64,
+    /// Whether `count` is that of all waiting messages, because too many wait to count the scheduled ones.
+    pub(super) is_upper_bound: bool,
     /// `None` if only their number is known.
     pub(super) shown: Option<Snapshot>,
 }
@@ -62,6 +65,7 @@ impl Total {
         let snapshots = errors.groups.iter().map(|error| error.snapshot);
         Self {
             count: errors.left_out + errors.groups.iter().map(|error| error.count).sum::<u64>(),
+            is_upper_bound: false,
             shown: snapshots.reduce(Snapshot::merge).filter(|_| errors.left_out == 0),
         }
     }

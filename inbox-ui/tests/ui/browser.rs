@@ -13,6 +13,7 @@ use inbox_test_servers::Browser;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot};
 
+use crate::scheduled::{failure_and_reminders, scheduled};
 use crate::{billing, dead, park};
 
 static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
@@ -267,5 +268,37 @@ async fn button_keeps_its_error_when_another_error_overtakes_it() {
     return_to_tab(&client).await;
     see(&client, "section[@id='errors']//li[1]", "no customer").await;
     assert_eq!(run("return chosen.form.elements.error.value").await, "no amount");
+    client.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_all_leaves_scheduled_messages_to_their_own_tab() {
+    let inbox = failure_and_reminders(8).await;
+    let browser = tokio::task::spawn_blocking(Browser::start).await.unwrap();
+    let client = open(&browser, inbox.clone()).await;
+    see(&client, "a", "billing").await.click().await.unwrap();
+    see(&client, "a", "order-1").await;
+    let text = async |selector| field(&client, selector).await.text().await.unwrap();
+    assert!(!text("#messages").await.contains("reminder"));
+    see(&client, "nav/a", "Waiting 2").await;
+    see(&client, "button", "Retry all").await.click().await.unwrap();
+    see(&client, "button", "Retry 2 messages").await.click().await.unwrap();
+    see(&client, "p", "Retried 2 messages").await;
+    assert_eq!(scheduled(&inbox).await, 8);
+
+    see(&client, "nav/a", "Scheduled 8").await.click().await.unwrap();
+    see(&client, "a", "reminder-7").await;
+    let list = text("#messages").await;
+    assert!(!list.contains("order-") && !list.contains("Retry"), "{list}");
+    see(&client, "button", "Run all now").await.click().await.unwrap();
+    see(&client, "p", "before their time").await;
+    assert_eq!(scheduled(&inbox).await, 8);
+    see(&client, "button", "Run 8 messages now")
+        .await
+        .click()
+        .await
+        .unwrap();
+    see(&client, "p", "8 still waiting").await;
+    assert_eq!(scheduled(&inbox).await, 0);
     client.close().await.unwrap();
 }

@@ -108,3 +108,26 @@ async fn correction_in_another_encoding_is_refused() {
         .await
         .assert_shows("Corrected");
 }
+
+#[tokio::test]
+async fn cloud_event_is_found_by_what_its_producer_knows() {
+    let inbox = billing();
+    let id = |source, id| inbox_core::MessageId::from_parts([source, id]).unwrap();
+    crate::process(&inbox, &id("/shop", "pay-17").to_string()).await;
+    for source in ["/shop", "/till"] {
+        let mut message = dead(&inbox, "pay-18", &format!("refused by {source}"));
+        message.message.id = id(source, "pay-18");
+        park(&inbox, &message).await;
+    }
+    let router = inbox_ui::router(inbox);
+    let found = get(&router, "/search?id=/shop+pay-17").await;
+    get(&router, &format!("/{}", found.location()))
+        .await
+        .assert_shows("Processed");
+    get(&router, "/search?id=pay-17")
+        .await
+        .assert_shows("its source and its id");
+    let both = get(&router, "/search?id=pay-18").await;
+    both.assert_shows("refused by /shop");
+    both.assert_shows(&id("/till", "pay-18").to_string());
+}

@@ -15,6 +15,7 @@ mod options;
 mod pages;
 mod pause;
 mod repair;
+mod scheduled;
 
 use std::time::Duration;
 

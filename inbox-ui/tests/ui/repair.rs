@@ -72,3 +72,14 @@ async fn repair_from_text_to_json_can_be_taken_back() {
         assert_eq!(download(&router, "payload").await, typed);
     }
 }
+
+#[tokio::test]
+async fn json_with_a_byte_order_mark_is_shown_and_corrected_as_json() {
+    let (router, form) = open("\u{feff}[1]".as_bytes()).await;
+    form.assert_shows(">\n[1]</textarea>");
+    let page = get(&router, "/message?group=billing&id=order-1").await;
+    page.assert_shows("JSON, 6 bytes");
+    submit(&router, &form, "[2,").await.assert_shows("Nothing was changed");
+    submit(&router, &form, "[2]").await;
+    assert_eq!(download(&router, "payload").await, "\u{feff}[2]");
+}

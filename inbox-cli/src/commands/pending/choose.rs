@@ -4,8 +4,8 @@ use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, S
 
 use crate::args::{Choice, Id};
 use crate::failure::{Failure, Result, code};
-use crate::session::{Session, Store, print};
-use crate::text::{clean, echo, time};
+use crate::session::{Session, Store, note, print};
+use crate::text::{clean, count, echo, time};
 
 /// The messages to change in each group.
 pub(super) type Chosen<S> = Vec<(Inbox<S>, Selection)>;
@@ -63,7 +63,7 @@ async fn by_ids<S: Store>(session: &Session<S>, ids: &[Id], change: PendingChang
 }
 
 async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: PendingChange) -> Result<Chosen<S>> {
-    let filter = choice.filter.or_states(match change {
+    let mut filter = choice.filter.or_states(match change {
         PendingChange::Retry | PendingChange::Discard => &[PendingState::Dead],
         PendingChange::Restore => &[PendingState::Discarded],
     });
@@ -74,6 +74,10 @@ async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: Pend
             noun(state),
             change.past_tense()
         )));
+    }
+    if change == PendingChange::Retry && state == PendingState::Waiting && filter.scheduled.is_none() {
+        mention_scheduled(session, &filter).await?;
+        filter = filter.scheduled(false);
     }
     let mut chosen = Chosen::new();
     for inbox in session.inboxes().await? {
@@ -88,9 +92,29 @@ async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: Pend
     Ok(chosen)
 }
 
+/// Says how many messages a retry leaves out, because it would run them before their time.
+async fn mention_scheduled<S: Store>(session: &Session<S>, filter: &PendingFilter) -> Result<()> {
+    let (filter, mut scheduled) = (filter.clone().scheduled(true), 0);
+    for inbox in session.inboxes().await? {
+        scheduled += inbox.count_matching(&filter).await?;
+    }
+    if scheduled > 0 {
+        note(&format!(
+            "leaving out {}; to run such messages before their time, replace --waiting by --scheduled",
+            count(scheduled, "scheduled message")
+        ));
+    }
+    Ok(())
+}
+
 /// Says that no message matches. With a condition, this is a failure, because it may be misspelled.
 async fn explain_nothing<S: Store>(session: &Session<S>, mut filter: PendingFilter, state: PendingState) -> Result<()> {
-    let (what, all) = (noun(state), PendingFilter::new().state(state));
+    let mut all = PendingFilter::new().state(state);
+    all.scheduled = filter.scheduled;
+    let what = match filter.scheduled {
+        Some(true) => "scheduled message".into(),
+        _ => noun(state),
+    };
     if filter == all {
         return if session.json {
             Ok(())
@@ -149,7 +173,7 @@ pub(super) async fn find_for<S: Store>(
 
 /// Finds the only group in which a message is pending. `done` completes the sentence "nothing was ..".
 pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, done: &str) -> Result<(Inbox<S>, PendingMessage)> {
-    let (id, name) = (&session.resolve(id).await?, echo(&id.text));
+    let (id, name) = (&session.resolve_or_search(id).await?, echo(&id.text));
     let is_pending = async |inbox: &Inbox<S>| Ok(inbox.find_pending(id.id).await?.is_some());
     if let Some(inbox) = session.inbox_with(id, is_pending).await?
         && let Some(pending) = inbox.find_pending(id.id).await?

@@ -18,6 +18,7 @@ pub(crate) struct Json<'a> {
     message_id: Option<&'a str>,
     group: &'a str,
     state: &'a str,
+    is_scheduled: bool,
     blocks_key: bool,
     attempts: u32,
     error: &'a str,
@@ -34,6 +35,7 @@ impl<'a> From<&'a PendingMessage> for Json<'a> {
             message_id: Some(message.original_id.as_str()).filter(|id| !id.is_empty()),
             group: pending.group.as_str(),
             state: pending.state.as_str(),
+            is_scheduled: pending.is_scheduled(),
             blocks_key: blocks_key(pending),
             attempts: message.attempt,
             error: &pending.error,
@@ -78,6 +80,8 @@ pub(super) fn row(message: &PendingMessage) -> Vec<String> {
         clean(message.group.as_str()),
         if blocks_key(message) {
             "dead, blocking"
+        } else if message.is_scheduled() {
+            "scheduled"
         } else {
             message.state.as_str()
         }
