@@ -157,6 +157,13 @@ pub(crate) fn of_reader(error: KafkaError, partition: &PartitionName, reason: Op
     Error::new(ErrorKind::Unavailable, text).with_source(error)
 }
 
+/// Returns whether an error [of the reader](of_reader) says that its partition does not exist.
+pub(crate) fn lacks_partition(error: &Error) -> bool {
+    error
+        .downcast_ref()
+        .is_some_and(|cause| code_of(cause) == Code::UnknownTopicOrPartition)
+}
+
 /// `earlier` is the last error of the client, which explains a message that has no error of its own.
 pub(crate) fn of_producer(error: &KafkaError, topic: &str, earlier: Option<ClientError>) -> Error {
     let describe = |kind, remedy: &str| {

@@ -9,6 +9,7 @@ use inbox_consumer::{FetchLimit, IdSource};
 use inbox_core::{Error, ErrorKind, Result};
 
 use crate::assignment::PartitionName;
+use crate::error::lacks_partition;
 use crate::reader::{Found, Query, Reader};
 use crate::shared::Shared;
 use crate::signature::Database;
@@ -56,6 +57,13 @@ impl Log for KafkaLog {
 
     async fn end(&self, partition: &str) -> Result<u64> {
         Ok(self.ask(partition, 0..0, FetchLimit::new(1, 1)).await?.log_end)
+    }
+
+    async fn answers_for(&self, partition: &str) -> bool {
+        self.end(partition)
+            .await
+            .err()
+            .is_none_or(|error| lacks_partition(&error))
     }
 
     fn work_for(&self, database: Option<&str>) {

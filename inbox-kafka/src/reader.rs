@@ -155,13 +155,13 @@ impl Client {
     fn find_leader(&self, PartitionName { topic, number, .. }: &PartitionName) -> KafkaResult<()> {
         let metadata = self.client.fetch_metadata(Some(topic), TIMEOUT)?;
         let mut partitions = metadata.topics().iter().flat_map(MetadataTopic::partitions);
-        if partitions.any(|partition| partition.id() == *number && partition.leader() >= 0) {
-            return Ok(());
-        }
-        let error = metadata.topics().iter().find_map(MetadataTopic::error);
-        Err(KafkaError::MetadataFetch(
-            error.map_or(RDKafkaErrorCode::LeaderNotAvailable, Into::into),
-        ))
+        let code = match partitions.find(|partition| partition.id() == *number) {
+            Some(partition) if partition.leader() >= 0 => return Ok(()),
+            Some(_) => RDKafkaErrorCode::LeaderNotAvailable,
+            None => (metadata.topics().iter().find_map(MetadataTopic::error))
+                .map_or(RDKafkaErrorCode::UnknownTopicOrPartition, Into::into),
+        };
+        Err(KafkaError::MetadataFetch(code))
     }
 
     fn read(&self, query: &Query) -> KafkaResult<Found> {

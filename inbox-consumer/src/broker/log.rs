@@ -54,6 +54,14 @@ pub trait Log: Send + Sync + 'static {
     /// See [`Log`].
     async fn end(&self, partition: &str) -> Result<u64>;
 
+    /// Returns whether the broker serves a partition now, or says that it has no such partition. This client may not read it.
+    ///
+    /// Purges stop waiting for a checkpoint that does not advance, but only the time counts in which this holds. The default
+    /// asks for the [`end`](Self::end).
+    async fn answers_for(&self, partition: &str) -> bool {
+        self.end(partition).await.is_ok()
+    }
+
     /// Reads the message at a position as it is now, **whatever the filter**. The consumer recognizes the log by it. The
     /// default calls [`read`](Self::read), which is enough for a broker without filters.
     ///

@@ -24,6 +24,8 @@ pub(crate) enum Action {
     Crash,
     Rest,
     Storm,
+    /// A process is replaced while one partition cannot be read for four retentions, and purges go on.
+    Outage,
     Rebalance,
     BackUp,
     Restore,
@@ -62,6 +64,7 @@ impl Action {
             &[StartWithoutCheckpoints],
             &[StartGreen],
             &[Storm],
+            &[Outage],
             &[PurgeBlindly],
             &[Forget],
             &[Reset],
@@ -109,6 +112,7 @@ impl Action {
                 | Crash
                 | Rest
                 | Storm
+                | Outage
                 | Rebalance
                 | BackUp
                 | Purge
@@ -133,6 +137,7 @@ impl World {
                 self.network.storm_for(time);
                 self.note(action, time);
             }
+            Outage => Box::pin(self.outlast_an_outage()).await,
             BackUp | Restore | FailOver | RestoreRecords | MoveShards => self.act_on_databases(action).await,
             Purge | PurgeBlindly | Forget | Reset | Release => self.act_on_records(action).await,
             Rebalance | Replay | Move | ChangeFilter | Rename | AddPartition | DropPartition => {
@@ -141,6 +146,21 @@ impl World {
             SwapVolume | Cut | Compact | Expire | Damage => self.act_on_log(action),
         }
         self.cluster.news.notify_waiters();
+    }
+
+    async fn outlast_an_outage(&mut self) {
+        // It takes long, so one is enough.
+        if self.truth.lock().steps.iter().any(|step| step.action == Action::Outage) {
+            return;
+        }
+        let partition = self.random.below(self.cluster.lock().logs().len());
+        self.note(Action::Outage, partition);
+        self.cluster.lock().unreadable.insert(partition);
+        self.act(Action::Crash).await;
+        self.ensure_process();
+        self.pass(4 * RETENTION).await;
+        self.act(Action::Purge).await;
+        self.make_all_readable();
     }
 
     fn note(&self, action: Action, details: impl std::fmt::Debug) {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::actions::Action;
 use crate::broker::Entry;
-use crate::setting::{Kind, REST, RETENTION, SECOND};
+use crate::setting::{Kind, RETENTION, SECOND};
 use crate::truth::{Deleter, Done, Facts, Loss, Service, Step};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -161,25 +161,29 @@ pub(crate) fn for_repeat(
             Excuse::SubscriptionChanged,
         ),
         (
+            !is_settled && done.rested_at.is_none() && facts.happened(&[Action::Outage]),
+            Excuse::NoCheckpoint,
+        ),
+        (
             has_moved
                 && service == Service::Blue
                 && facts.happened(&[Action::Restore, Action::FailOver, Action::SwapVolume]),
             Excuse::ShardsChanged,
         ),
+        // The stop before the move may have written the checkpoint of only one shard.
+        (has_moved && unsettled(&[Action::Storm]), Excuse::ShardsChanged),
     ])
 }
 
 /// The consumer has read a message again that was done.
 pub(crate) fn for_rerun(facts: &Facts, service: Service, entry: Entry, done: &Done) -> Option<Excuse> {
-    // A purge just after a replayed message has met its record is like one just before.
-    let is_replayed = done.deleted.is_some() && facts.happened_since(done.at, &[Action::Replay]);
-    if let Some(excuse) = for_repeat(facts, service, entry, done, true).filter(|_| is_replayed) {
-        return Some(excuse);
-    }
+    // After a reset, nothing tells the acks of a log that returns from those of the one before it.
+    let is_after = |action| facts.happened_since(done.at, &[action]);
+    let is_unknown = is_after(Action::Reset) && is_after(Action::SwapVolume);
     // Its first run was a repetition too, which a restore has undone.
     let has_lost_repeat = facts.lost_repeats.contains(&(service, entry.serial));
     first([
-        (facts.was_forgotten(entry), Excuse::Operator),
+        (facts.was_forgotten(entry) || is_unknown, Excuse::Operator),
         (has_lost_repeat, Excuse::SecondCopy),
     ])
 }
@@ -244,11 +248,7 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
     };
     let has_purged = has_purged || facts.purges.iter().any(is_harmful);
     let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
-    let may_be_purged = facts.setting.retention.is_none()
-        || facts
-            .steps
-            .last()
-            .is_some_and(|last| facts.published_at[entry.serial] + RETENTION <= last.at + REST);
+    let may_be_purged = facts.setting.retention.is_none() || facts.published_at[entry.serial].elapsed() >= RETENTION;
     let is_unknown = loss.known_partitions <= entry.partition;
     first([
         (
@@ -258,7 +258,7 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
         (happened(&[Action::RestoreRecords]), (Excuse::NoCheckpoint, NotPossible)),
         (facts.has_undone_move(loss), (Excuse::ShardsChanged, NotPossible)),
         (
-            took(&[Action::Expire]) && happened(&[Action::SwapVolume]),
+            took(&[Action::Expire]) && happened(&[Action::SwapVolume, Action::Replay]),
             (Excuse::MessagesDeleted, NotPossible),
         ),
         (
@@ -273,6 +273,10 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
                 Action::DropPartition,
                 Action::Damage,
             ]),
+            (Excuse::SubscriptionChanged, NotPossible),
+        ),
+        (
+            facts.acks[&(Service::Blue, entry.serial)].0 < loss.done_at && happened(&[Action::Replay]),
             (Excuse::SubscriptionChanged, NotPossible),
         ),
         (

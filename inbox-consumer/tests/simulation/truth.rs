@@ -461,7 +461,9 @@ impl Facts {
             .filter(|entry| !self.is_done(service, *entry))
             .collect::<Vec<_>>()
         {
-            let loss = self.losses[&(service, entry.id())];
+            let Some(&loss) = self.losses.get(&(service, entry.id())) else {
+                return self.violate("a false skip", entry);
+            };
             let is_reported = self.reports.iter().any(|(at, partition, positions)| {
                 loss.done_at <= *at && *partition == entry.partition && positions.contains(&entry.position)
             });

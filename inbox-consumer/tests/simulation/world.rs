@@ -123,9 +123,13 @@ impl World {
         };
         self.wait_until_drained(1, patience * SECOND, "a delivery waits for another partition")
             .await;
+        self.make_all_readable();
+        self.settle().await;
+    }
+
+    pub(crate) fn make_all_readable(&mut self) {
         self.cluster.lock().unreadable.clear();
         self.calm_from = Instant::now() + REST_AFTER_OUTAGE;
-        self.settle().await;
     }
 
     /// No lasting cost: a gap that cannot be read is released after three retentions, and its survey after three more.

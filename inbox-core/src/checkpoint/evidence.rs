@@ -19,6 +19,8 @@ pub struct Evidence {
     pub earlier_anchors: Vec<Anchor>,
     /// An ack below this position may have been that of a message which the log no longer has, so it covers nothing.
     pub unrecognized_until: u64,
+    /// A delivery below this position may be a replay, and so meet a record of any age.
+    pub replayed_until: u64,
     /// The numbers of the deliveries that consumers of this database have answered.
     pub numbers: Numbers,
     /// The positions beyond `next` that consumers of this database have acknowledged, as far as later ones need to know.

@@ -63,7 +63,7 @@ impl Clock {
     }
 
     /// Also returns the position that purges wait for. They must wait for a message that the broker has no ack of.
-    fn obstacle(self, checkpoint: &Checkpoint) -> Option<(Obstacle, u64)> {
+    pub(super) fn obstacle(self, checkpoint: &Checkpoint) -> Option<(Obstacle, u64)> {
         let waited_for = self.now.duration_since(checkpoint.purge_limit()?).unwrap_or_default();
         if waited_for <= 2 * heartbeat(self.checkpoints) {
             return None;

@@ -1,6 +1,6 @@
 //! [`CheckpointTable`]: reads and writes the rows of a group.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fmt::{self, Write};
 use std::time::{Duration, SystemTime};
 
@@ -179,6 +179,14 @@ impl<'s> CheckpointTable<'s> {
     #[doc(hidden)]
     pub async fn write_database_name(&mut self, name: &DatabaseName) -> Result<bool> {
         self.swap(NAME.into(), Some(to_json(name)?)).await
+    }
+
+    /// Returns the partitions of the checkpoints that keep purges waiting, and may not advance by themselves.
+    #[doc(hidden)]
+    pub fn stalled_partitions(&self) -> BTreeSet<String> {
+        let clock = self.clock();
+        let stalled = self.awaited().filter(|(_, one)| clock.obstacle(one).is_some());
+        stalled.map(|(_, checkpoint)| checkpoint.partition).collect()
     }
 
     /// Notes which checkpoints have not advanced, although the caller has been at work for this long.

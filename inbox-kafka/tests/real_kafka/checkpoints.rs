@@ -126,11 +126,15 @@ pub(crate) async fn lose_offsets(topic: &Topic) {
     .await;
 }
 
-async fn create_again(topic: &Topic) {
+pub(crate) async fn delete(topic: &Topic) {
     let options = AdminOptions::new().operation_timeout(Some(PATIENCE));
     let mut results = admin(topic).delete_topics(&[&topic.name], &options).await.unwrap();
     results.remove(0).unwrap();
     SERVER.wait_until_deleted(&topic.name);
+}
+
+async fn create_again(topic: &Topic) {
+    delete(topic).await;
     SERVER.create_topic(&topic.name, 1, &[]);
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::checkpoints::{Database, admin, lose_offsets, read};
+use crate::checkpoints::{Database, admin, delete, lose_offsets, read};
 use crate::protocols::{Protocol, concurrently, with_both_protocols};
 use crate::server::SERVER;
 use crate::support::{PATIENCE, Topic, eventually, publish};
@@ -122,6 +122,7 @@ async fn compaction_of_the_last_message_leaves_the_earlier_ones_covered() {
 #[derive(Debug, Clone, Copy)]
 enum Obstacle {
     DroppedTopic,
+    DeletedTopic,
     DamagedBatch,
 }
 
@@ -149,11 +150,12 @@ fn start(
 
 #[test]
 fn purge_does_not_wait_for_ever_for_a_checkpoint_that_cannot_advance() {
-    concurrently([Obstacle::DroppedTopic, Obstacle::DamagedBatch], async |obstacle| {
+    let obstacles = [Obstacle::DroppedTopic, Obstacle::DeletedTopic, Obstacle::DamagedBatch];
+    concurrently(obstacles, async |obstacle| {
         let (topic, database) = (Protocol::Classic.topic(1, &[]), Database::new(Vec::new()));
         topic.fill(0..10, 1).await;
         match obstacle {
-            Obstacle::DroppedTopic => {
+            Obstacle::DroppedTopic | Obstacle::DeletedTopic => {
                 let dropped = Protocol::Classic.topic(1, &[]);
                 dropped.fill(100..200, 1).await;
                 let both = Kafka::new(&topic.config, &[&topic.name, &dropped.name]).unwrap();
@@ -161,6 +163,9 @@ fn purge_does_not_wait_for_ever_for_a_checkpoint_that_cannot_advance() {
                 eventually("work in both topics", async || database.effects().contains(&149)).await;
                 drop(stop);
                 run.await.unwrap().unwrap();
+                if matches!(obstacle, Obstacle::DeletedTopic) {
+                    delete(&dropped).await;
+                }
             }
             Obstacle::DamagedBatch => {
                 database.consume(&topic).await;

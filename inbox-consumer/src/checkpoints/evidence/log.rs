@@ -31,12 +31,14 @@ pub(crate) async fn recognize(
         found: BTreeMap::new(),
     };
     let mut faults = Vec::new();
-    for anchor in checkpoint.anchor.iter().chain(seen) {
+    // The newest anchor vouches for what is covered, so the broker may have deleted that, as at the start of a replay.
+    let (covered, new): (Vec<_>, Vec<_>) = seen.iter().partition(|anchor| checkpoint.covers(anchor.position));
+    for anchor in checkpoint.anchor.iter().chain(new) {
         faults.extend((probes.find(*anchor).await? != Found::Same).then_some(anchor.position));
     }
     // A log can be replaced without a sign, and the newest anchor would follow.
-    if let Some(checked) = checkpoint.checked_anchor {
-        faults.extend((probes.find(checked).await? == Found::Another).then_some(checked.position));
+    for anchor in checkpoint.checked_anchor.iter().chain(covered) {
+        faults.extend((probes.find(*anchor).await? == Found::Another).then_some(anchor.position));
     }
     let (Some(&first_fault), Some(&last_fault)) = (faults.iter().min(), faults.iter().max()) else {
         return Ok(Recognition::Same);

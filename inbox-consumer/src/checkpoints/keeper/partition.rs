@@ -1,5 +1,6 @@
 //! [`Partition`]: gathers the evidence for one partition, tells its ledger, and writes the result.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::checkpoints::ledger::{
 use crate::checkpoints::round::Round;
 use crate::checkpoints::scan::{Gap, GapMemory, Step, Survey};
 use crate::checkpoints::servers::{Failure, Reader};
+use crate::sightings::Sighting;
 
 /// How often the log is recognized without a reason.
 const RECOGNITION: Duration = Duration::from_secs(10 * 60);
@@ -54,6 +56,8 @@ pub(super) struct Partition<'c, 's> {
     name: Arc<str>,
     sharding: Option<Sharding>,
     watch: Option<Watch>,
+    /// The replies from before the current round.
+    sightings: Vec<Sighting>,
     /// What the broker said when another owner took the checkpoint over.
     displaced: Option<(LogProgress, Instant)>,
     has_had_checkpoint: bool,
@@ -129,6 +133,7 @@ impl<'c, 's> Partition<'c, 's> {
             name,
             sharding: None,
             watch: None,
+            sightings: Vec::new(),
             displaced: None,
             has_had_checkpoint: false,
             reported: Vec::new(),
@@ -154,7 +159,8 @@ impl<'c, 's> Partition<'c, 's> {
 
     /// Moves the checkpoint on. Call this as soon as the round has returned.
     pub(super) async fn update(&mut self, round: &Round<'s>, urgency: Urgency<'_>) -> Result<Outcome, Failure> {
-        let (crew, sightings) = (self.crew, self.crew.rounds.sightings(&self.name));
+        let crew = self.crew;
+        self.sightings = crew.rounds.sightings(&self.name);
         let all = round.stored(&self.name);
         let stored = all.iter().find(|one| one.subscription == self.log.subscription);
         let Some(progress) = round.progress.get(&self.name) else {
@@ -193,7 +199,7 @@ impl<'c, 's> Partition<'c, 's> {
                 self.displaced = Some((progress.clone(), Instant::now()));
             }
             (Some(row), Some(watch)) if watch.track.continues(&visit.look, row) => {
-                watch.track.observe(&visit.look, row, sightings);
+                watch.track.observe(&visit.look, row, mem::take(&mut self.sightings));
                 return self.carry_on(&visit, row).await;
             }
             _ => self.look_away(),
@@ -282,6 +288,8 @@ impl<'c, 's> Partition<'c, 's> {
         recognized_at: Option<Instant>,
     ) -> Result<Outcome, Failure> {
         let before = ledger.row().clone();
+        // Other shards may have begun earlier, and the track covers their messages too.
+        track.observe(&visit.look, &before, mem::take(&mut self.sightings));
         ledger.acked(&visit.look, &mut track, visit.round.kept_since().await?);
         if !self.write(visit, &mut ledger, &before, visit.round.commits).await? {
             return Ok(Outcome::Contended(None));
@@ -299,10 +307,11 @@ impl<'c, 's> Partition<'c, 's> {
     /// Continues a track.
     async fn carry_on(&mut self, visit: &Visit<'_, 's>, stored: &Checkpoint) -> Result<Outcome, Failure> {
         let (Visit { round, look, .. }, mut ledger) = (visit, Ledger::new(stored.clone()));
-        let needs_anchors = self.needs_anchors(visit, stored);
         let has_gap = (self.watch.iter()).any(|watch| ledger.gap(look, &watch.track).is_some());
+        // An owner learns late that its log was replaced, and a scan would mix the anchors of both.
+        let needs_anchors = has_gap || self.needs_anchors(visit, stored);
         let is_due = self.watch.iter().any(Watch::is_due);
-        let turn = if needs_anchors || has_gap {
+        let turn = if needs_anchors {
             let Some(turn) = self.log_turn(visit).await else {
                 return Ok(Outcome::Behind);
             };
@@ -383,7 +392,7 @@ impl<'c, 's> Partition<'c, 's> {
     fn needs_anchors(&self, visit: &Visit<'_, 's>, row: &Checkpoint) -> bool {
         let needs = |Watch { track, survey, .. }: &Watch| {
             let has_news = !track.anchors_to_check().is_empty() || row.next < visit.look.progress.floor;
-            track.is_shared(&visit.look) && (has_news || survey.as_ref().is_some_and(Survey::has_covered))
+            (track.is_shared(&visit.look) && has_news) || survey.as_ref().is_some_and(Survey::has_covered)
         };
         self.has_replays(visit, row)
             || self

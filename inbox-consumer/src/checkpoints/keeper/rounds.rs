@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use inbox_core::Checkpoint;
-use inbox_core::for_consumers::{DatabaseName, heartbeat};
+use inbox_core::for_consumers::DatabaseName;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::checkpoints::evidence::{Seal, newest_time, notes};
 use crate::checkpoints::ledger::PAUSE;
@@ -19,12 +18,6 @@ use crate::sightings::{Sighting, Sightings};
 
 /// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
 const NOTE_ATTEMPTS: usize = 5;
-
-/// A broker that takes longer counts as absent.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
-
-/// If a partition is busy for long, its oldest sightings are dropped.
-const MOST_SIGHTINGS: usize = 1 << 18;
 
 /// Only the rounds that begin after some moment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +62,7 @@ struct Upkeep {
 struct Last<'s> {
     round: Option<(After, Care, Looked<'s>)>,
     /// All are older than that round.
-    sightings: BTreeMap<Arc<str>, Vec<Sighting>>,
+    sightings: BTreeMap<Arc<str>, Sightings>,
 }
 
 impl<'s> Rounds<'s> {
@@ -111,7 +104,7 @@ impl<'s> Rounds<'s> {
 
     /// Takes the sightings of a partition. Call this as soon as a round has returned, so that all are older than that.
     pub(super) fn sightings(&self, partition: &str) -> Vec<Sighting> {
-        self.last.lock().sightings.remove(partition).unwrap_or_default()
+        self.last.lock().sightings.remove(partition).unwrap_or_default().take()
     }
 
     /// Returns the last round if it will do, and otherwise a new one. Cancel safe.
@@ -130,11 +123,10 @@ impl<'s> Rounds<'s> {
         let last = &mut *self.last.lock();
         last.round = Some((begun, care, looked.clone()));
         for run in upkeep.sightings.chunk_by(|a, b| a.partition == b.partition) {
-            let all = last.sightings.entry(Arc::clone(&run[0].partition)).or_default();
-            if all.len() >= MOST_SIGHTINGS {
-                all.clear();
-            }
-            all.extend_from_slice(run);
+            last.sightings
+                .entry(Arc::clone(&run[0].partition))
+                .or_default()
+                .add(run);
         }
         upkeep.sightings.clear();
         looked
@@ -182,12 +174,16 @@ impl<'s> Rounds<'s> {
     }
 
     async fn update_notes(&self, upkeep: &mut Upkeep) -> Result<(), Failure> {
-        if upkeep.at_work_since.is_some() && self.is_broker_to_blame().await? {
-            upkeep.at_work_since = None;
+        let site = self.site;
+        // Purges must go on waiting in an outage. A client can report its partitions from memory, so a round shows none.
+        if let (Some(log), Some(_)) = (&site.log, upkeep.at_work_since) {
+            if !log.answers_for_all(site.table().await?.stalled_partitions()).await {
+                upkeep.at_work_since = None;
+            }
         }
-        let (site, at_work_for) = (self.site, upkeep.at_work_since.map(|since| since.elapsed()));
+        let at_work_for = upkeep.at_work_since.map_or(Duration::ZERO, |since| since.elapsed());
         for _ in 0..NOTE_ATTEMPTS {
-            if notes::update(site, &mut site.table().await?, at_work_for.unwrap_or_default()).await? {
+            if notes::update(site, &mut site.table().await?, at_work_for).await? {
                 break;
             }
         }
@@ -199,23 +195,6 @@ impl<'s> Rounds<'s> {
         }
         upkeep.notes_due = Instant::now() + notes::interval(site.retention);
         Ok(())
-    }
-
-    /// Returns whether a checkpoint is behind while the broker does not answer. Purges must go on waiting for it then. A client
-    /// can report its partitions from memory, so a round does not show that.
-    async fn is_broker_to_blame(&self) -> Result<bool, Failure> {
-        let last = self.last(After::START, Care::Plain).and_then(Result::ok);
-        let partition = last.and_then(|round| round.partitions().next().cloned());
-        let (Some(log), Some(partition)) = (&self.site.log, partition) else {
-            return Ok(false);
-        };
-        let table = self.site.table().await?;
-        let is_behind = |one: &Checkpoint| {
-            let is_old = one.complete_at + 2 * heartbeat(0) < table.now();
-            !one.is_released && ((one.is_open && is_old) || one.unsurveyed.is_some())
-        };
-        let has_late = table.checkpoints()?.iter().any(is_behind);
-        Ok(has_late && !matches!(timeout(ANSWER_TIME, log.end(&partition)).await, Ok(Ok(_))))
     }
 
     /// Tells the broker the database's name, once that is stored. A failover may have lost it.

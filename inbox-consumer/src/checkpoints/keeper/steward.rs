@@ -73,6 +73,8 @@ struct Steward<'c, 's> {
     updated: After,
     /// The number of updates in a row whose write has failed its comparison.
     contention: u32,
+    /// Whether another log has had the partition's name, and may return.
+    has_former_logs: bool,
     survey_due: Instant,
     trouble: Trouble,
 }
@@ -93,6 +95,7 @@ pub(super) fn run<'c>(
         replay: Replay::default(),
         updated: After::START,
         contention: 0,
+        has_former_logs: false,
         survey_due: Instant::now(),
         trouble: Trouble::default(),
     });
@@ -218,11 +221,11 @@ impl<'s> Steward<'_, 's> {
         Ok(())
     }
 
-    fn open_lane(&self, round: &Round<'s>, checkpoint: Checkpoint) {
-        let former = FormerLogs::of(&self.log.subscription, round.stored(&self.name));
+    fn open_lane(&mut self, round: &Round<'s>, checkpoint: Checkpoint) {
+        self.has_former_logs = !FormerLogs::of(&self.log.subscription, round.stored(&self.name)).is_empty();
         let mut lanes = self.crew.post.lanes.lock();
         // The first delivery after an empty log may be from one that has returned.
-        if checkpoint.anchor.is_none() && !former.is_empty() {
+        if checkpoint.anchor.is_none() && self.has_former_logs {
             lanes.close(&self.name);
         } else {
             lanes.open(&self.name, checkpoint);
@@ -235,6 +238,10 @@ impl<'s> Steward<'_, 's> {
     }
 
     async fn fail(&mut self, failure: Failure) -> Result<Next, Failure> {
+        // The server may come back with one of them.
+        if self.has_former_logs && matches!(failure, Failure::Log(_)) {
+            self.crew.post.lanes.lock().close(&self.name);
+        }
         let asked = self.mailbox.asked.lock().clone();
         if let (Failure::Log(_), Some((questions, _))) = (&failure, asked) {
             if self.may_pass_without_log(&questions).await.unwrap_or(false) {

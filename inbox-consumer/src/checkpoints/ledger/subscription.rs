@@ -54,6 +54,10 @@ impl Ledger {
             this.spare_hidden_gap(look, start.log_end, start.kept_since);
             this.follow_moves(look, has_other_filter);
 
+            if progress.floor < this.row.passed.end {
+                this.row.evidence.replayed_until = this.row.passed.end;
+            }
+
             let track = Track::new(look, &this.row);
             let (row, last_number) = (&mut this.row, progress.last_number.unwrap_or(0));
             if row.tenure != progress.tenure || Some(last_number) < row.evidence.numbers.last() {

@@ -131,7 +131,9 @@ impl Gap<'_, '_> {
     async fn excuse(&mut self, first: &Fetched<u64>) -> Result<Option<Reason>, Failure> {
         let (notes, since) = (self.round.notes.clone(), records_needed_since(self.ledger.row()));
         Ok(
-            if !notes::records_are_whole(self.site, notes, self.look.now, since).await? {
+            if !notes::records_are_whole(self.site, notes, self.look.now, since).await?
+                || self.may_have_met_an_old_record(first).await?
+            {
                 Some(Reason::Purged)
             } else if self.may_be_of_another_log(first).await? {
                 Some(Reason::UnknownLog)
@@ -141,6 +143,15 @@ impl Gap<'_, '_> {
                 self.was_moved_after(first.receipt).await?.then_some(Reason::Moved)
             },
         )
+    }
+
+    /// A replayed message can have been a duplicate by a record that the next purge has deleted.
+    async fn may_have_met_an_old_record(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
+        if self.ledger.row().evidence.replayed_until <= first.receipt {
+            return Ok(false);
+        }
+        let times = first.message.published_at.zip(self.round.kept_since().await?);
+        Ok(times.is_none_or(|(published, kept)| published < kept))
     }
 
     /// Without an anchor, the checkpoint's times may say nothing about this log. But a message that is younger than the oldest

@@ -1,5 +1,6 @@
 //! [`Reader`]: the broker's log, with time limits.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +15,9 @@ use crate::broker::{Excerpt, FetchLimit, Fetched, Log, LogProgress};
 use crate::outage::ends_run;
 
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A broker that takes longer to say that it is there counts as absent.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// How much of a log is read at a time.
 const CHUNK: FetchLimit = FetchLimit::new(500, 8 << 20);
@@ -43,6 +47,16 @@ impl Reader {
 
     pub(crate) async fn end(&self, partition: &str) -> Result<u64, Failure> {
         self.ask_of_messages(self.log.end(partition)).await
+    }
+
+    /// Stops at the first partition for which the broker does not answer, because each can take long.
+    pub(crate) async fn answers_for_all(&self, partitions: BTreeSet<String>) -> bool {
+        for partition in &partitions {
+            if timeout(ANSWER_TIME, self.log.answers_for(partition)).await != Ok(true) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Describes the message at a position, whatever the filter.

@@ -91,6 +91,7 @@ impl<'s> AllShards<'s> {
                  messages that still have a record"
             );
         }
+        self.report_undone_moves(partition, from)?;
         // All of them, because a subscription with a new name inherits from the others.
         let earlier = of_partition(&self.stored, partition).filter(|one| one.sharding.epoch < to.epoch);
         let subscriptions: BTreeSet<_> = earlier.map(|one| one.subscription.clone()).collect();
@@ -112,6 +113,21 @@ impl<'s> AllShards<'s> {
             has_worked = has_worked && self.adopt(one).await?;
         }
         Ok(has_worked.then_some(to))
+    }
+
+    /// Reports each shard that has missed a move. No checkpoint says which messages were moved to it, so it still skips them.
+    fn report_undone_moves(&self, partition: &str, latest_of_all: Sharding) -> Result<(), Failure> {
+        let layout = |sharding: Sharding| (sharding.version, sharding.shards);
+        for (site, table) in &self.tables {
+            if latest(&table.checkpoints()?, partition).is_some_and(|own| layout(own) != layout(latest_of_all)) {
+                tracing::error!(
+                    group = %site.store.group(), partition, shard = site.shard,
+                    "this shard has missed the last move of messages. If it was restored to a time before that, it lacks the \
+                     data that was moved to it, and a replay skips those messages; move the data and its records again"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Takes the checkpoints with an earlier sharding back to the agreement of all.

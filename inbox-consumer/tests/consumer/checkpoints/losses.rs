@@ -209,6 +209,34 @@ async fn second_copy_in_a_gap_does_not_run_after_the_first_record_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn replayed_duplicate_does_not_run_after_a_crash_and_the_purge_of_its_old_record() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.bill(20).await;
+        world.inbox().reset_checkpoints().await.unwrap();
+        // Meanwhile, younger canaries are written.
+        let process = world.start();
+        sleep(10 * RETENTION).await;
+        process.stop().await;
+        world.broker.lock().move_to(0);
+        let process = world.start();
+        world.drained().await;
+        process.crash().await;
+        world.inbox().purge(9 * RETENTION).await.unwrap();
+        assert!(
+            world
+                .inbox()
+                .find(MessageId::new("m0").unwrap())
+                .await
+                .unwrap()
+                .is_none()
+        );
+        let counts = world.run().await;
+        assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 20, [0, 20, 0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn move_to_an_unknown_position_is_not_overruled() {
     let mut world = World::new(Kind::Shared);
     world.bill_and_crash(10).await;

@@ -5,12 +5,13 @@ use std::collections::HashMap;
 use inbox_consumer::Checkpointing;
 use inbox_core::ErrorKind;
 use tokio::time::sleep;
+use tracing::Level;
 
 use super::database::Data;
 use super::shards::{act, lose_for_good, new_shard};
 use super::{KINDS, Kind, SECOND, World, seeds};
 use crate::chaos::Random;
-use crate::logs::warnings;
+use crate::logs::{events, warnings};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Change {
@@ -248,6 +249,24 @@ async fn shard_that_goes_back_to_before_the_change_is_carried_over_again() {
         process.stop().await;
         replay(&world).await;
         assert_eq!(world.tally(), [0, 60, 0], "{kind:?}, {is_running}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_that_undoes_a_move_is_an_error_that_names_the_shard() {
+    const ERROR: &str = "has missed the last move";
+    for kind in KINDS {
+        let mut world = World::with_shards(kind, 2);
+        world.bill(20).await;
+        let backup = world.inboxes[1].store().backup();
+        reshard(&mut world, Change::Function);
+        let run = async || _ = world.run().await;
+        assert_eq!(events(Level::ERROR, ERROR, run()).await.len(), 0);
+
+        world.inboxes[1].store().restore(&backup);
+        let errors = events(Level::ERROR, ERROR, run()).await;
+        assert!(matches!(&errors[..], [one] if one["shard"] == "1"), "{errors:?}");
+        assert_eq!(events(Level::ERROR, ERROR, run()).await.len(), 0);
     }
 }
 

@@ -44,36 +44,37 @@ pub(super) struct Ownership {
     /// The server has confirmed this.
     committed: Offset,
     next: u64,
+    acked_until: u64,
     /// The unacknowledged positions, and when each is due after a nack.
     pub(super) open: BTreeMap<u64, Option<Instant>>,
     pub(super) is_over: bool,
 }
 
 impl Ownership {
-    pub(super) fn new(tenure: u64, found: &Offset, log: &PartitionLog, database: Option<&str>) -> Self {
+    pub(super) fn new(tenure: u64, found: &Offset, log: &PartitionLog) -> Self {
         let is_in_log = (log.start..=log.end()).contains(&found.position);
-        let mut committed = if is_in_log {
+        let committed = if is_in_log {
             found.clone()
         } else {
             Offset::moved_to(log.start)
         };
         let position = committed.position;
-        committed.sign(database, position);
         Self {
             tenure,
             began_at: position,
             committed,
             next: position,
+            acked_until: position,
             open: BTreeMap::new(),
             is_over: false,
         }
     }
 
-    /// A consumer that could not reach its database at first learns its name later.
-    pub(super) fn learn_name(&mut self, database: Option<&str>) {
-        if self.committed.own.is_none() {
-            self.committed.sign(database, self.next);
-        }
+    /// Returns whether the position was open. Only an ack changes the database's name in the offset.
+    pub(super) fn ack(&mut self, position: u64, database: Option<&str>) -> bool {
+        self.committed.sign(database, self.acked_until);
+        self.acked_until = self.acked_until.max(position + 1);
+        self.open.remove(&position).is_some()
     }
 
     /// Returns whether the broker's retention has deleted messages that this member has not read.
@@ -105,13 +106,14 @@ impl Ownership {
         self.committed.clone()
     }
 
-    pub(super) fn progress(&self, partition: usize) -> LogProgress {
-        let committed = &self.committed;
+    pub(super) fn progress(&self, partition: usize, database: Option<&str>) -> LogProgress {
+        let mut committed = self.committed.clone();
+        committed.sign(database, self.acked_until);
         let mut progress = LogProgress::new(partition.to_string(), self.tenure.to_string(), committed.position);
         (progress.delivered_until, progress.shared_until) = (self.next, self.began_at);
         (progress.since, progress.is_over) = (Some(committed.since), self.is_over);
-        progress.own_since = committed.own.as_ref().map(|(_, since)| *since);
-        progress.foreign_until = committed.foreign_until;
+        progress.own_since = committed.own.as_ref().map(|(_, since)| committed.position.min(*since));
+        progress.foreign_until = committed.foreign_until.min(committed.position);
         progress
     }
 }

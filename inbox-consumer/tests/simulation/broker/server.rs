@@ -203,9 +203,7 @@ impl Server {
     }
 
     pub(super) fn work_for(&mut self, client: usize, database: Option<&str>) {
-        let client = &mut self.clients[client];
-        client.database = database.map(Into::into);
-        client.ownerships.values_mut().for_each(|one| one.learn_name(database));
+        self.clients[client].database = database.map(Into::into);
     }
 
     pub(super) fn crash(&mut self, client: usize) {
@@ -290,7 +288,7 @@ impl Server {
                         .offsets
                         .entry(key)
                         .or_insert_with(|| Offset::moved_to(log.start));
-                    (own.ownerships).insert(partition, Ownership::new(tenure, found, log, own.database.as_deref()));
+                    (own.ownerships).insert(partition, Ownership::new(tenure, found, log));
                 }
                 (None, ownership) => ownership.into_iter().for_each(|one| one.is_over = true),
             }
@@ -312,8 +310,9 @@ impl Server {
         let subscription = self.clients[client].subscription.clone();
         if self.kind == Kind::Owned {
             let is_owner = self.owners.get(&(subscription, entry.partition)) == Some(&(client, tenure));
+            let database = self.clients[client].database.clone();
             let ownership = self.ownership(client, entry.partition, tenure);
-            return ownership.is_some_and(|one| one.open.remove(&entry.position).is_some()) && is_owner;
+            return ownership.is_some_and(|one| one.ack(entry.position, database.as_deref())) && is_owner;
         }
         let is_same = self.volume.logs[0].at(entry.position) == Some(entry);
         let durable = self.durable(&subscription);
@@ -351,12 +350,13 @@ impl Server {
             subscription,
             ownerships,
             state,
+            database,
             ..
         } = &self.clients[client];
         if self.kind == Kind::Owned {
             return ownerships
                 .iter()
-                .map(|(partition, one)| one.progress(*partition))
+                .map(|(partition, one)| one.progress(*partition, database.as_deref()))
                 .collect();
         }
         let is_over = *state == State::Closed;
