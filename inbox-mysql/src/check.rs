@@ -25,17 +25,25 @@ async fn count_replicas(tx: &mut MySqlTx) -> Result<usize> {
         .count())
 }
 
+/// Returns the server's estimate of the bytes in the table of records and its indexes.
+async fn size_of_records(tx: &mut MySqlTx, store: &MySqlInbox) -> Result<u64> {
+    let table = tx.script(vec![store.sql.schema.size_of_records()]).await?.rows.pop();
+    table.map_or(Ok(0), |table| parse(&table, 0))
+}
+
 pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
     let mut tx = store.begin().await?;
     let settings = Variables::settings(&mut tx.conn).await.map_err(error::of_statement)?;
     let status = Variables::status(&mut tx.conn).await.map_err(error::of_statement)?;
     let replicas = count_replicas(&mut tx).await?;
     let others = tables_of_other_engines(&mut tx).await?;
+    let size = size_of_records(&mut tx, store).await?;
     let features = tx.session.features;
     store.rollback(tx).await?;
 
     let mut health = Health::new();
     check_disk(&mut health, &settings);
+    check_buffer_pool(&mut health, &settings, size);
     if settings.is_on("wsrep_on") {
         check_galera(&mut health, &settings, &status);
     } else if !settings.get("group_replication_group_name").is_empty() {
@@ -138,6 +146,22 @@ fn check_disk(health: &mut Health, settings: &Variables) {
         health.fault(
             "sync_binlog is not 1: a crash of the server can lose commits that are not in the binary log yet",
             "set it to 1",
+        );
+    }
+}
+
+/// Ids are random, so claims use all pages of the table alike.
+fn check_buffer_pool(health: &mut Health, settings: &Variables, size_of_records: u64) {
+    let pool = settings.number("innodb_buffer_pool_size");
+    if (1..size_of_records).contains(&pool) {
+        health.warning(
+            format!(
+                "the records take {} MiB, but innodb_buffer_pool_size is only {} MiB: claims are slow, because they \
+                 read from the disk",
+                size_of_records >> 20,
+                pool >> 20
+            ),
+            "raise innodb_buffer_pool_size, or keep records for a shorter time",
         );
     }
 }

@@ -11,8 +11,8 @@ use inbox_core::{
 use sqlx::{MySql, MySqlConnection, Transaction};
 
 use crate::replicas::Primary;
-use crate::script::{self, Replies, Sending, get, parse};
-use crate::sql::{Clock, ReadLock, Records, bind_key, keyed, query};
+use crate::script::{self, Protocol, Replies, Sending, get, parse};
+use crate::sql::{Clock, LIST_SIZE, ReadLock, Records, bind_key, keyed, query};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
 use crate::unfinished::Times;
@@ -20,6 +20,9 @@ use crate::{error, unfinished};
 
 /// The maximum number of messages in a batch. Its statements are then far below the default `max_allowed_packet`.
 pub(crate) const MAX_BATCH: usize = 10_000;
+
+/// The number of records that one statement reads without a lock, or locks by inserting them again.
+const RECORDS_PER_STATEMENT: usize = 500;
 
 /// More than the bytes that are sent along with an answer.
 const ANSWER_OVERHEAD: usize = 512;
@@ -40,6 +43,8 @@ pub(crate) struct Target<'t> {
     clock: Clock,
     /// Whether autocommit may be on.
     is_callers: bool,
+    /// That of a batch.
+    protocol: Protocol,
 }
 
 impl<'t> Target<'t> {
@@ -47,20 +52,45 @@ impl<'t> Target<'t> {
         Self {
             clock: tx.clock(),
             is_callers: false,
+            protocol: Protocol::Prepared,
             conn: &mut tx.conn,
             sql,
             written: tx.written.get(group).map_or(&[], Vec::as_slice),
         }
     }
 
-    pub(crate) const fn of_caller(conn: &'t mut MySqlConnection, sql: &'t Records) -> Self {
+    const fn of_caller(conn: &'t mut MySqlConnection, sql: &'t Records) -> Self {
         Self {
             conn,
             sql,
             written: &[],
             clock: Clock::Statement,
             is_callers: true,
+            protocol: Protocol::Prepared,
         }
+    }
+
+    pub(crate) const fn of_enqueue(conn: &'t mut MySqlConnection, sql: &'t Records) -> Self {
+        Self {
+            protocol: Protocol::Text,
+            ..Self::of_caller(conn, sql)
+        }
+    }
+
+    /// Inserts the records of all messages, or none.
+    async fn insert_all(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> sqlx::Result<()> {
+        if deliveries.is_empty() {
+            return Ok(());
+        }
+        if self.protocol == Protocol::Text {
+            let insert = self.sql.claim_all_in_script(group, deliveries, self.clock);
+            return script::run(self.conn, vec![insert]).await.map(drop);
+        }
+        // Keep the prepared statement only for round sizes, because a server allows a limited number of them.
+        let is_round = deliveries.len().is_multiple_of(10) || deliveries.len().is_power_of_two();
+        let mut insert = self.sql.claim_all(group, deliveries, self.clock);
+        let inserted = insert.build().persistent(is_round).execute(&mut *self.conn).await;
+        inserted.map(drop)
     }
 }
 
@@ -97,7 +127,7 @@ impl MySqlInbox {
     /// Returns the answer to a claim whose record the server has rejected.
     pub(crate) async fn rejected(
         &self,
-        tx: Target<'_>,
+        mut tx: Target<'_>,
         group: &ConsumerGroup,
         delivery: Delivery,
         error: sqlx::Error,
@@ -106,7 +136,8 @@ impl MySqlInbox {
             return Err(error::of_statement(error));
         }
         let id = delivery.id().as_uuid();
-        match self.find_duplicates(tx, group, &[id]).await?.remove(&id) {
+        let mut duplicates = self.find_duplicates(&mut tx, group, &[id], ReadLock::Shared).await?;
+        match duplicates.remove(&id) {
             Some(processed) => Ok(Claim::Duplicate(processed)),
             // Another unique key has rejected the record.
             None => Err(error::of_statement(error)),
@@ -115,7 +146,7 @@ impl MySqlInbox {
 
     pub(crate) async fn claim_batch(
         &self,
-        tx: Target<'_>,
+        mut tx: Target<'_>,
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
@@ -123,35 +154,29 @@ impl MySqlInbox {
             let message = format!("a batch has more than {MAX_BATCH} messages; claim them in smaller batches");
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        if deliveries.is_empty() {
-            return Ok(Vec::new());
-        }
-        // Keep the prepared statement only for round sizes, because a server allows a limited number of them.
-        let is_round = deliveries.len().is_multiple_of(10) || deliveries.len().is_power_of_two();
-        let mut insert = tx.sql.claim_all(group, deliveries, tx.clock);
-        let error = match insert.build().persistent(is_round).execute(&mut *tx.conn).await {
-            Ok(_) => return Ok(vec![Claim::New; deliveries.len()]),
+        let error = match tx.insert_all(group, deliveries).await {
+            Ok(()) => return Ok(vec![Claim::New; deliveries.len()]),
             Err(error) if error::is_duplicate(&error) => error,
             Err(error) => return Err(error::of_statement(error)),
         };
-        // At least one message is a duplicate, so the statement has inserted nothing. Insert them one by one.
-        let insert = |delivery: &Delivery| tx.sql.claim_or_ignore(group, *delivery, tx.clock);
-        let sending = if tx.is_callers {
-            self.sending_for_caller(tx.conn).await?
-        } else {
-            Sending::Together
-        };
-        let replies = sending.run(tx.conn, deliveries.iter().map(insert).collect()).await;
-        let mut ignored = Vec::new();
-        for (delivery, inserted) in deliveries.iter().zip(replies.map_err(error::of_statement)?.changed) {
-            if inserted == 0 {
-                ignored.push(delivery.id().as_uuid());
-            }
+        // At least one message is a duplicate, so the statement has inserted nothing. A small batch saves the round trips
+        // of a look at the records.
+        let mut duplicates = HashMap::new();
+        if deliveries.len() > LIST_SIZE {
+            duplicates = self.lock_visible_records(&mut tx, group, deliveries).await?;
         }
-        let duplicates = self.find_duplicates(tx, group, &ignored).await?;
-        if duplicates.len() < ignored.len() {
-            // The server has ignored a row for another reason.
-            return Err(error::of_statement(error));
+        let mut others = deliveries.to_vec();
+        others.retain(|delivery| !duplicates.contains_key(&delivery.id().as_uuid()));
+        if duplicates.is_empty() || !script::is_inserted(tx.insert_all(group, &others).await)? {
+            let inserted = self.insert_or_ignore(&mut tx, group, &others, 1).await?;
+            let ignored = others.iter().zip(inserted).filter(|(_, inserted)| *inserted == 0);
+            let ignored: Vec<Uuid> = ignored.map(|(delivery, _)| delivery.id().as_uuid()).collect();
+            let found = self.find_duplicates(&mut tx, group, &ignored, ReadLock::Shared).await?;
+            if found.len() < ignored.len() {
+                // The server has ignored a row for another reason.
+                return Err(error::of_statement(error));
+            }
+            duplicates.extend(found);
         }
         let records = deliveries
             .iter()
@@ -159,6 +184,53 @@ impl MySqlInbox {
         Ok(records
             .map(|record| record.copied().map_or(Claim::New, Claim::Duplicate))
             .collect())
+    }
+
+    /// Returns the records that the transaction sees, and locks them as a rejected claim does.
+    ///
+    /// A read with a lock would need a statement per record: for a list, the server may lock other rows and gaps, too.
+    async fn lock_visible_records(
+        &self,
+        tx: &mut Target<'_>,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<HashMap<Uuid, Processed>> {
+        let mut ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
+        let seen = find_records(tx.conn, tx.sql, group, &ids, ReadLock::None)
+            .await?
+            .records;
+        ids.retain(|id| seen.contains_key(id));
+        let mut visible = deliveries.to_vec();
+        visible.retain(|delivery| seen.contains_key(&delivery.id().as_uuid()));
+        let inserted = self
+            .insert_or_ignore(tx, group, &visible, RECORDS_PER_STATEMENT)
+            .await?;
+        // Only now are they certainly committed, whatever the isolation level is.
+        let locked = self.find_duplicates(tx, group, &ids, ReadLock::None).await?;
+        if inserted.iter().any(|&rows| rows > 0) || locked.len() < ids.len() {
+            let message = "a record was deleted while its message was being claimed; run the transaction again";
+            return Err(Error::new(ErrorKind::Conflict, message));
+        }
+        Ok(locked)
+    }
+
+    /// Inserts records in statements of this size. Returns how many each has inserted, and locks the others.
+    async fn insert_or_ignore(
+        &self,
+        tx: &mut Target<'_>,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+        size: usize,
+    ) -> Result<Vec<u64>> {
+        let sending = if tx.is_callers {
+            self.sending_for_caller(tx.conn).await?
+        } else {
+            Sending::Together
+        };
+        let insert = |deliveries| tx.sql.claim_or_ignore(group, deliveries, tx.clock);
+        let inserts = deliveries.chunks(size).map(insert).collect();
+        let replies = sending.run(tx.conn, inserts).await;
+        Ok(replies.map_err(error::of_statement)?.changed)
     }
 
     pub(crate) async fn sending_for_caller(&self, conn: &mut MySqlConnection) -> Result<Sending> {
@@ -169,11 +241,12 @@ impl MySqlInbox {
     /// Reads the records that have rejected claims, and waits until they are durable.
     async fn find_duplicates(
         &self,
-        tx: Target<'_>,
+        tx: &mut Target<'_>,
         group: &ConsumerGroup,
         ids: &[Uuid],
+        lock: ReadLock,
     ) -> Result<HashMap<Uuid, Processed>> {
-        let found = find_records(tx.conn, tx.sql, group, ids, ReadLock::Shared).await?;
+        let found = find_records(tx.conn, tx.sql, group, ids, lock).await?;
         if !ids.iter().all(|id| tx.written.contains(id)) {
             self.replicas.confirm(tx.conn, found.primary).await?;
         }
@@ -188,7 +261,11 @@ pub(crate) async fn find_records(
     ids: &[Uuid],
     lock: ReadLock,
 ) -> Result<Found> {
-    let find = ids.iter().map(|id| sql.find(group, *id, lock)).collect();
+    let size = match lock {
+        ReadLock::None => RECORDS_PER_STATEMENT,
+        ReadLock::Shared | ReadLock::Exclusive => 1,
+    };
+    let find = ids.chunks(size).map(|ids| sql.find(group, ids, lock)).collect();
     let (mut found, mut with_witness) = (Found::default(), Times::new());
     for row in &script::run(conn, find).await.map_err(error::of_statement)?.rows {
         let time: Option<i64> = get(row, 1)?;
@@ -236,8 +313,8 @@ impl InboxStore for MySqlInbox {
         Ok(claim)
     }
 
-    /// Takes one round trip if all messages are new, and three otherwise. Takes one more to prepare the statement,
-    /// unless the size of the batch is a multiple of ten or a power of two.
+    /// Takes one round trip if all messages are new, and three otherwise, or about five for more than 100 messages. Takes one
+    /// more to prepare the statement, unless the size of the batch is a multiple of ten or a power of two.
     async fn try_claim_batch(
         &self,
         tx: &mut MySqlTx,

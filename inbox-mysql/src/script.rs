@@ -84,6 +84,15 @@ impl Sending {
     }
 }
 
+/// How the values of a statement reach the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Prepared,
+    /// As literals. This is for calls that applications can cancel before they use the connection again. If sqlx is cancelled
+    /// while it prepares a statement, it misreads the reply later, and the connection hangs.
+    Text,
+}
+
 /// Joins statements to as few requests as the server accepts.
 pub(crate) fn requests(statements: Vec<String>) -> Vec<String> {
     let mut requests: Vec<String> = Vec::new();
@@ -98,7 +107,12 @@ pub(crate) fn requests(statements: Vec<String>) -> Vec<String> {
 
 /// Inserts rows. Returns `false` and inserts nothing if one of them exists.
 pub(crate) async fn insert(conn: &mut MySqlConnection, query: MySqlQuery) -> Result<bool> {
-    match query.execute(conn).await {
+    is_inserted(query.execute(conn).await)
+}
+
+/// Returns `false` if an `INSERT` has failed because one of its rows exists.
+pub(crate) fn is_inserted<T>(result: sqlx::Result<T>) -> Result<bool> {
+    match result {
         Ok(_) => Ok(true),
         Err(error) if error::is_duplicate(&error) => Ok(false),
         Err(error) => Err(error::of_statement(error)),

@@ -10,7 +10,8 @@ use crate::error;
 const SETTINGS: &str = "\
 SHOW VARIABLES WHERE variable_name LIKE 'rpl_semi_sync%' OR variable_name IN (
     'innodb_flush_log_at_trx_commit', 'version', 'log_bin', 'sync_binlog', 'group_replication_group_name',
-    'wsrep_on', 'wsrep_auto_increment_control', 'wsrep_provider_options', 'sql_select_limit')";
+    'wsrep_on', 'wsrep_auto_increment_control', 'wsrep_provider_options', 'sql_select_limit',
+    'innodb_buffer_pool_size')";
 
 const STATUS: &str = "\
 SHOW GLOBAL STATUS WHERE variable_name LIKE 'Rpl_semi_sync%'

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     ConsumerGroup, Delivery, Enqueued, ErrorKind, Lease, Pending, PendingMessage, Result, Transactions, async_trait,
     check_name,
@@ -177,6 +178,10 @@ impl Transactions for MySqlInbox {
 
     fn pending(&self) -> Option<&dyn Pending<Tx = MySqlTx>> {
         Some(self)
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut MySqlTx) -> Option<&'t mut UnfinishedEnqueues> {
+        Some(&mut tx.enqueues)
     }
 
     /// Takes two round trips.

@@ -211,6 +211,7 @@ impl<P> Builder<P> {
                 places: Places::default(),
                 forecast: self.is_optimistic.then(Default::default),
                 row_security_warning: Once::new(),
+                has_seen_connection_limits: false.into(),
             }),
             pool: self.pool,
             in_flight_after: match self.wait {

@@ -18,7 +18,7 @@ struct Rule {
     remedy: &'static str,
 }
 
-fn rules() -> [Rule; 7] {
+fn rules() -> [Rule; 8] {
     [
         Rule {
             condition: "current_setting('fsync') = 'off'".into(),
@@ -71,6 +71,16 @@ fn rules() -> [Rule; 7] {
             problem: "the store cannot stop the statement of a cancelled handler: its messages stay locked meanwhile",
             remedy: "grant EXECUTE on pg_cancel_backend and pg_terminate_backend to the role that logs in",
         },
+        Rule {
+            // The listener sends a statement after ten seconds of silence. Servers before version 14 lack the setting.
+            condition: "EXISTS (SELECT FROM pg_settings WHERE CASE name WHEN 'idle_session_timeout'
+                                THEN setting::bigint BETWEEN 1 AND 14999 END)"
+                .into(),
+            severity: Severity::Warning,
+            problem: "idle_session_timeout is below 15 seconds: the server ends the connection that listens for \
+                      wake-ups, so new messages wait for the next poll",
+            remedy: "set idle_session_timeout to 0, or to at least 15s, for this role",
+        },
     ]
 }
 
@@ -106,6 +116,7 @@ impl<P: Pool> PostgresInbox<P> {
 
     async fn examine(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
         self.check_settings(tx, health).await?;
+        self.check_connection_limits(tx, health).await?;
         for mut row in tx.rows(self.query(&self.sql.upkeep.unlogged)).await? {
             let table: String = row.take(0)?;
             health.fault(

@@ -182,7 +182,13 @@ pub trait Connection: Send {
     note = "begin a transaction with your database driver, and enable the driver's feature",
     note = "if you do, there may be two versions of the driver: run `cargo tree --duplicates`"
 )]
-pub trait Transaction: Connection {}
+pub trait Transaction: Connection {
+    /// Whether the first poll of [`run`](Connection::run) queues its statements for the server, even while earlier ones
+    /// are unanswered, and even if the future is then dropped. The default is `false`.
+    ///
+    /// If so, the store makes the commit fail after a cancelled enqueue. Otherwise, the commit may lack the message.
+    const QUEUES_STATEMENTS: bool = false;
+}
 
 /// A connection outside the pool, as [`Pool::open_spare`] returns it.
 pub struct SpareConnection(Box<dyn AnyConnection>);

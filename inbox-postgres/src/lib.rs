@@ -140,6 +140,7 @@ mod check;
 mod checkpoints;
 mod claim;
 mod connection;
+mod connection_limits;
 pub mod driver;
 mod error;
 mod forecast;

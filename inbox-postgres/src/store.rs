@@ -2,9 +2,11 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, Pending, PendingMessage, Result, Transactions,
     async_trait,
@@ -99,6 +101,7 @@ pub(crate) struct Shared {
     /// `None` without optimistic batches.
     pub(crate) forecast: Option<Mutex<Forecast>>,
     pub(crate) row_security_warning: Once,
+    pub(crate) has_seen_connection_limits: AtomicBool,
 }
 
 impl<P: Pool> PostgresInbox<P> {
@@ -184,6 +187,9 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     async fn commit(&self, tx: PostgresTx<P>) -> Result<()> {
+        if let Err(refusal) = tx.enqueues.check() {
+            return self.rollback(tx).await.and(Err(refusal));
+        }
         tx.commit().await
     }
 
@@ -208,6 +214,7 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         if state.take::<i64>(1)? != 0 {
             self.shared.spares.standbys.confirm(&self.pool, tx.conn()).await?;
         }
+        self.warn_of_connection_limits(&mut tx).await;
         tx.rollback().await
     }
 
@@ -234,6 +241,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
 
     fn pending(&self) -> Option<&dyn Pending<Tx = PostgresTx<P>>> {
         Some(self)
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut PostgresTx<P>) -> Option<&'t mut UnfinishedEnqueues> {
+        Some(&mut tx.enqueues)
     }
 
     /// Takes one round trip for a new message, and two for a duplicate. Waits for another open transaction with the

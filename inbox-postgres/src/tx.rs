@@ -5,6 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{BoxError, ErrorKind, Result};
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
@@ -48,6 +49,7 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     broken: bool,
     /// Whether anybody has had the connection since the beginning. Some drivers write through a shared reference.
     is_used: AtomicBool,
+    pub(crate) enqueues: UnfinishedEnqueues,
 }
 
 impl<P: Pool> PostgresTx<P> {
@@ -83,6 +85,7 @@ impl<P: Pool> PostgresTx<P> {
             interrupter: AssertUnwindSafe(Box::new(interrupter)),
             broken: false,
             is_used: AtomicBool::new(false),
+            enqueues: UnfinishedEnqueues::default(),
         })
     }
 

@@ -12,6 +12,10 @@ use crate::{record, script};
 /// The most messages for one round trip, because the server does nothing else while it watches their keys.
 const STEP: usize = 500;
 
+/// The most new messages in a transaction. Each has two keys to watch, and the time for that grows with the square of their
+/// number: see [`MAX_CLAIMS`](crate::claim::MAX_CLAIMS).
+const MAX_NEW: usize = 5_000;
+
 /// What the server has under an id.
 enum Found {
     Record(String),
@@ -48,6 +52,13 @@ impl RedisInbox {
         // Duplicates are not watched. Otherwise, the commit would fail if a consumer finished one of them meanwhile.
         let mut found = self.find_ids(tx, group, &ids, false).await?;
         ids.retain(|id| matches!(found.get(id), Some(Found::Nothing(_))));
+        if tx.enqueued + ids.len() > MAX_NEW {
+            let message = format!(
+                "a Redis transaction can enqueue or send at most {MAX_NEW} new messages, because more would block the \
+                 server; use several transactions, or give the consumer a smaller batch size"
+            );
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
         found.extend(self.find_ids(tx, group, &ids, true).await?);
         if found.values().any(|found| matches!(found, Found::Record(_))) {
             self.shared.confirm(&mut tx.connection).await?;
@@ -76,6 +87,7 @@ impl RedisInbox {
             });
         }
         self.check_size(&new).await?;
+        tx.enqueued += new.len();
         tx.records.extend(records);
         self.park_at_commit(tx, &new);
         Ok(answers)

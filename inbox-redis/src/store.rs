@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     ConsumerGroup, Enqueued, Error, ErrorKind, MessageId, Pending, PendingMessage, Result, Transactions, async_trait,
 };
@@ -107,6 +108,9 @@ impl Transactions for RedisInbox {
     }
 
     async fn commit(&self, tx: RedisTx) -> Result<()> {
+        if let Err(refusal) = tx.enqueues.check() {
+            return self.rollback(tx).await.and(Err(refusal));
+        }
         commit(tx).await
     }
 
@@ -135,12 +139,16 @@ impl Transactions for RedisInbox {
         Some(self)
     }
 
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut RedisTx) -> Option<&'t mut UnfinishedEnqueues> {
+        Some(&mut tx.enqueues)
+    }
+
     /// Takes two round trips for a new message, and one for a duplicate.
     async fn enqueue(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         self.enqueue_all(tx, &[(message, delay)]).await?.swap_remove(0)
     }
 
-    /// Takes two round trips per 500 messages.
+    /// Takes two round trips per 500 messages. A transaction can enqueue at most 5,000 new ones.
     async fn enqueue_batch(
         &self,
         tx: &mut RedisTx,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 #[cfg(doc)]
 use inbox_core::ErrorKind;
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{Error, Key, Result};
 use redis::{Arg, Cmd, FromRedisValue, Pipeline, ToRedisArgs, cmd};
 use tokio::sync::OwnedSemaphorePermit;
@@ -50,6 +51,9 @@ pub struct RedisTx {
     pub(crate) changes: Vec<Change>,
     /// The ordering keys of messages that were parked.
     pub(crate) ordering_keys: HashSet<String>,
+    /// The number of new messages that were enqueued.
+    pub(crate) enqueued: usize,
+    pub(crate) enqueues: UnfinishedEnqueues,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -86,6 +90,8 @@ impl RedisTx {
             records: Vec::new(),
             changes: Vec::new(),
             ordering_keys: HashSet::new(),
+            enqueued: 0,
+            enqueues: UnfinishedEnqueues::default(),
             _permit: permit,
         }
     }

@@ -1,6 +1,7 @@
 //! Tests that are the same for PostgreSQL and MySQL, and their helper functions. The test programs of both stores include
 //! this file. Their module `database` defines the types.
 
+pub(crate) mod cancel;
 mod enqueue;
 mod handover;
 mod rollback;

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::cancellation::reported;
 use super::conflicts::{Enqueuing, OnConflict};
 use super::wakeups::Wakeup;
 use crate::{EnqueueIn, Enqueued, Error, ErrorKind, Inbox, InboxStore, NewMessage, Result};
@@ -37,7 +38,10 @@ impl<S: InboxStore> Inbox<S> {
     /// # Cancel safety
     ///
     /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it is unknown whether the
-    /// message is in it. If you commit anyway, the included stores fail, or store no record without its message.
+    /// message is in it. The call then logs a warning, and counts the metric `inbox.cancelled_enqueues`.
+    ///
+    /// If you commit anyway, the transactions of the included stores fail. So do those of most drivers, but one that you
+    /// began with sqlx or SeaORM can succeed without the message. It stores no record without its message.
     ///
     /// # Errors
     ///
@@ -124,7 +128,8 @@ impl<S: InboxStore> Inbox<S> {
         S: EnqueueIn<T>,
     {
         let new = Enqueuing::new(message, self.group.clone(), on_conflict);
-        let enqueued = new.finish(self.store.enqueue_in(tx, &new.pending, new.delay).await)?;
+        let stored = self.store.enqueue_in(tx, &new.pending, new.delay);
+        let enqueued = new.finish(reported(&new.pending, stored).await)?;
         tracing::debug!(group = %self.group, message_id = %new.pending.message.id, ?enqueued, "enqueued");
         if enqueued == Enqueued::New && new.delay.is_zero() {
             self.wakeups.send(&self.group, Wakeup::Enqueued);
@@ -149,7 +154,7 @@ impl<S: InboxStore> Inbox<S> {
         for places in places_of_distinct_ids(&batch) {
             let row = |&place: &usize| (&batch[place].pending, batch[place].delay);
             let rows: Vec<_> = places.iter().map(row).collect();
-            let stored = self.store.enqueue_batch_in(tx, &rows).await?;
+            let stored = reported(rows[0].0, self.store.enqueue_batch_in(tx, &rows)).await?;
             if stored.len() != rows.len() {
                 let text = format!(
                     "the store gave {} answers for {} messages; it has a bug",

@@ -1,6 +1,7 @@
 //! [`Inbox`], the type that applications use.
 
 pub(crate) mod answer;
+mod cancellation;
 mod checkpoints;
 mod claim;
 mod conflicts;

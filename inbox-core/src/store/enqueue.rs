@@ -239,10 +239,14 @@ pub(super) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
     Ok(answers)
 }
 
+/// A call that is cancelled stays [unfinished](Transactions::unfinished_enqueues), even if it has written nothing yet.
 #[async_trait]
 impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
     async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        self.enqueue(tx, message, delay).await
+        note(self, tx, UnfinishedEnqueues::begin);
+        let answer = self.enqueue(tx, message, delay).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        answer
     }
 
     async fn enqueue_batch_in(
@@ -250,7 +254,16 @@ impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
         tx: &mut S::Tx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        self.enqueue_batch(tx, messages).await
+        note(self, tx, UnfinishedEnqueues::begin);
+        let answers = self.enqueue_batch(tx, messages).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        answers
+    }
+}
+
+fn note<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn(&mut UnfinishedEnqueues)) {
+    if let Some(enqueues) = store.unfinished_enqueues(tx) {
+        step(enqueues);
     }
 }
 
@@ -285,9 +298,7 @@ pub(super) async fn claim_and_park<S: Transactions + ?Sized>(
         Claim::New => return Err(Error::not_enqueued(&message.key())),
     };
     mem::forget(alarm);
-    if let Some(enqueues) = store.unfinished_enqueues(tx) {
-        enqueues.finish();
-    }
+    note(store, tx, UnfinishedEnqueues::finish);
     answer
 }
 

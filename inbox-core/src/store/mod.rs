@@ -366,8 +366,9 @@ pub trait Transactions: InboxStore {
         enqueue::claim_and_park(self, tx, message, delay).await
     }
 
-    /// Returns where the default [`enqueue`](Self::enqueue) notes that `tx` may have a record without its message.
-    /// [`commit`](Self::commit) must then [check](UnfinishedEnqueues::check) it.
+    /// Returns where the inbox notes that an enqueue in `tx` was cancelled, and where the default [`enqueue`](Self::enqueue)
+    /// notes that `tx` may have a record without its message. [`commit`](Self::commit) must then
+    /// [check](UnfinishedEnqueues::check) it.
     ///
     /// The default implementation returns `None`. Such an enqueue then only logs a warning, and a commit can lose its message.
     fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {

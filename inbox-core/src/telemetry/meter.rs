@@ -34,6 +34,7 @@ mod on {
     const OUT_OF_ORDER: &str = "inbox.out_of_order";
     const NOT_STORED: &str = "inbox.not_stored";
     const ID_CONFLICTS: &str = "inbox.id_conflicts";
+    const CANCELLED_ENQUEUES: &str = "inbox.cancelled_enqueues";
     const OUTAGES: &str = "inbox.outages";
     const RELAYS: &str = "inbox.relays";
     const PAUSED: &str = "inbox.paused";
@@ -76,9 +77,7 @@ mod on {
     /// How often consumers record their pending messages.
     const INTERVAL: Duration = Duration::from_secs(15);
 
-    /// Describes the metrics, and starts the counters at zero. Otherwise, Prometheus would not see the first events as
-    /// an increase.
-    pub fn start(group: &ConsumerGroup) {
+    fn describe() {
         describe_counter!(MESSAGES, Unit::Count, "Deliveries and retries of messages, by outcome");
         describe_histogram!(
             PROCESS_DURATION,
@@ -119,6 +118,11 @@ mod on {
             Unit::Count,
             "Messages that were not enqueued or sent, because a different one has their id"
         );
+        describe_counter!(
+            CANCELLED_ENQUEUES,
+            Unit::Count,
+            "Calls of enqueue or send that were cancelled before they had finished"
+        );
         describe_gauge!(
             OUTAGES,
             Unit::Count,
@@ -148,6 +152,12 @@ mod on {
             Unit::Count,
             "Acknowledged positions that may be lost, and were not read again"
         );
+    }
+
+    /// Describes the metrics, and starts the counters at zero. Otherwise, Prometheus would not see the first events as
+    /// an increase.
+    pub fn start(group: &ConsumerGroup) {
+        describe();
         for server in ["store", "broker"] {
             // Not `set`, because another consumer of the group may be waiting.
             outages(group, server).increment(0);
@@ -168,6 +178,7 @@ mod on {
             OUT_OF_ORDER,
             NOT_STORED,
             ID_CONFLICTS,
+            CANCELLED_ENQUEUES,
             PURGED,
             SKIPPED,
             REREAD,
@@ -250,6 +261,10 @@ mod on {
     pub(crate) fn oldest_record(group: &ConsumerGroup, age: Duration, retention: Duration) {
         gauge!(OLDEST_RECORD, GROUP => name(group)).set(age);
         gauge!(RETENTION, GROUP => name(group)).set(retention);
+    }
+
+    pub(crate) fn cancelled_enqueue(group: &ConsumerGroup) {
+        counter!(CANCELLED_ENQUEUES, GROUP => name(group)).increment(1);
     }
 
     pub(crate) fn id_conflict(group: &ConsumerGroup) {
@@ -453,6 +468,8 @@ mod off {
     pub fn unchecked(_: &ConsumerGroup, _: u64) {}
     pub(crate) fn oldest_record(_: &ConsumerGroup, _: Duration, _: Duration) {}
     pub(crate) fn id_conflict(_: &ConsumerGroup) {}
+
+    pub(crate) fn cancelled_enqueue(_: &ConsumerGroup) {}
     pub(crate) fn purged(_: &ConsumerGroup, _: u64) {}
 
     pub fn store_outage(_: &ConsumerGroup) -> Outage {

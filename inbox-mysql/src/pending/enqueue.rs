@@ -3,6 +3,8 @@
 //! A handler's transaction locks the record of the message that it has settled, and a claim would wait for that. So
 //! running messages are found by a read without a lock, and are not claimed. Only committed messages are taken, so this is
 //! right even in a transaction that reads uncommitted rows.
+//!
+//! Applications can cancel an enqueue, so it prepares no statement: see [`Protocol::Text`].
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,11 +17,11 @@ use inbox_core::{
 };
 use sqlx::{MySql, MySqlConnection, Transaction};
 
-use super::park::{self, NewRow};
+use super::insert::{Inserts, NewRow};
 use super::savepoint::all_or_nothing;
 use crate::claim::{Target, find_records};
 use crate::error;
-use crate::script::{self, REQUEST_SIZE, Replies, Sending};
+use crate::script::{self, Protocol, REQUEST_SIZE, Replies, Sending};
 use crate::sql::{LIST_SIZE, Qualified, ReadLock};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
@@ -36,7 +38,7 @@ type Duplicates = HashMap<Uuid, Processed>;
 /// Enqueuing reads a table. At REPEATABLE READ, the first read of a transaction fixes its snapshot.
 ///
 /// A call that fails or is cancelled is undone by a savepoint, which costs two round trips. If that fails, the store ends
-/// the connection.
+/// the connection. sqlx offers no way to refuse the commit after a cancellation, so the inbox logs a warning.
 #[async_trait]
 impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
     async fn enqueue_in(
@@ -74,15 +76,13 @@ impl MySqlInbox {
             .iter()
             .map(|&(pending, delay)| NewRow::new(pending, delay))
             .collect();
-        let largest = rows.iter().map(NewRow::size).max().unwrap_or(0);
-        let limit = if largest.saturating_mul(rows.len()) > REQUEST_SIZE {
+        let sizes = rows.iter().map(|row| row.size_in(Protocol::Text));
+        let limit = if sizes.fold(0, usize::saturating_add) > REQUEST_SIZE {
             script::max_allowed_packet(conn).await?
         } else {
             REQUEST_SIZE
         };
-        if largest > limit {
-            return Err(error::too_large("the message", largest, limit));
-        }
+        let inserts = Inserts::new(&sql.pending, Protocol::Text, limit, &rows)?;
 
         let mut deliveries: Vec<Delivery> = rows.iter().map(|row| row.pending.delivery()).collect();
         deliveries.sort_unstable_by_key(|delivery| delivery.id().as_uuid());
@@ -99,10 +99,10 @@ impl MySqlInbox {
         let record_of = |pending: &PendingMessage| duplicates.get(&pending.message.id.as_uuid()).copied();
 
         rows.retain(|row| record_of(row.pending).is_none());
-        let inserted = park::insert_new(conn, &sql.pending, &mut rows, limit).await?;
+        let inserted = inserts.insert_new(conn, &mut rows).await?;
         for row in &rows[inserted..] {
             // A row without a record is a lease, which may have expired. It is in no queue.
-            if !park::replace(conn, &sql.pending, row).await? {
+            if !inserts.replace(conn, row).await? {
                 return Err(Error::not_enqueued(&row.pending.key()));
             }
         }
@@ -129,7 +129,7 @@ impl MySqlInbox {
             Ok(()) if replies.changed.last() == Some(&1) => Ok(Duplicates::new()),
             Ok(()) => self.claim_many(conn, sql, group, &[delivery]).await,
             Err(error) => {
-                let claim = self.rejected(Target::of_caller(conn, &sql.records), group, delivery, error);
+                let claim = self.rejected(Target::of_enqueue(conn, &sql.records), group, delivery, error);
                 Ok(duplicate(delivery, &claim.await?).into_iter().collect())
             }
         }
@@ -155,7 +155,7 @@ impl MySqlInbox {
         let mut others = deliveries.to_vec();
         others.retain(|delivery| !found.records.contains_key(&delivery.id().as_uuid()));
         let claims = self
-            .claim_batch(Target::of_caller(conn, &sql.records), group, &others)
+            .claim_batch(Target::of_enqueue(conn, &sql.records), group, &others)
             .await?;
         let duplicates = others
             .into_iter()

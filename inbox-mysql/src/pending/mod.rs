@@ -1,6 +1,7 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
 mod enqueue;
+mod insert;
 mod lease;
 mod operators;
 mod ordering;

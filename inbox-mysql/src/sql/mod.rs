@@ -18,8 +18,8 @@ mod witnesses;
 
 use inbox_core::uuid::Uuid;
 
-pub(crate) use fragments::{MySqlQuery, bind_key, grouped, keyed, query};
-pub(crate) use pending::Pending;
+pub(crate) use fragments::{MySqlQuery, bind_key, grouped, keyed, literal, query};
+pub(crate) use pending::{ParkedRow, Pending};
 pub(crate) use qualified::Qualified;
 pub(crate) use queue::{Cursor, IfLocked};
 pub(crate) use records::{Clock, ReadLock, Records};

@@ -10,6 +10,42 @@ use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, STATE, are_messages, is_messag
 
 const IS_LEASED: &str = "state IN ('running', 'leased')";
 
+/// The values of a message for [`Pending::park_in_script`].
+pub(crate) struct ParkedRow<'m> {
+    pub(crate) group: &'m ConsumerGroup,
+    pub(crate) id: Uuid,
+    pub(crate) state: PendingState,
+    pub(crate) attempts: u32,
+    /// In microseconds. `None` for a dead letter.
+    pub(crate) delay: Option<i64>,
+    pub(crate) token: i64,
+    /// In microseconds since 1970.
+    pub(crate) published_at: Option<i64>,
+    pub(crate) is_behind: bool,
+    pub(crate) ordering_key: Option<&'m [u8]>,
+    /// Literals or variables for the last columns.
+    pub(crate) contents: [String; 6],
+}
+
+impl ParkedRow<'_> {
+    fn values(&self) -> String {
+        let number = |number: Option<i64>| number.map_or("NULL".into(), |number| number.to_string());
+        format!(
+            "({}, {}, '{}', {}, {NOW} + INTERVAL {} MICROSECOND, {}, {EPOCH} + INTERVAL {} MICROSECOND, {}, {}, {})",
+            literal(self.id),
+            literal(self.group.as_str()),
+            self.state.as_str(),
+            self.attempts,
+            number(self.delay),
+            self.token,
+            number(self.published_at),
+            self.is_behind,
+            self.ordering_key.map_or("NULL".into(), literal),
+            self.contents.join(", ")
+        )
+    }
+}
+
 pub(crate) struct Pending {
     table: String,
     /// The table, read by its primary key. Otherwise, in a small table, the server may read all rows, and wait for those
@@ -95,11 +131,20 @@ impl Pending {
             "(?, ?, ?, ?, {NOW} + INTERVAL ? MICROSECOND, ?, {EPOCH} + INTERVAL ? MICROSECOND, ?, \
               IF(?, {BYTES}, NULL), {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES})"
         );
+        self.insert(&vec![values; messages])
+    }
+
+    /// Like [`park`](Self::park), but with the values in the statement.
+    pub(crate) fn park_in_script(&self, rows: &[ParkedRow]) -> String {
+        self.insert(&rows.iter().map(ParkedRow::values).collect::<Vec<_>>())
+    }
+
+    fn insert(&self, rows: &[String]) -> String {
         format!(
             "INSERT INTO {} (event_id, consumer_group, state, attempts, available_at, token, published_at, is_behind, \
                              ordering_key, message_id, error, subject, origin, headers, payload) VALUES {}",
             self.table,
-            vec![values; messages].join(", ")
+            rows.join(", ")
         )
     }
 

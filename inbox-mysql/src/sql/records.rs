@@ -5,7 +5,7 @@ use inbox_core::{ConsumerGroup, Delivery, Key};
 use sqlx::{MySql, QueryBuilder, SqlStr};
 
 use super::fragments::{
-    BYTES, EPOCH, IS_KEY, MySqlQuery, NOW, TIME, is_group, is_message, literal, query, shared, time,
+    BYTES, EPOCH, IS_KEY, MySqlQuery, NOW, TIME, are_messages, is_group, is_message, literal, query, shared, time,
 };
 use super::witnesses::Witnesses;
 
@@ -122,6 +122,11 @@ impl Records {
         insert
     }
 
+    /// Like [`claim_all`](Self::claim_all), but with the values in the statement.
+    pub(crate) fn claim_all_in_script(&self, group: &ConsumerGroup, batch: &[Delivery], clock: Clock) -> String {
+        format!("INSERT {} VALUES {}", self.into, rows(group, batch, clock))
+    }
+
     /// A claim that can share its round trip with other statements.
     pub(crate) fn claim_in_script(&self, group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
         format!("INSERT {} VALUES ({})", self.into, values(group, delivery, clock))
@@ -137,23 +142,22 @@ impl Records {
         )
     }
 
-    /// A claim after which the server continues with the next statement, even if the message is a duplicate.
-    pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {
-        format!(
-            "INSERT IGNORE {} VALUES ({})",
-            self.into,
-            values(group, delivery, clock)
-        )
+    /// Claims after which the server continues with the next statement, even if a message is a duplicate.
+    pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, batch: &[Delivery], clock: Clock) -> String {
+        format!("INSERT IGNORE {} VALUES {}", self.into, rows(group, batch, clock))
     }
 
-    /// Selects a record, and whether a witness has its time. The lock is only for the record.
-    pub(crate) fn find(&self, group: &ConsumerGroup, id: Uuid, lock: ReadLock) -> String {
+    /// Selects records, and whether a witness has their time. The lock is only for the records.
+    pub(crate) fn find(&self, group: &ConsumerGroup, ids: &[Uuid], lock: ReadLock) -> String {
+        let (index, condition) = match ids {
+            [id] => ("", is_message(group, *id)),
+            _ => ("FORCE INDEX (PRIMARY)", are_messages(group, ids)),
+        };
         format!(
             "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), fingerprint, {PRIMARY}, {} \
-             FROM {} r WHERE {} {}",
+             FROM {} r {index} WHERE {condition} {}",
             self.witnesses.exist_for_record(),
             self.table,
-            is_message(group, id),
             lock.clause()
         )
     }
@@ -217,6 +221,11 @@ impl Records {
             is_group(group)
         )
     }
+}
+
+fn rows(group: &ConsumerGroup, batch: &[Delivery], clock: Clock) -> String {
+    let row = |delivery: &Delivery| format!("({})", values(group, *delivery, clock));
+    batch.iter().map(row).collect::<Vec<_>>().join(", ")
 }
 
 fn values(group: &ConsumerGroup, delivery: Delivery, clock: Clock) -> String {

@@ -154,6 +154,14 @@ CREATE TABLE IF NOT EXISTS {pending} (
         format!("SELECT position FROM {} ORDER BY position DESC LIMIT 1", self.pending)
     }
 
+    /// Selects an estimate of the bytes that the records and their indexes take.
+    pub(crate) fn size_of_records(&self) -> String {
+        format!(
+            "SELECT COALESCE(data_length + index_length, 0) FROM information_schema.tables WHERE {}",
+            self.is_table
+        )
+    }
+
     /// Selects the names of views that stand in for the tables.
     pub(crate) fn views(&self) -> String {
         [&self.is_table, &self.is_pending]

@@ -20,7 +20,7 @@ pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 4;
 
 /// Counts the inserts of pending messages that have not ended.
 pub(crate) const WAITING_PARKS: &str = "SELECT COUNT(*) FROM information_schema.processlist \
-    WHERE db = DATABASE() AND command = 'Execute' AND info LIKE 'INSERT%payload%'";
+    WHERE db = DATABASE() AND command IN ('Query', 'Execute') AND info LIKE 'INSERT%payload%'";
 
 /// Counts the statements that are writing records.
 pub(crate) const WAITING_CLAIMS: &str = "SELECT COUNT(*) FROM information_schema.processlist \

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, also in their helper functions")]
 
+mod batches;
 mod checkpoints;
 mod claims;
 mod conformance;

@@ -237,3 +237,18 @@ async fn purges_skip_locked_records_and_each_other() {
     }
     assert_eq!(removed, 1_790);
 }
+
+#[tokio::test]
+async fn check_names_a_buffer_pool_that_the_records_have_outgrown() {
+    let server = MySql::start_with("innodb_buffer_pool_size = 8M");
+    let database = Database::on(&server.url(), 1).await;
+    let inbox = database.inbox().await;
+    assert_nothing_to_fix(&inbox.store().check().await.unwrap());
+    fill(&database, "billing", 900, "1 DAY").await;
+    database
+        .run("UPDATE inbox_events SET answer = REPEAT('a', 15000); ANALYZE TABLE inbox_events")
+        .await;
+    let health = inbox.store().check().await.unwrap();
+    assert!(health.is_healthy(), "{health}");
+    assert!(health.to_string().contains("innodb_buffer_pool_size"), "{health}");
+}

@@ -99,9 +99,13 @@ impl Connection for AsyncPgConnection {
 
 forward!(Object<AsyncPgConnection>: |conn| &mut **conn);
 
-impl Transaction for AsyncPgConnection {}
+impl Transaction for AsyncPgConnection {
+    const QUEUES_STATEMENTS: bool = true;
+}
 
-impl Transaction for Object<AsyncPgConnection> {}
+impl Transaction for Object<AsyncPgConnection> {
+    const QUEUES_STATEMENTS: bool = true;
+}
 
 /// A spare connection. Diesel does not know about its transactions.
 struct Unpooled(AsyncPgConnection);

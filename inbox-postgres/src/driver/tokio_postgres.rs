@@ -147,9 +147,13 @@ forward! {
     tokio_postgres::Transaction<'_>: |tx| &mut Session { client: tx.client(), cache: None },
 }
 
-impl Transaction for deadpool_postgres::Transaction<'_> {}
+impl Transaction for deadpool_postgres::Transaction<'_> {
+    const QUEUES_STATEMENTS: bool = true;
+}
 
-impl Transaction for tokio_postgres::Transaction<'_> {}
+impl Transaction for tokio_postgres::Transaction<'_> {
+    const QUEUES_STATEMENTS: bool = true;
+}
 
 fn argument<'a>(value: &'a Value<'_>) -> (&'a (dyn ToSql + Sync), Type) {
     match value {

@@ -8,6 +8,7 @@ use inbox_core::{
     ConsumerGroup, EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, async_trait, duration_to_micros,
 };
 
+use super::cancellation::Unfinished;
 use super::park::{Delayed, bind_all, portions};
 use super::row::{stored_key, text, ticks};
 use crate::claim::ATTEMPTS;
@@ -22,10 +23,11 @@ use crate::store::PostgresInbox;
 /// pool uses, whatever the transaction's `search_path` is.
 ///
 /// A call that fails or is cancelled leaves no record without its message, or makes PostgreSQL reject the whole transaction.
+/// After a cancellation, the commit fails if the driver [queues statements](Transaction::QUEUES_STATEMENTS).
 #[async_trait]
 impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
     async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        self.enqueue_on(tx, &mut None, &[(message, delay)]).await?.remove(0)
+        self.enqueue_for_caller(tx, &[(message, delay)]).await?.remove(0)
     }
 
     async fn enqueue_batch_in(
@@ -33,11 +35,22 @@ impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
         tx: &mut T,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        self.enqueue_on(tx, &mut None, messages).await
+        self.enqueue_for_caller(tx, messages).await
     }
 }
 
 impl<P: Pool> PostgresInbox<P> {
+    async fn enqueue_for_caller<T: Transaction>(
+        &self,
+        tx: &mut T,
+        messages: &[Delayed<'_>],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let unfinished = Unfinished::new(tx);
+        let answers = self.enqueue_on(&mut *unfinished.tx, &mut None, messages).await;
+        unfinished.finish();
+        answers
+    }
+
     pub(crate) async fn enqueue_on<C: Connection>(
         &self,
         conn: &mut C,

@@ -1,5 +1,6 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
+mod cancellation;
 mod enqueue;
 mod operators;
 mod park;

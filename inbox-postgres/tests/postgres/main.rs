@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, also in their helper functions")]
 
+#[cfg(all(feature = "tokio-postgres", feature = "sea-orm", feature = "diesel-async"))]
+mod cancel;
 mod checkpoints;
 mod claims;
 mod conformance;
@@ -24,6 +26,7 @@ mod privileges;
 mod purge;
 mod released;
 mod roles;
+mod settings;
 #[path = "../../../tests/sql/mod.rs"]
 mod sql;
 mod strict;

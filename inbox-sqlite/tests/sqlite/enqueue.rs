@@ -1,7 +1,10 @@
 //! Enqueuing in the application's own transactions.
 
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use inbox_consumer::Outbox;
 use inbox_core::{Enqueued, ErrorKind, NewMessage, Pending, Take, Transactions};
 use inbox_sqlite::SqliteTable;
 use inbox_sqlite::rusqlite::limits::Limit;
@@ -55,4 +58,23 @@ async fn batch_in_the_callers_transaction_keeps_its_order() {
         SqliteTable::default().enqueue_in(&tx, inbox.group(), again).unwrap(),
         Enqueued::Duplicate
     );
+}
+
+/// The driver is synchronous.
+#[tokio::test]
+async fn enqueue_has_no_await_at_which_it_could_be_cancelled() {
+    let database = Database::new();
+    let inbox = database.inbox().await;
+    let outbox = Outbox::new(&inbox).unwrap();
+    let message = |name| NewMessage::new(name, "").unwrap().subject("orders");
+    let mut tx = inbox.store().begin().await.unwrap();
+    let all = async {
+        outbox.send(&mut tx, message("a")).await?;
+        outbox.inbox().enqueue(&mut tx, message("b")).await?;
+        outbox.inbox().enqueue_batch(&mut tx, ["c", "d"].map(message)).await
+    };
+    let polled = pin!(all).poll(&mut Context::from_waker(Waker::noop()));
+    assert!(matches!(polled, Poll::Ready(Ok(_))), "{polled:?}");
+    inbox.store().commit(tx).await.unwrap();
+    assert_eq!(outbox.inbox().count_pending().await.unwrap().waiting, 4);
 }

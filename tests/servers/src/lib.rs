@@ -15,6 +15,7 @@
 
 mod backup;
 mod browser;
+mod cancel;
 mod galera;
 mod gauge;
 mod kafka;
@@ -40,9 +41,11 @@ mod redis_cluster;
 mod redis_replicated;
 mod redis_sentinel;
 mod shell;
+mod warnings;
 
 pub use backup::Backup;
 pub use browser::Browser;
+pub use cancel::cancel_at;
 pub use galera::Galera;
 pub use gauge::OutageGauge;
 pub use kafka::{Kafka, shared_kafka};
@@ -65,6 +68,7 @@ pub use redis_cluster::RedisCluster;
 pub use redis_replicated::ReplicatedRedis;
 pub use redis_sentinel::RedisSentinel;
 pub use shell::free_port;
+pub use warnings::Warnings;
 
 /// Returns a unique name of letters, digits and underscores, at most 40 bytes long.
 pub fn unique_name() -> String {

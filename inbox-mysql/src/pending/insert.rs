@@ -1,0 +1,211 @@
+//! Inserts pending messages, in as few requests as the server accepts.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::time::Duration;
+
+use inbox_core::store::Blocker;
+use inbox_core::{PendingMessage, PendingState, Result, duration_to_micros, stored_ordering_key};
+use sqlx::{AssertSqlSafe, MySqlConnection};
+
+use crate::error;
+use crate::row::ticks;
+use crate::script::{self, Protocol, Sending};
+use crate::sql::{MySqlQuery, ParkedRow, Pending, bind_key, literal};
+
+const ROWS_PER_INSERT: usize = 500;
+
+/// More than the bytes that a row needs for its id, group, numbers and lengths.
+const ROW_OVERHEAD: usize = 512;
+
+/// More than the bytes of a statement without its rows.
+const STATEMENT_OVERHEAD: usize = 1_024;
+
+/// How to insert some rows.
+pub(super) struct Inserts<'s> {
+    sql: &'s Pending,
+    protocol: Protocol,
+    /// The bytes of a request that are left for rows.
+    room: usize,
+}
+
+impl<'s> Inserts<'s> {
+    /// Fails if one of the rows is larger than `limit`, the size of the largest request.
+    pub(super) fn new(sql: &'s Pending, protocol: Protocol, limit: usize, rows: &[NewRow]) -> Result<Self> {
+        match rows.iter().map(NewRow::size).max() {
+            Some(largest) if largest > limit => Err(error::too_large("the message", largest, limit)),
+            _ => Ok(Self {
+                sql,
+                protocol,
+                room: limit.saturating_sub(STATEMENT_OVERHEAD).max(ROW_OVERHEAD),
+            }),
+        }
+    }
+
+    /// Inserts rows, up to the first request in which a message has a row already. Returns how many it has inserted. Marks
+    /// those that are behind a waiting one among them.
+    pub(super) async fn insert_new(&self, conn: &mut MySqlConnection, rows: &mut [NewRow<'_>]) -> Result<usize> {
+        let mut guarded = HashSet::new();
+        for row in rows.iter_mut().filter(|row| row.state == PendingState::Waiting) {
+            row.is_behind = row.ordering_key.clone().is_some_and(|key| !guarded.insert(key));
+        }
+        let mut inserted = 0;
+        while inserted < rows.len() {
+            let request = self.next_request(&rows[inserted..]);
+            if !self.insert(conn, request).await? {
+                break;
+            }
+            inserted += request.len();
+        }
+        // The guards of the others may not be stored.
+        for row in &mut rows[inserted..] {
+            row.is_behind = false;
+        }
+        Ok(inserted)
+    }
+
+    /// Inserts a row in place of the message's old one, if there is any. Returns `false` if someone holds a lease on it.
+    pub(super) async fn replace(&self, conn: &mut MySqlConnection, row: &NewRow<'_>) -> Result<bool> {
+        let PendingMessage { group, message, .. } = row.pending;
+        let make_room = self.sql.make_room(group, message.id.as_uuid(), message.token);
+        script::run(conn, vec![make_room]).await.map_err(error::of_statement)?;
+        self.insert(conn, std::slice::from_ref(row)).await
+    }
+
+    /// Returns the first rows that fit into a request, and at least one.
+    fn next_request<'r, 'm>(&self, rows: &'r [NewRow<'m>]) -> &'r [NewRow<'m>] {
+        let mut size = 0_usize;
+        let fitting = rows.iter().take(ROWS_PER_INSERT).take_while(|row| {
+            size = size.saturating_add(row.size_in(self.protocol));
+            size <= self.room
+        });
+        &rows[..fitting.count().max(1)]
+    }
+
+    /// Returns `false` and inserts nothing if one of the rows exists.
+    async fn insert(&self, conn: &mut MySqlConnection, rows: &[NewRow<'_>]) -> Result<bool> {
+        match (self.protocol, rows) {
+            (Protocol::Prepared, _) => {
+                // A server allows a limited number of prepared statements, so keep only the usual one.
+                let query = sqlx::query(AssertSqlSafe(self.sql.park(rows.len()))).persistent(rows.len() == 1);
+                script::insert(conn, rows.iter().fold(query, |query, row| row.bind(query))).await
+            }
+            (Protocol::Text, [row]) if row.size_in(Protocol::Text) > self.room => self.insert_in_parts(conn, row).await,
+            (Protocol::Text, _) => {
+                let rows: Vec<_> = rows
+                    .iter()
+                    .map(|row| row.in_script(row.contents().map(literal)))
+                    .collect();
+                script::is_inserted(script::run(conn, vec![self.sql.park_in_script(&rows)]).await)
+            }
+        }
+    }
+
+    /// Inserts a row whose literals are too long for a request, by collecting its contents in variables.
+    async fn insert_in_parts(&self, conn: &mut MySqlConnection, row: &NewRow<'_>) -> Result<bool> {
+        let variables: [String; 6] = std::array::from_fn(|column| format!("@inbox_content_{column}"));
+        let clear = variables.each_ref().map(|variable| format!("{variable} = x''"));
+        let clear = format!("SET {}", clear.join(", "));
+        let mut collect = vec![clear.clone()];
+        for (variable, content) in variables.iter().zip(row.contents()) {
+            let append = |part| format!("SET {variable} = CONCAT({variable}, {})", literal(part));
+            collect.extend(content.chunks(self.room / 2).map(append));
+        }
+        let collected = Sending::OneByOne.run(conn, collect).await;
+        collected.map_err(error::of_statement)?;
+        let insert = self.sql.park_in_script(&[row.in_script(variables)]);
+        let is_inserted = script::is_inserted(script::run(conn, vec![insert]).await)?;
+        // Otherwise, the connection would keep their memory.
+        script::run(conn, vec![clear]).await.map_err(error::of_statement)?;
+        Ok(is_inserted)
+    }
+}
+
+pub(super) struct NewRow<'m> {
+    pub(super) pending: &'m PendingMessage,
+    /// As it is stored.
+    state: PendingState,
+    token: i64,
+    /// `None` for a dead letter.
+    delay: Option<Duration>,
+    ordering_key: Option<Cow<'m, str>>,
+    headers: String,
+    is_behind: bool,
+}
+
+impl<'m> NewRow<'m> {
+    pub(super) fn new(pending: &'m PendingMessage, delay: Duration) -> Self {
+        let as_it_is = (pending.state, pending.message.token);
+        let (state, token) = Blocker::of(pending).map_or(as_it_is, |row| (row.state, row.token));
+        Self {
+            pending,
+            state,
+            token,
+            delay: (pending.state != PendingState::Dead).then_some(delay),
+            ordering_key: pending.ordering_key.as_deref().map(stored_ordering_key),
+            headers: pending.message.headers.to_json(),
+            is_behind: false,
+        }
+    }
+
+    fn ordering_key(&self) -> Option<&[u8]> {
+        self.ordering_key.as_deref().map(str::as_bytes)
+    }
+
+    /// Returns the last columns.
+    fn contents(&self) -> [&[u8]; 6] {
+        let message = &self.pending.message;
+        [
+            message.original_id.as_bytes(),
+            self.pending.error.as_bytes(),
+            message.subject.as_bytes(),
+            message.origin.as_bytes(),
+            self.headers.as_bytes(),
+            &message.payload,
+        ]
+    }
+
+    /// Returns an upper limit for the row's bytes in a request.
+    fn size(&self) -> usize {
+        let values = self.contents().into_iter().chain(self.ordering_key());
+        ROW_OVERHEAD + values.map(<[u8]>::len).sum::<usize>()
+    }
+
+    /// Returns the same for a request with this protocol. A literal has two digits per byte.
+    pub(super) fn size_in(&self, protocol: Protocol) -> usize {
+        match protocol {
+            Protocol::Prepared => self.size(),
+            Protocol::Text => self.size().saturating_mul(2),
+        }
+    }
+
+    fn in_script(&self, contents: [String; 6]) -> ParkedRow<'_> {
+        let PendingMessage { group, message, .. } = self.pending;
+        ParkedRow {
+            group,
+            id: message.id.as_uuid(),
+            state: self.state,
+            attempts: message.attempt,
+            delay: self.delay.map(duration_to_micros),
+            token: self.token,
+            published_at: message.published_at.map(ticks),
+            is_behind: self.is_behind,
+            ordering_key: self.ordering_key(),
+            contents,
+        }
+    }
+
+    fn bind(&self, query: MySqlQuery) -> MySqlQuery {
+        let message = &self.pending.message;
+        let query = bind_key(query, &self.pending.key())
+            .bind(self.state.as_str())
+            .bind(i64::from(message.attempt))
+            .bind(self.delay.map(duration_to_micros))
+            .bind(self.token)
+            .bind(message.published_at.map(ticks))
+            .bind(self.is_behind)
+            .bind(self.ordering_key.is_some())
+            .bind(self.ordering_key());
+        self.contents().into_iter().fold(query, MySqlQuery::bind)
+    }
+}

@@ -1,0 +1,67 @@
+//! Finds a `CONNECTION LIMIT` with which the spare connections take the place of the pool's. A pool then only reports that
+//! it had no free connection in time.
+
+use std::sync::atomic::Ordering;
+
+use inbox_core::{Health, Result};
+
+use crate::driver::{Pool, Query};
+use crate::store::PostgresInbox;
+use crate::tx::PostgresTx;
+
+/// Those that renew leases, stop statements and wait for standbys.
+const SPARES: i64 = 3;
+
+/// One sends wake-ups, and one listens.
+const SPARES_FOR_WAKEUPS: i64 = 2;
+
+/// Returns who has a limit, the limit, and the open connections that count towards it. Superusers have none.
+const LIMITS: &str = "\
+SELECT owner, allowed::bigint, used FROM (
+    SELECT format('ROLE %I', rolname), rolconnlimit, (SELECT count(*) FROM pg_stat_activity WHERE usesysid = r.oid)
+    FROM pg_roles r WHERE rolname = session_user
+    UNION ALL
+    SELECT format('DATABASE %I', datname), datconnlimit,
+        (SELECT count(*) FROM pg_stat_activity WHERE datid = d.oid AND usesysid IS NOT NULL)
+    FROM pg_database d WHERE datname = current_database()
+) AS limits (owner, allowed, used)
+WHERE allowed >= 0 AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = session_user)";
+
+impl<P: Pool> PostgresInbox<P> {
+    pub(crate) async fn check_connection_limits(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
+        let pool = self.pool.connection_limit().and_then(|pool| i64::try_from(pool).ok());
+        let spares = SPARES + if self.shared.has_wakeups { SPARES_FOR_WAKEUPS } else { 0 };
+        let needed = spares.saturating_add(pool.unwrap_or(1));
+        for mut row in tx.rows(Query::unprepared(LIMITS)).await? {
+            let (owner, allowed, used): (String, i64, i64) = (row.take(0)?, row.take(1)?, row.take(2)?);
+            if allowed < needed || used >= allowed {
+                health.warning(
+                    format!(
+                        "the CONNECTION LIMIT of {owner} is {allowed}, and {used} are open; this process alone can need \
+                         {needed}, of which {spares} are outside its pool, so handlers can wait for a connection in vain"
+                    ),
+                    format!(
+                        "raise it with ALTER {owner} CONNECTION LIMIT, make the pools smaller, or save \
+                         {SPARES_FOR_WAKEUPS} connections per pool with `wakeups(false)`"
+                    ),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks once per store. `tx` may be fit only for a rollback afterwards.
+    pub(crate) async fn warn_of_connection_limits(&self, tx: &mut PostgresTx<P>) {
+        if self.shared.has_seen_connection_limits.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let mut health = Health::new();
+        // Consumers also work if they may not read these catalogs.
+        if let Err(error) = self.check_connection_limits(tx, &mut health).await {
+            tracing::debug!(%error, "cannot read the limits of connections");
+        }
+        for finding in health.findings() {
+            tracing::warn!("{}; {}", finding.problem, finding.remedy);
+        }
+    }
+}
