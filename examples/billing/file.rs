@@ -11,8 +11,9 @@ use crate::args::{Args, crash_if};
 use crate::ledger::{Delivery, Ledger, Tx};
 use crate::support::input;
 
-/// How long a delivery from a file is tried again after temporary errors, such as conflicts or a failover.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a delivery from a file is tried again after temporary errors, such as conflicts or a failover. MongoDB keeps
+/// the locks of a crashed process for up to 90 seconds.
+const PATIENCE: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 struct Counts {

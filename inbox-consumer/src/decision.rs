@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use inbox_core::{Delay, Error, ErrorKind, RetryPolicy};
 
+use crate::conflicts;
 use crate::job::{Job, Parking, Progress, Task};
-
-/// How many transactions of one attempt may conflict with others. After that, the attempt fails.
-const MAX_CONFLICTS: u32 = 3;
+use crate::options::Patience;
 
 /// How often the store may fail while it works on a message. After that, the message is taken for the cause.
 const MAX_INTERRUPTIONS: u32 = 5;
@@ -27,9 +26,9 @@ pub(crate) enum Ending {
     Stopped,
     /// It was rolled back, and any of its messages may be the cause.
     Failed(Error),
-    /// It conflicted with another transaction.
+    /// It conflicted with another transaction, or a handler has waited for one in vain.
     Conflict(Error),
-    /// A lock or a connection was not available in time.
+    /// The inbox did not get a lock or a connection in time.
     Busy,
     /// The store was unavailable. If that happened during the commit, the next claim shows its outcome.
     Outage(Error),
@@ -44,7 +43,30 @@ pub(crate) struct Context {
     pub(crate) size: usize,
     /// The number of messages up to the last one whose handler succeeded.
     pub(crate) handled: usize,
+    /// The strongest suspicion against any message of the batch.
+    pub(crate) suspicion: Option<Suspicion>,
+    /// The time that the worker has spent on the batch.
+    pub(crate) took: Duration,
     pub(crate) retry: RetryPolicy,
+    pub(crate) patience: Patience,
+}
+
+/// How likely it is that a conflict is about a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Suspicion {
+    WasInTheBatch,
+    HasRun,
+    HasFailed,
+}
+
+impl Suspicion {
+    pub(crate) const fn of(progress: &Progress) -> Self {
+        match progress {
+            Progress::Failed(_) => Self::HasFailed,
+            _ if progress.has_run() => Self::HasRun,
+            _ => Self::WasInTheBatch,
+        }
+    }
 }
 
 /// What happens to a message.
@@ -82,7 +104,10 @@ pub(crate) enum Again {
     Unchanged,
     /// In a batch of at most this many messages.
     AtMost(usize),
-    AfterConflict,
+    /// In a batch of at most this many messages.
+    AfterConflict(usize),
+    /// After other messages have had their turn. The transaction that has conflicted took this long.
+    Aside(Duration),
     AfterInterruption,
     After(Duration),
     /// After a pause, and in a batch of at most this many messages, in case only one of them is refused.
@@ -92,7 +117,6 @@ pub(crate) enum Again {
 pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
     use Ending::{Busy, Committed, Conflict, Failed, Outage, Refused, Stopped};
 
-    let is_involved = job.progress.has_run() || matches!(job.progress, Progress::Parked(_));
     match (&job.progress, &context.ending) {
         (Progress::Handled, Committed) => Decision::Done(Done::Processed),
         (Progress::Duplicate, Committed) | (Progress::AlreadySettled, _) => Decision::Done(Done::Duplicate),
@@ -105,18 +129,40 @@ pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
         (_, Refused(_)) => Decision::Again(Again::AfterRefusal(REFUSAL_DELAY, context.size.div_ceil(2))),
         (_, Busy) if job.can_return() || context.size == 1 => wait(job, IN_FLIGHT_DELAY),
         (_, Busy) => split(context),
-        (progress, Conflict(_)) if !progress.has_run() => Decision::Again(Again::Unchanged),
-        (_, Conflict(_)) if job.conflicts + 1 < MAX_CONFLICTS => Decision::Again(Again::AfterConflict),
-        (_, Outage(_)) if !is_involved => Decision::Again(Again::Unchanged),
+        (progress, Conflict(error)) if Some(Suspicion::of(progress)) == context.suspicion => {
+            conflict(job, error, context)
+        }
+        (_, Outage(_)) if !is_involved(job) => Decision::Again(Again::Unchanged),
         (_, Outage(_)) if job.interruptions + 1 < MAX_INTERRUPTIONS => Decision::Again(Again::AfterInterruption),
 
         (Progress::Failed(error), _) => fail(job, error, context.retry),
-        (_, Failed(_) | Conflict(_) | Outage(_)) if context.size > 1 => split(context),
-        (_, Failed(error) | Conflict(error) | Outage(error)) => fail(job, error, context.retry),
+        (_, Failed(_) | Outage(_)) if context.size > 1 => split(context),
+        (_, Failed(error) | Outage(error)) => fail(job, error, context.retry),
         // These get a transaction of their own, so that the next failure does not undo their work again.
-        (Progress::Handled, Stopped) => Decision::Again(Again::AtMost(context.handled)),
-        (_, Stopped | Committed) => Decision::Again(Again::Unchanged),
+        (Progress::Handled, Stopped | Conflict(_)) => Decision::Again(Again::AtMost(context.handled)),
+        (_, Stopped | Conflict(_) | Committed) => Decision::Again(Again::Unchanged),
     }
+}
+
+/// Returns whether the store has worked on the message itself, and not only on its id.
+fn is_involved<T>(job: &Job<T>) -> bool {
+    job.progress.has_run() || matches!(job.progress, Progress::Parked(_))
+}
+
+/// Decides for a message that a conflict may be about.
+fn conflict<T>(job: &Job<T>, error: &Error, context: &Context) -> Decision {
+    if job.conflicts.allow_rerun_after(error) {
+        return Decision::Again(Again::AfterConflict(usize::MAX));
+    }
+    let error = match &job.progress {
+        Progress::Failed(own) => own,
+        _ if context.size > 1 => return Decision::Again(Again::AfterConflict(context.size.div_ceil(2))),
+        _ => error,
+    };
+    if is_involved(job) && job.conflicts.lasted() >= context.patience.of(conflicts::PATIENCE) {
+        return fail(job, error, context.retry);
+    }
+    Decision::Again(Again::Aside(context.took))
 }
 
 fn wait<T>(job: &Job<T>, delay: Duration) -> Decision {
@@ -167,7 +213,10 @@ mod tests {
             ending,
             size,
             handled: 1,
+            suspicion: Some(Suspicion::of(progress)),
+            took: Duration::ZERO,
             retry: RetryPolicy::default(),
+            patience: Patience::Usual,
         };
         match decide(&job, &context) {
             Decision::Done(Done::Processed) => "processed".into(),
@@ -175,7 +224,9 @@ mod tests {
             Decision::Done(Done::Parked(_)) => "parked".into(),
             Decision::Again(Again::Unchanged) => "again".into(),
             Decision::Again(Again::AtMost(size)) => format!("of-{size}"),
-            Decision::Again(Again::AfterConflict) => "conflict".into(),
+            Decision::Again(Again::AfterConflict(usize::MAX)) => "conflict".into(),
+            Decision::Again(Again::AfterConflict(size)) => format!("conflict-{size}"),
+            Decision::Again(Again::Aside(_)) => "aside".into(),
             Decision::Again(Again::AfterInterruption) => "interrupted".into(),
             Decision::Again(Again::After(_)) => "later".into(),
             Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
@@ -193,6 +244,10 @@ mod tests {
         Error::new(ErrorKind::Handler, "test")
     }
 
+    fn conflicted() -> Ending {
+        Ending::Conflict(Error::new(ErrorKind::Conflict, "test"))
+    }
+
     #[test]
     fn each_progress_has_a_decision_for_each_ending() {
         use Progress::{
@@ -202,10 +257,10 @@ mod tests {
         #[rustfmt::skip]
         let table = [
             //                        committed stopped failed  conflict busy    outage      refused
-            (Untouched,              "again     again   of-4    again    nack    again       later-4"),
-            (Duplicate,              "duplicate again   of-4    again    nack    again       later-4"),
-            (Claimed,                "again     again   of-4    again    nack    again       later-4"),
-            (Parked(Parking::Dead),  "parked    again   of-4    again    nack    interrupted later-4"),
+            (Untouched,              "again     again   of-4    conflict nack    again       later-4"),
+            (Duplicate,              "duplicate again   of-4    conflict nack    again       later-4"),
+            (Claimed,                "again     again   of-4    conflict nack    again       later-4"),
+            (Parked(Parking::Dead),  "parked    again   of-4    conflict nack    interrupted later-4"),
             (Started,                "again     again   of-4    conflict nack    interrupted later-4"),
             (Handled,                "processed of-1    of-4    conflict nack    interrupted later-4"),
             (Failed(error()),        "retry     retry   retry   conflict nack    interrupted later-4"),
@@ -221,7 +276,7 @@ mod tests {
                 Ending::Committed,
                 Ending::Stopped,
                 Ending::Failed(error()),
-                Ending::Conflict(error()),
+                conflicted(),
                 Ending::Busy,
                 Ending::Outage(error()),
                 Ending::Refused(error()),
@@ -236,14 +291,35 @@ mod tests {
     }
 
     #[test]
+    fn lasting_conflicts_split_the_batch_and_set_the_message_aside_before_they_fail() {
+        let third: fn(&mut Job<()>) = |job| (0..2).for_each(|_| job.conflicts.count_one());
+        let late: fn(&mut Job<()>) = |job| {
+            for _ in 0..2 {
+                job.conflicts.set_aside(conflicts::PATIENCE);
+            }
+        };
+        for (progress, size, change, expected) in [
+            (Progress::Handled, 8, third, "conflict-4"),
+            (Progress::Handled, 1, third, "aside"),
+            (Progress::Failed(error()), 8, third, "aside"),
+            (Progress::Handled, 1, late, "retry"),
+            (Progress::Parked(Parking::Dead), 1, late, "not-stored"),
+            // A message that has not run is never given up.
+            (Progress::Untouched, 1, late, "aside"),
+        ] {
+            assert_eq!(
+                decision(&progress, conflicted(), size, change),
+                expected,
+                "{progress:?}"
+            );
+        }
+    }
+
+    #[test]
     fn last_chances_end_the_attempt() {
         let alone = |progress, ending, change: fn(&mut Job<()>)| decision(&progress, ending, 1, change);
         let failed = |error| Progress::Failed(error);
         assert_eq!(alone(Progress::Handled, Ending::Failed(error()), |_| {}), "retry");
-        assert_eq!(
-            alone(Progress::Handled, Ending::Conflict(error()), |job| job.conflicts = 2),
-            "retry"
-        );
         assert_eq!(
             alone(Progress::Handled, Ending::Outage(error()), |job| job.interruptions = 4),
             "retry"

@@ -7,6 +7,7 @@ use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessag
 use tokio::time::Instant;
 use tracing::Span;
 
+use crate::conflicts::Conflicts;
 use crate::receipts::DeliveryNumber;
 
 /// A message that the consumer works on. `T` is the result of the step before the transaction.
@@ -33,8 +34,7 @@ pub(crate) struct JobState<T> {
     pub(crate) progress: Progress,
     /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
     pub(crate) is_begun: bool,
-    /// How many transactions of this attempt have conflicted with others.
-    pub(crate) conflicts: u32,
+    pub(crate) conflicts: Conflicts,
     /// How often the store failed in this attempt while it worked on the message.
     pub(crate) interruptions: u32,
     /// Keeps the gauge up from a transaction that the store has failed to the next that it has not.
@@ -59,6 +59,8 @@ pub(crate) enum Task {
     Handle,
     /// Fail the attempt without running the handler.
     Fail(Error),
+    /// Postpone the message without running the handler, so that another consumer takes it.
+    PassOn(Error),
     /// Let the store take the message over from the broker.
     Park(Parking),
 }
@@ -143,7 +145,7 @@ impl<T> JobState<T> {
             prepared: None,
             progress: Progress::Untouched,
             is_begun: false,
-            conflicts: 0,
+            conflicts: Conflicts::default(),
             interruptions: 0,
             outage: None,
         })

@@ -35,6 +35,7 @@ pub mod broker;
 mod checkpointing;
 mod checkpoints;
 mod commits;
+mod conflicts;
 mod consumer;
 mod counts;
 mod decision;

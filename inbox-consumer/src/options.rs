@@ -23,6 +23,7 @@ pub(crate) struct Options {
     pub(crate) retry: RetryPolicy,
     /// Shortens the pauses after failed attempts, also those that a handler names.
     pub(crate) longest_retry_delay: Duration,
+    pub(crate) patience: Patience,
     /// Whether a message that was interrupted may have crashed the process. It then runs alone, and uses up its attempts.
     pub(crate) blames_crashes: bool,
     /// Whether a dead letter holds back the later messages with its ordering key.
@@ -39,6 +40,8 @@ pub(crate) struct Options {
     /// How long this consumer's purge keeps records.
     pub(crate) retention: Option<Duration>,
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
+    /// If the handler consists of routes, this describes a message that matches none.
+    pub(crate) unknown_type: Option<Selector<Option<String>>>,
     pub(crate) shard: Option<Selector<usize>>,
     pub(crate) shard_version: Option<u32>,
 }
@@ -57,6 +60,23 @@ pub(crate) enum Step {
     Plain,
     /// A step that runs only under a lease.
     Leased,
+}
+
+/// Whether a message waits for other transactions and consumers before it fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    Usual,
+    /// In a test, there is nobody to wait for.
+    None,
+}
+
+impl Patience {
+    pub(crate) const fn of(self, usual: Duration) -> Duration {
+        match self {
+            Self::Usual => usual,
+            Self::None => Duration::ZERO,
+        }
+    }
 }
 
 /// What the messages of the group are for.
@@ -87,6 +107,7 @@ impl Default for Options {
             prefetch_bytes: 64 << 20,
             retry: RetryPolicy::default().with_pauses(Duration::from_millis(500), Duration::from_secs(60)),
             longest_retry_delay: YEAR,
+            patience: Patience::Usual,
             blames_crashes: true,
             blocks_keys: false,
             handler_timeout: Duration::from_secs(60),
@@ -98,6 +119,7 @@ impl Default for Options {
             checkpointing: Checkpointing::On,
             retention: None,
             ordering_key: None,
+            unknown_type: None,
             shard: None,
             shard_version: None,
         }

@@ -15,6 +15,7 @@ use crate::options::Options;
 use crate::outage::{BrokerHealth, StoreHealth};
 use crate::pause::Pause;
 use crate::status::LiveStatus;
+use crate::worker::Throttle;
 
 pub(crate) struct Parts<B: Broker, S: Transactions> {
     pub(crate) options: Options,
@@ -35,6 +36,7 @@ pub(crate) struct Shard<S> {
     pub(crate) leases: Arc<Leases<S>>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
+    pub(crate) throttle: Throttle,
     /// Not a `watch`, which wakes its receivers in a random order that no simulation could repeat.
     start: Arc<(OnceLock<Start>, CancellationToken)>,
 }
@@ -84,6 +86,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
+            throttle: Throttle::new(&options),
             start: Arc::default(),
             inbox,
         };

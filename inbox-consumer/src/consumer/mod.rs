@@ -57,7 +57,7 @@ use crate::status::LiveStatus;
 /// | the handler succeeds | the consumer commits the handler's effects and the message's record, then acknowledges the message |
 /// | the message was already processed | the consumer acknowledges it |
 /// | another consumer is processing it | the broker redelivers it after a moment |
-/// | the transaction conflicts with another one | it runs again immediately. Only the third conflict in a row counts as an attempt |
+/// | the transaction conflicts with another one, or does not get a lock in time | it runs again, and other messages continue meanwhile. This counts as an attempt only after two minutes without success |
 /// | the handler fails, panics, or takes too long | the store takes the message over from the broker, and a consumer retries it after a [pause](Self::backoff) |
 /// | the handler returns [`Error::retry_after`](inbox_core::Error::retry_after) or [`Error::postpone`](inbox_core::Error::postpone) | the same, but after the time that it names. Postponing is no attempt |
 /// | it has no [attempts](Self::attempts) left, or the handler returns [`Error::poison`](inbox_core::Error::poison) | it becomes a dead letter: see [`Inbox::list_pending`], [`Inbox::retry_checked`] and [`Inbox::discard`] |
@@ -138,6 +138,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// New messages and retries share these workers evenly. Give the pool one more connection than this, so that the
     /// consumer can ask for due retries, or open its next transaction, meanwhile.
+    ///
+    /// While many transactions conflict, the consumer runs fewer of them at once.
     ///
     /// All handlers run in the consumer's task. To use several processor cores, call
     /// [`run_parallel`](Self::run_parallel).

@@ -9,6 +9,8 @@ use inbox_core::{BoxError, Error, ErrorKind, Inbox, Result, Transactions};
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
+use crate::conflicts::is_caused_by_a_rival;
+
 /// Runs a step or a handler in `span`.
 pub(crate) async fn guarded<R>(
     limit: Duration,
@@ -42,10 +44,10 @@ fn panicked(panic: &(dyn Any + Send)) -> Error {
 }
 
 /// Converts the error of a step or a handler. A temporary error becomes the cause of the result, because it may be from
-/// another service than the store. Only a conflict stays retryable.
+/// another service than the store. Only a conflict or a lock timeout stays retryable.
 pub(crate) fn classify<S: Transactions>(inbox: &Inbox<S>, error: BoxError) -> Error {
     let error = inbox.handler_error(error);
-    if error.is_retryable() && error.kind() != ErrorKind::Conflict {
+    if error.is_retryable() && !is_caused_by_a_rival(&error) {
         return Error::of_handler(ErrorKind::Handler, error);
     }
     error

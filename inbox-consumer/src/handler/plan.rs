@@ -16,6 +16,8 @@ pub struct Plan {
     /// Set if a route has its own ordering key, or none.
     pub(crate) order: Option<Selector<Order>>,
     pub(crate) has_keys: bool,
+    /// Describes a message if it matches no route.
+    pub(crate) unknown_type: Option<Selector<Option<String>>>,
 }
 
 /// The ordering key of a message, as its route sees it.
@@ -32,6 +34,7 @@ pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 
 impl Plan {
     pub(crate) fn apply_to(self, options: &mut Options) {
+        options.unknown_type = self.unknown_type;
         if let Some(lease) = self.lease {
             options.lease_steps(lease);
         } else if self.has_steps {

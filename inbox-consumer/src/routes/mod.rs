@@ -26,6 +26,7 @@ pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
 use crate::handler::Handler;
 use crate::handler::plan::{Plan, Stepped};
+use crate::options::Selector;
 
 /// A route without an endpoint ignores its messages.
 type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
@@ -75,7 +76,8 @@ type Chosen<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
 /// ```
 ///
 /// The first route that [matches](Route) gets the message. A message becomes a dead letter at once if there is no such route,
-/// or if its payload cannot be decoded. A consumer refuses to start with a route that can never match.
+/// or if its payload cannot be decoded. A consumer refuses to start with a route that can never match. An
+/// [enqueued](inbox_core::Inbox::enqueue) message without a route first waits an hour for a consumer that has one.
 #[must_use = "routes do nothing until a consumer runs them"]
 pub struct Routes<Tx, State = ()> {
     state: Arc<State>,
@@ -179,6 +181,9 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// [Ignores](Self::ignore) all messages that match no route. A route that you add later does not get them again.
     ///
     /// If a route is for [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead letter.
+    ///
+    /// [Enqueued](inbox_core::Inbox::enqueue) messages are not ignored. They wait for a consumer that knows their type,
+    /// as in a rolling deployment, and become dead letters after an hour.
     pub const fn ignore_unknown(mut self) -> Self {
         self.ignores_unknown = true;
         self
@@ -225,6 +230,18 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         )))
     }
 
+    /// Returns a function that describes a message if it matches no route.
+    fn unknown_type(&self) -> Selector<Option<String>> {
+        let routes: Vec<Route> = self.table.iter().map(|(route, _)| route.clone()).collect();
+        Selector(Arc::new(move |message: &Message| {
+            let candidate = Candidate::new(message);
+            // No deployment helps an event that cannot be read.
+            let is_unknown =
+                !routes.iter().any(|route| route.matches(&candidate)) && candidate.require_readable().is_ok();
+            is_unknown.then(|| candidate.describe(routes.iter().filter_map(Route::header_name)))
+        }))
+    }
+
     fn mistake(&self) -> Option<String> {
         if self.table.iter().all(|(_, endpoint)| endpoint.is_none()) {
             return Some("there is no route with a handler; add one with `on`".into());
@@ -265,6 +282,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
             lease: self.lease,
             has_keys: keys.has_keys(),
             order: keys.into_selector(),
+            unknown_type: Some(self.unknown_type()),
         })
     }
 

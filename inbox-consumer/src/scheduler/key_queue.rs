@@ -11,7 +11,7 @@ const STORE_TURNS: u32 = 4;
 
 pub(super) struct KeyQueue<T> {
     jobs: BySource<VecDeque<Job<T>>>,
-    load: Load,
+    load: BySource<Load>,
     /// The number of batches from the store since the last one from the broker.
     store_turns: u32,
 }
@@ -20,7 +20,7 @@ impl<T> Default for KeyQueue<T> {
     fn default() -> Self {
         Self {
             jobs: BySource::default(),
-            load: Load::default(),
+            load: BySource::default(),
             store_turns: 0,
         }
     }
@@ -29,7 +29,7 @@ impl<T> Default for KeyQueue<T> {
 impl<T> KeyQueue<T> {
     /// Adds a job in the order of arrival.
     pub(super) fn insert(&mut self, job: Job<T>) {
-        self.load += Load::of(&job);
+        self.load[Source::of(&job)] += Load::of(&job);
         let jobs = &mut self.jobs[Source::of(&job)];
         jobs.insert(jobs.partition_point(|other| other.arrival < job.arrival), job);
     }
@@ -43,9 +43,13 @@ impl<T> KeyQueue<T> {
         self.jobs[source].front()
     }
 
+    pub(super) fn first_mut(&mut self, source: Source) -> Option<&mut Job<T>> {
+        self.jobs[source].front_mut()
+    }
+
     pub(super) fn pop(&mut self, source: Source) -> Option<Job<T>> {
         let job = self.jobs[source].pop_front()?;
-        self.load -= Load::of(&job);
+        self.load[source] -= Load::of(&job);
         Some(job)
     }
 
@@ -53,7 +57,7 @@ impl<T> KeyQueue<T> {
     pub(super) fn remove_after(&mut self, arrival: u64) -> VecDeque<Job<T>> {
         let jobs = &mut self.jobs[Source::Store];
         let later = jobs.split_off(jobs.partition_point(|job| job.arrival <= arrival));
-        self.load -= later.iter().map(Load::of).sum();
+        self.load[Source::Store] -= later.iter().map(Load::of).sum();
         later
     }
 
@@ -66,7 +70,7 @@ impl<T> KeyQueue<T> {
         source == Source::Store && self.first(Source::Store).is_none() && self.store_turns < STORE_TURNS
     }
 
-    pub(super) const fn load(&self) -> Load {
-        self.load
+    pub(super) fn load(&self, source: Source) -> Load {
+        self.load[source]
     }
 }

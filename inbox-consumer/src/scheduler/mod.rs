@@ -7,6 +7,7 @@
 //! - no batch has to wait for the claim of a [copy](copies) in another one;
 //! - a job that must run [alone](Company::Alone) does so;
 //! - the broker and the store share the workers evenly while both have jobs;
+//! - jobs that are [set aside](crate::conflicts) leave half of the time to the others;
 //! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
 //! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room_with`].
 
@@ -40,6 +41,9 @@ const DELAYED_ALLOWANCE: Load = Load {
     bytes: 256 << 20,
 };
 
+/// Fewer messages from the store, because a crash costs each of them an attempt.
+const DELAYED_FROM_THE_STORE: usize = 1_000;
+
 /// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Turn`], or a [`Draining`].
 pub(crate) struct Scheduler<T> {
     workers: usize,
@@ -52,6 +56,8 @@ pub(crate) struct Scheduler<T> {
     /// For each shard that has any.
     ready: BySource<BTreeMap<usize, Ready<T>>>,
     delayed: BTreeMap<(Instant, u64), Entry<Job<T>>>,
+    /// No job that is set aside starts before this time.
+    aside_until: Option<Instant>,
     draining: Draining,
     running: Running,
     copies: Copies<T>,
@@ -99,6 +105,8 @@ pub(crate) struct Finished<T> {
     pub(crate) again: Vec<Job<T>>,
     /// Jobs from the store that are not processed. Later jobs with their keys must go back there.
     pub(crate) unsettled: Vec<Place>,
+    /// Set if a job was set aside. Others have waited for its transaction, so they get the workers until this time.
+    pub(crate) aside_until: Option<Instant>,
 }
 
 /// Where a job was among those of its ordering key.
@@ -128,6 +136,7 @@ impl<T> Finished<T> {
             took,
             again: Vec::new(),
             unsettled: Vec::new(),
+            aside_until: None,
         }
     }
 }
@@ -150,6 +159,7 @@ impl<T> Scheduler<T> {
             keys: HashMap::new(),
             ready: BySource::default(),
             delayed: BTreeMap::new(),
+            aside_until: None,
             draining: Draining::default(),
             running: Running::default(),
             copies: Copies::new(options.batch, options.concurrency),
@@ -162,19 +172,30 @@ impl<T> Scheduler<T> {
     pub(crate) fn room_with(&self, source: Source, more: usize) -> Load {
         let mut room = self.capacity[source];
         room.messages = room.messages.saturating_add(more);
-        if source == Source::Broker {
-            let loads = self.delayed.values().map(|entry| match entry {
-                Entry::Job(_) => Load::default(),
-                Entry::Key(key) => self.keys[key].load(),
-            });
-            let delayed: Load = loads.sum();
-            room += Load {
-                messages: delayed.messages.min(DELAYED_ALLOWANCE.messages),
-                bytes: delayed.bytes.min(DELAYED_ALLOWANCE.bytes),
-            };
-        }
+        room += self.allowance(source);
         room -= self.held[source];
         room
+    }
+
+    /// Returns the delayed jobs of a source that do not count as prefetched.
+    fn allowance(&self, source: Source) -> Load {
+        let is_aside = |job: &Job<T>| job.conflicts.is_set_aside() && Source::of(job) == source;
+        let loads = self.delayed.values().filter_map(|entry| match entry {
+            Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
+            Entry::Key(key) => {
+                let queue = &self.keys[key];
+                (source == Source::Broker || queue.next().is_some_and(is_aside)).then(|| queue.load(source))
+            }
+        });
+        let delayed: Load = loads.sum();
+        let most = match source {
+            Source::Broker => DELAYED_ALLOWANCE.messages,
+            Source::Store => DELAYED_FROM_THE_STORE,
+        };
+        Load {
+            messages: delayed.messages.min(most),
+            bytes: delayed.bytes.min(DELAYED_ALLOWANCE.bytes),
+        }
     }
 
     /// Returns the jobs of a source that wait or run.
@@ -268,6 +289,7 @@ impl<T> Scheduler<T> {
         } = finished.turn;
         self.running.finish(source, shard);
         self.held[source] -= load;
+        self.aside_until = self.aside_until.max(finished.aside_until);
         if company == Company::Alone && matches!(self.solo, Solo::Running(own) if own == shard) {
             self.solo = Solo::None;
         }
@@ -382,11 +404,22 @@ impl<T> Scheduler<T> {
         let most_keys = ready.len().div_ceil(idle_workers);
         let mut batch = Batch::new(source, shard);
         batch.jobs.reserve(ready.len().min(self.batch));
-        while let Some((_, first)) = ready.first() {
+        let aside_until = self.aside_until.filter(|time| now < *time);
+        while let Some((arrival, first)) = ready.first() {
             let job = match first {
                 Entry::Job(job) => Some(job),
                 Entry::Key(key) => self.keys[key].first(source),
             };
+            if let Some(time) = aside_until.filter(|_| job.is_some_and(|job| job.conflicts.is_set_aside())) {
+                let mut entry = ready.pop()?;
+                let job = match &mut entry {
+                    Entry::Job(job) => job,
+                    Entry::Key(key) => self.keys.get_mut(key)?.first_mut(source)?,
+                };
+                job.not_before = Some(time);
+                self.delayed.insert((time, arrival), entry);
+                continue;
+            }
             if batch.turn.keys.len() == most_keys || !job.is_some_and(|job| batch.accepts(job, now)) {
                 break;
             }

@@ -19,6 +19,7 @@ use crate::counts::ConsumerCounts;
 use crate::handler::Handler;
 use crate::handler::application::Parallel;
 use crate::memory_broker::MemoryBroker;
+use crate::options::Patience;
 use crate::outbox::Outbox;
 use crate::publisher::Publisher;
 use crate::status::{LiveStatus, Status};
@@ -167,6 +168,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let mut consumer = (self.configure)(Consumer::new(broker.clone(), self.inbox.clone()));
         consumer = consumer.batch(1).concurrency(1).backoff(Duration::ZERO, Duration::ZERO);
         consumer.options.longest_retry_delay = Duration::ZERO;
+        consumer.options.patience = Patience::None;
         let (status, observed) = (consumer.status(), Arc::clone(runs));
         let is_over = move || observed.never_end() || (broker.unacknowledged() == 0 && status.is_idle());
         let until = until(consumer.status(), is_over);

@@ -11,6 +11,7 @@ use tracing::Span;
 use super::{Worked, early_end};
 use crate::acks::Reply;
 use crate::broker::Broker;
+use crate::conflicts::Conflicts;
 use crate::decision::{Again, Decision, Done};
 use crate::job::{Company, Job, Origin, Parking, Task};
 use crate::options::YEAR;
@@ -27,6 +28,7 @@ pub(crate) struct Results<'p, B: Broker, S: Transactions, T> {
     processed: u64,
     again: Vec<Job<T>>,
     unsettled: Vec<Place>,
+    aside_until: Option<Instant>,
     outlook: Outlook,
 }
 
@@ -39,6 +41,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
             processed: 0,
             again: Vec::new(),
             unsettled: Vec::new(),
+            aside_until: None,
             outlook: Outlook::default(),
         }
     }
@@ -54,6 +57,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     pub(super) fn into_worked(self, turn: Turn, took: Duration) -> Worked<T> {
         let mut finished = Finished::new(turn, took);
         (finished.again, finished.unsettled) = (self.again, self.unsettled);
+        finished.aside_until = self.aside_until;
         Worked {
             finished,
             outlook: self.outlook,
@@ -121,7 +125,11 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
                 job.not_before = Some(Instant::now() + delay);
                 job.company = job.company.min(Company::AtMost(size));
             }
-            Again::AfterConflict => job.conflicts += 1,
+            Again::AfterConflict(size) => {
+                job.conflicts.count_one();
+                job.company = job.company.min(Company::AtMost(size));
+            }
+            Again::Aside(took) => self.set_aside(&mut job, took),
             Again::AfterInterruption => {
                 job.interruptions += 1;
                 // Once is an ordinary outage. If it happens again, the message may be the cause.
@@ -132,6 +140,17 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         }
         job.is_begun = true;
         self.again.push(job);
+    }
+
+    /// Lets other messages run before the job's next transaction, and keeps it from rolling their work back again.
+    fn set_aside(&mut self, job: &mut Job<T>, took: Duration) {
+        let (now, has_warned) = (Instant::now(), job.conflicts.are_worth_a_warning());
+        job.not_before = Some(now + job.conflicts.set_aside(took));
+        job.company = job.company.min(Company::AtMost(1));
+        self.aside_until = Some(now + took);
+        if job.conflicts.are_worth_a_warning() && !has_warned {
+            tracing::warn!(parent: &job.span, "the message keeps conflicting with another transaction; trying again");
+        }
     }
 
     /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.
@@ -180,6 +199,8 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
                 let postpone = || for_consumers::postpone(inbox, &lease, &job.pending.error, delay);
                 match self.shard.health.ask(postpone).await? {
                     0 => self.parts.counts.lost_lease(&job),
+                    // If this consumer asked at the right moment, it would always get the message back.
+                    _ if matches!(job.task, Task::PassOn(_)) => {}
                     _ => self.outlook.due.push(delay),
                 }
                 self.leave(job, Reply::None);
@@ -191,6 +212,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     /// Lets the job's next transaction take it over from the broker.
     fn park(&mut self, mut job: Job<T>, why: Parking) {
         (job.task, job.prepared, job.interruptions) = (Task::Park(why), None, 0);
+        job.conflicts = Conflicts::default();
         self.run_again(job, Again::Unchanged);
     }
 
@@ -199,7 +221,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         self.parts.counts.not_stored(&job, error);
         let options = &self.parts.options;
         let longest_pause = options.retry.pause_after(u32::MAX);
-        job.interruptions = 0;
+        (job.interruptions, job.conflicts) = (0, Conflicts::default());
         job.company = job.company.min(Company::AtMost(1));
         let delay = match job.task {
             // Otherwise, it would never run again, because each redelivery is a suspect.

@@ -12,9 +12,9 @@ use crate::decision::Ending;
 use crate::job::{Job, Progress};
 use crate::parts::Shard;
 
-/// The pauses after conflicts. Their jitter separates the transactions.
-const CONFLICT_PAUSES: RetryPolicy =
-    RetryPolicy::never().with_pauses(Duration::from_millis(1), Duration::from_millis(10));
+/// The pause after a conflict. Its jitter separates the transactions.
+const CONFLICT_PAUSE: RetryPolicy =
+    RetryPolicy::never().with_pauses(Duration::from_millis(1), Duration::from_millis(1));
 
 /// The pause after an outage, in case the store answers probes but fails transactions.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(50);
@@ -26,12 +26,11 @@ pub(super) async fn diagnose<S: Transactions, T>(
     abort: Abort,
 ) -> Result<Ending> {
     let Shard { inbox, health, .. } = shard;
+    let is_conflict = abort.conflict().is_some();
     let ending = match abort {
         Abort::Messages => Ending::Stopped,
         Abort::Store(error) if is_early_end(&error) => early_end::read(shard, jobs, error).await?,
-        Abort::Application(error) | Abort::Store(error) if error.kind() == ErrorKind::Conflict => {
-            Ending::Conflict(error)
-        }
+        Abort::Application(error) | Abort::Store(error) if is_conflict => Ending::Conflict(error),
         Abort::Application(error) if !has_temporary_cause(&error) => failed(jobs, error),
         // The application's error is the store's only if the store does not answer now.
         Abort::Application(error) | Abort::Unanswered(error) => match answer(inbox, inbox.probe()).await {
@@ -52,7 +51,7 @@ pub(super) async fn diagnose<S: Transactions, T>(
     match &ending {
         Ending::Conflict(error) => {
             meter::retry(inbox.group(), error.kind());
-            sleep(CONFLICT_PAUSES.pause_after(jobs[0].conflicts + 1)).await;
+            sleep(CONFLICT_PAUSE.pause_after(1)).await;
         }
         Ending::Outage(error) => {
             meter::retry(inbox.group(), error.kind());

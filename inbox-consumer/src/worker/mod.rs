@@ -4,17 +4,20 @@ mod apply;
 mod early_end;
 mod ending;
 mod steps;
+mod throttle;
 
 use futures_util::future::BoxFuture;
-use inbox_core::{Result, Transactions};
+use inbox_core::{ErrorKind, Result, Transactions};
 use tokio::time::Instant;
 
 pub(crate) use self::apply::Results;
+use self::steps::Abort;
+pub(crate) use self::throttle::Throttle;
 use crate::broker::Broker;
-use crate::decision::{Context, Ending, decide};
+use crate::decision::{Context, Ending, Suspicion, decide};
 use crate::handler::application::Application;
-use crate::job::Progress;
-use crate::parts::Parts;
+use crate::job::{Job, Progress};
+use crate::parts::{Parts, Shard};
 use crate::scheduler::{Batch, Finished, Source};
 use crate::source::store::Outlook;
 
@@ -35,25 +38,22 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     let started = Instant::now();
     let Batch { mut jobs, turn } = batch;
     let shard = &parts.shards[turn.shard];
-    let inbox = &shard.inbox;
 
-    let transaction = async {
+    let outcome = async {
         steps::prepare(parts, shard, application, &mut jobs).await?;
-        let mut tx = steps::begin_and_claim(inbox, &parts.options, &parts.commits.head_start, &mut jobs).await?;
-        let work = async {
-            // All statements of the inbox come before the handlers, which may change the connection's settings.
-            steps::park(inbox, &mut tx, &mut jobs).await?;
-            steps::handle(parts, inbox, application, &mut tx, &mut jobs).await
-        };
-        match work.await {
-            Ok(()) => {
-                let fetched = if turn.source == Source::Broker { jobs.len() } else { 0 };
-                parts.commits.run(fetched, steps::commit(inbox, tx, &jobs)).await
+        let pass = shard.throttle.enter().await;
+        let outcome = transaction(parts, shard, application, turn.source, &mut jobs).await;
+        match outcome.as_ref().err().and_then(Abort::conflict) {
+            None => pass.end_calmly(),
+            Some(error) if error.kind() == ErrorKind::Conflict && jobs.iter().all(|job| job.conflicts.are_few()) => {
+                pass.end_in_conflict().await;
             }
-            Err(abort) => Err(steps::roll_back(inbox, tx, abort).await),
+            // Something holds a row, so fewer transactions would only slow the other messages down.
+            Some(_) => drop(pass),
         }
+        outcome
     };
-    let ending = match transaction.await {
+    let ending = match outcome.await {
         Ok(()) => Ending::Committed,
         Err(abort) => ending::diagnose(shard, &mut jobs, abort).await?,
     };
@@ -63,7 +63,10 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
         ending,
         size: jobs.len(),
         handled: last_handled.map_or(0, |last| last + 1),
+        suspicion: jobs.iter().map(|job| Suspicion::of(&job.progress)).max(),
+        took: started.elapsed(),
         retry: parts.options.retry,
+        patience: parts.options.patience,
     };
     let mut results = Results::new(parts, shard);
     let mut applied = Ok(());
@@ -74,4 +77,26 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     }
     results.report();
     applied.map(|()| results.into_worked(turn, started.elapsed()))
+}
+
+async fn transaction<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
+    parts: &Parts<B, S>,
+    Shard { inbox, .. }: &Shard<S>,
+    application: &A,
+    source: Source,
+    jobs: &mut [Job<T>],
+) -> Result<(), Abort> {
+    let mut tx = steps::begin_and_claim(inbox, &parts.options, &parts.commits.head_start, jobs).await?;
+    let work = async {
+        // All statements of the inbox come before the handlers, which may change the connection's settings.
+        steps::park(inbox, &mut tx, jobs).await?;
+        steps::handle(parts, inbox, application, &mut tx, jobs).await
+    };
+    match work.await {
+        Ok(()) => {
+            let fetched = if source == Source::Broker { jobs.len() } else { 0 };
+            parts.commits.run(fetched, steps::commit(inbox, tx, jobs)).await
+        }
+        Err(abort) => Err(steps::roll_back(inbox, tx, abort).await),
+    }
 }

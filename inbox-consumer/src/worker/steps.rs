@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use inbox_core::for_consumers::{self, answer, meter};
+use inbox_core::for_consumers::{self, answer, is_early_end, meter};
 use inbox_core::{
     Claim, Delivery, Error, ErrorKind, FailedAt, Fingerprint, Inbox, Message, PendingMessage, PendingState,
     Transactions,
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::broker::Broker;
 use crate::commits::HeadStart;
+use crate::conflicts::is_caused_by_a_rival;
 use crate::handler::application::Application;
 use crate::handler::guard::{classify, guarded};
 use crate::job::{Job, Origin, Parking, Progress, Task, separate_id};
@@ -28,6 +29,17 @@ pub(super) enum Abort {
     /// A handler failed, for example at its time limit, and the store did not confirm the rollback.
     Unanswered(Error),
     Store(Error),
+}
+
+impl Abort {
+    /// Returns the error if another transaction was in the way of this one, which can simply run again.
+    pub(super) fn conflict(&self) -> Option<&Error> {
+        match self {
+            Self::Application(error) if is_caused_by_a_rival(error) && !error.may_have_effects() => Some(error),
+            Self::Store(error) if error.kind() == ErrorKind::Conflict && !is_early_end(error) => Some(error),
+            _ => None,
+        }
+    }
 }
 
 impl From<Error> for Abort {
@@ -48,7 +60,7 @@ pub(super) async fn prepare<B: Broker, S: Transactions, T, A: Application<S::Tx,
         job.progress = Progress::Untouched;
         match (&job.task, job.origin) {
             (_, Origin::Broker(delivery)) if !parts.acks.is_current(delivery) => job.progress = Progress::Revoked,
-            (Task::Fail(error), _) => job.progress = Progress::Failed(error.clone()),
+            (Task::Fail(error) | Task::PassOn(error), _) => job.progress = Progress::Failed(error.clone()),
             // Without a step, no code of the application runs, so it needs no guards.
             (Task::Handle, _) if parts.options.step == Step::None => {
                 job.prepared = application.prepare(job.message()).await.ok();

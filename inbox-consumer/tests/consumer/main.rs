@@ -8,6 +8,7 @@ mod chaos;
 mod checkpoints;
 #[cfg(feature = "json")]
 mod cloud_events;
+mod contention;
 mod delays;
 mod destinations;
 mod early_ends;
@@ -39,5 +40,6 @@ mod store;
 mod takes;
 mod test_kit;
 mod troubles;
+mod unknown_types;
 mod workers;
 mod wrapped_errors;

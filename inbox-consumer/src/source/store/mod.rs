@@ -3,6 +3,7 @@
 mod appetite;
 mod requests;
 mod schedule;
+mod unknown_type;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -144,7 +145,10 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
         if finished.turn.source == Source::Store {
             // The next messages of its keys are due now.
             outlook.due.push(Duration::ZERO);
-            self.appetite.learn(finished.took);
+            // The rest after a conflict would shrink the takes, and so add requests while the store is contended.
+            if !finished.again.iter().any(|job| job.conflicts.exist()) {
+                self.appetite.learn(finished.took);
+            }
         }
         self.schedule.learn(outlook, Instant::now());
         if let Some(rest) = rest {
@@ -210,6 +214,9 @@ fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, mut pen
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
     let mut job = JobState::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
+    if let Some(task) = unknown_type::task(options, &job.pending) {
+        job.task = task;
+    }
     let mut attempts = options.retry.attempts();
     if job.pending.state == PendingState::Running && options.blames_crashes {
         job.company = Company::Alone;

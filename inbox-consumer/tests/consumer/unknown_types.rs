@@ -1,0 +1,98 @@
+//! A rolling deployment that adds a type of message.
+
+use std::time::Duration;
+
+use inbox_consumer::{Consumer, Routes, TestKit};
+use inbox_core::{BoxError, Inbox, MemoryInbox, MessageId, NewMessage, Transactions};
+use tokio::time::sleep;
+
+use crate::store::{Setup, Tx};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn note(tx: &mut Tx, text: String) -> Result<(), BoxError> {
+    tx.apply(|effects| effects.push(text));
+    Ok(())
+}
+
+fn old_routes(ignores_unknown: bool) -> Routes<Tx> {
+    let routes = Routes::new(()).on("old", note).ignore("ignored");
+    if ignores_unknown {
+        routes.ignore_unknown()
+    } else {
+        routes
+    }
+}
+
+fn message(subject: &str) -> NewMessage {
+    NewMessage::new(subject, subject).unwrap().subject(subject)
+}
+
+async fn enqueue<S: Transactions>(inbox: &Inbox<S>, messages: impl Into<Vec<NewMessage>>) {
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox.enqueue_batch(&mut tx, messages).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn enqueued_message_waits_for_a_replica_that_knows_its_type() {
+    for ignores_unknown in [false, true] {
+        let setup = Setup::new();
+        let in_order = |subject| message(subject).ordering_key("k");
+        enqueue(&setup.inbox, [in_order("new"), in_order("old"), message("ignored")]).await;
+        let old = setup.consumer().attempts(1).batch(4);
+        let old = old.run_parallel(old_routes(ignores_unknown));
+        let new = async {
+            sleep(MINUTE / 2).await;
+            let waiting = setup.find("new").await.unwrap();
+            assert!(waiting.error.contains("no route matches"), "{}", waiting.error);
+            assert!(setup.find("ignored").await.is_none());
+            let routes = old_routes(ignores_unknown).on("new", note);
+            setup.consumer().attempts(1).run_parallel(routes).await
+        };
+        let (old, new) = tokio::try_join!(old, new).unwrap();
+        assert_eq!((old.failed, new.failed), (0, 0));
+        assert_eq!(setup.store().effects(), ["new", "old"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_no_replica_knows_is_a_dead_letter_an_hour_after_it_was_due() {
+    let setup = Setup::new();
+    // A handler has passed on a message from its broker.
+    let mut forwarded = message("new").delay(90 * MINUTE);
+    forwarded.message.origin = "ORDERS/17".into();
+    enqueue(&setup.inbox, [forwarded]).await;
+    sleep(90 * MINUTE).await;
+    // Restarts do not make the hour begin again.
+    let is_dead_after = async |time| {
+        let consumer = Consumer::from_store(setup.inbox.clone()).until(sleep(time));
+        consumer.run_parallel(old_routes(true)).await.unwrap().dead == 1
+    };
+    assert!(!is_dead_after(58 * MINUTE).await);
+    assert!(is_dead_after(7 * MINUTE).await);
+    let dead = setup.find("new").await.unwrap();
+    assert!(dead.is_poison() && dead.error.contains("\"new\""), "{}", dead.error);
+
+    assert!(setup.inbox.retry_checked(MessageId::new("new").unwrap()).await.unwrap());
+    assert!(!is_dead_after(MINUTE).await, "after a retry, it waits again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_from_a_broker_does_not_wait_even_if_it_runs_from_the_store() {
+    for (ignores_unknown, expected) in [(false, (0, 1)), (true, (1, 0))] {
+        let setup = Setup::new();
+        setup.broker.publish("new", "new", "");
+        let routes = old_routes(ignores_unknown).leased(MINUTE);
+        let counts = setup.consumer().run_parallel(routes).await.unwrap();
+        assert_eq!(((counts.processed, counts.dead), counts.postponed), (expected, 0));
+    }
+}
+
+#[tokio::test]
+async fn test_kit_does_not_wait_for_another_replica() {
+    let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap();
+    enqueue(&inbox, [message("new")]).await;
+    let delivered = TestKit::new(&inbox, old_routes(true)).deliver([]).await.unwrap();
+    assert_eq!((delivered.dead_letters.len(), delivered.skipped), (1, Duration::ZERO));
+}
