@@ -170,8 +170,11 @@ pub(crate) fn for_repeat(
                 && facts.happened(&[Action::Restore, Action::FailOver, Action::SwapVolume]),
             Excuse::ShardsChanged,
         ),
-        // The stop before the move may have written the checkpoint of only one shard.
-        (has_moved && unsettled(&[Action::Storm]), Excuse::ShardsChanged),
+        // The stop before the move may have left one shard's checkpoint behind.
+        (
+            has_moved && unsettled(&[Action::Storm, Action::Replay]),
+            Excuse::ShardsChanged,
+        ),
     ])
 }
 
@@ -246,10 +249,11 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
     let is_harmful = |at: &Instant| {
         (was_interrupted && (recently.contains(at) || loss.at <= *at)) || (loss.at..loss.at + in_flight).contains(at)
     };
-    let has_purged = has_purged || facts.purges.iter().any(is_harmful);
+    // The backup has no canary from the time of a partition that it does not know.
+    let is_unknown = loss.known_partitions <= entry.partition;
+    let has_purged = has_purged || (facts.purges.iter()).any(|at| is_harmful(at) || (is_unknown && loss.at <= *at));
     let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
     let may_be_purged = facts.setting.retention.is_none() || facts.published_at[entry.serial].elapsed() >= RETENTION;
-    let is_unknown = loss.known_partitions <= entry.partition;
     first([
         (
             facts.was_forgotten(entry) || happened(&[Action::Reset]),

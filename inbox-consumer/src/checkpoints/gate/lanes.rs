@@ -56,10 +56,19 @@ pub(crate) struct Lanes {
 
 #[derive(Default)]
 struct Lane {
-    /// The deliveries that are new to this checkpoint may pass.
-    open: Option<Checkpoint>,
+    state: State,
     /// No delivery at or above this position has passed.
     passed_until: u64,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Closed,
+    /// Each delivery needs a question, but nothing keeps the keeper from answering.
+    Guarded,
+    /// The deliveries that are new to this checkpoint may pass.
+    Open(Box<Checkpoint>),
 }
 
 impl Lanes {
@@ -79,11 +88,15 @@ impl Lanes {
     }
 
     pub(crate) fn open(&mut self, partition: &Arc<str>, checkpoint: Checkpoint) {
-        self.lane(partition).open = Some(checkpoint);
+        self.lane(partition).state = State::Open(Box::new(checkpoint));
+    }
+
+    pub(crate) fn guard(&mut self, partition: &Arc<str>) {
+        self.lane(partition).state = State::Guarded;
     }
 
     pub(crate) fn close(&mut self, partition: &Arc<str>) {
-        self.lane(partition).open = None;
+        self.lane(partition).state = State::Closed;
     }
 
     pub(crate) fn passed_until(&self, partition: &str) -> u64 {
@@ -92,7 +105,7 @@ impl Lanes {
 
     /// Returns whether the partitions that may go on include one for which `is_free` holds.
     pub(super) fn has_open(&self, is_free: impl Fn(&str) -> bool) -> bool {
-        (self.partitions.iter()).any(|(name, lane)| lane.open.is_some() && is_free(name))
+        (self.partitions.iter()).any(|(name, lane)| !matches!(lane.state, State::Closed) && is_free(name))
     }
 
     /// Returns whether a delivery has passed.
@@ -103,7 +116,8 @@ impl Lanes {
             (row.next <= *position && is_spared(row, *position))
                 && Past::of(row, log, *position, &message.subject) == Past::New
         };
-        let lane = (self.partitions.get_mut(partition)).filter(|lane| lane.open.as_ref().is_some_and(is_new));
+        let lane =
+            (self.partitions.get_mut(partition)).filter(|lane| matches!(&lane.state, State::Open(row) if is_new(row)));
         lane.map(|lane| lane.note_passed(*position)).is_some()
     }
 

@@ -226,7 +226,7 @@ impl<'s> Steward<'_, 's> {
         let mut lanes = self.crew.post.lanes.lock();
         // The first delivery after an empty log may be from one that has returned.
         if checkpoint.anchor.is_none() && self.has_former_logs {
-            lanes.close(&self.name);
+            lanes.guard(&self.name);
         } else {
             lanes.open(&self.name, checkpoint);
         }
