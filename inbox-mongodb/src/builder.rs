@@ -16,6 +16,7 @@ pub struct Builder {
     pub(crate) database: Database,
     pub(crate) collection: String,
     pub(crate) longest_wait: Duration,
+    pub(crate) transaction_lifetime: Option<Duration>,
 }
 
 impl Builder {
@@ -24,6 +25,7 @@ impl Builder {
             database,
             collection: DEFAULT_COLLECTION.into(),
             longest_wait: Duration::from_secs(5),
+            transaction_lifetime: None,
         }
     }
 
@@ -41,6 +43,16 @@ impl Builder {
     /// [`OutcomeUnknown`](inbox_core::ErrorKind::OutcomeUnknown). Both are retryable.
     pub fn longest_wait(mut self, longest: Duration) -> Self {
         self.longest_wait = longest.clamp(Duration::from_millis(1), Duration::from_secs(3_600));
+        self
+    }
+
+    /// Tells the store the server's `transactionLifetimeLimitSeconds`, so that a transaction which lasts longer counts as a
+    /// failure of its handler, and not as an outage. This does not change the limit. The minimum is a second.
+    ///
+    /// By default, the store asks the server. It cannot with the strict Stable API, or in a sharded cluster without the
+    /// privilege `inprog`, and then assumes 60 seconds.
+    pub fn transaction_lifetime(mut self, limit: Duration) -> Self {
+        self.transaction_lifetime = Some(limit.max(Duration::from_secs(1)));
         self
     }
 

@@ -13,7 +13,7 @@ use mongodb::options::ReadConcern;
 use serde::Deserialize;
 
 use crate::MongoInbox;
-use crate::error::{During, Meaning, cause_of, convert};
+use crate::error::{During, Meaning, OUTSIDE_STABLE_API, cause_of, code_of, convert};
 use crate::record;
 use crate::schema::by_id;
 use crate::server::Topology;
@@ -143,6 +143,11 @@ impl MongoInbox {
                     "the user lacks indexStats on {}, which checkpoints need in a cluster; grant it",
                     self.0.records.namespace()
                 );
+                return Err(Error::new(ErrorKind::Denied, message).with_source(cause_of(&error)));
+            }
+            Err(error) if code_of(&error) == Some(OUTSIDE_STABLE_API) => {
+                let message = "the strict Stable API has no $indexStats, which checkpoints need in a cluster; turn \
+                               `strict` off in the client's options";
                 return Err(Error::new(ErrorKind::Denied, message).with_source(cause_of(&error)));
             }
             Err(error) => return Err(convert(ACTION, &error)),

@@ -5,16 +5,14 @@ use std::time::Duration;
 use inbox_core::{EarlyEnd, Error, ErrorKind, Result};
 use mongodb::bson::{Document, doc};
 use mongodb::error::{Error as DriverError, TRANSIENT_TRANSACTION_ERROR};
-use mongodb::{ClientSession, Collection};
+use mongodb::{Client, ClientSession, Collection};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::error::{During, cause_of, convert};
+use crate::error::{During, OUTSIDE_STABLE_API, cause_of, code_of, convert};
+use crate::guard::is_blocked;
 use crate::tx::Usage;
 use crate::{MongoInbox, MongoTx};
-
-/// The default of the server's `transactionLifetimeLimitSeconds`, which few users may read.
-const LIFETIME: Duration = Duration::from_secs(60);
 
 /// An abort takes longer if an operation of the session is still running, or if there is no majority.
 const ABORT_PATIENCE: Duration = Duration::from_secs(1);
@@ -31,7 +29,7 @@ impl MongoTx {
         }
         if let Some(failure) = self.failure.clone() {
             let _ = self.abort().await;
-            return Err(self.explain(failure));
+            return Err(self.explain(failure).await);
         }
         match self.session.get().commit_transaction().await {
             Ok(()) => {
@@ -39,7 +37,7 @@ impl MongoTx {
                 Ok(())
             }
             Err(error) if error.contains_label(TRANSIENT_TRANSACTION_ERROR) => {
-                Err(self.explain(convert("commit", &error)))
+                Err(self.explain(convert("commit", &error)).await)
             }
             Err(error) => Err(unknown_outcome(&error)),
         }
@@ -49,13 +47,15 @@ impl MongoTx {
         let known = self.failure.clone();
         self.require_intact().await?;
         self.abort().await?;
-        // That check finds an aborted transaction after any failed write. The handler's error then says more, unless
-        // the transaction was too old.
-        let failure = known.or_else(|| self.failure.clone().filter(|_| self.began.elapsed() >= LIFETIME));
-        let is_the_cause = |failure: &Error| matches!(failure.kind(), ErrorKind::Conflict | ErrorKind::Unavailable);
-        failure
-            .filter(is_the_cause)
-            .map_or(Ok(()), |failure| Err(self.explain(failure)))
+        match (known, self.failure.take()) {
+            (Some(failure), _) if matches!(failure.kind(), ErrorKind::Conflict | ErrorKind::Unavailable) => {
+                Err(self.explain(failure).await)
+            }
+            // That check finds an aborted transaction after any failed write. The handler's error then says more, unless
+            // the transaction was too old.
+            (None, Some(failure)) => self.too_old(&failure).await.map_or(Ok(()), Err),
+            _ => Ok(()),
+        }
     }
 
     /// Ends an operation and the transaction: commits if `result` is `Ok`, and otherwise rolls back.
@@ -74,7 +74,8 @@ impl MongoTx {
         self.session.abort().await?;
         // The driver sends no abort after a cancelled first operation. After an outage, it may send it to another
         // router.
-        let may_be_cancelled = self.is_in_operation || (self.usage == Usage::Lent && self.witness.is_none());
+        let is_unsure = self.witness.is_none() || is_blocked(self.session.get());
+        let may_be_cancelled = self.is_in_operation || (self.usage == Usage::Lent && is_unsure);
         if !may_be_cancelled && self.failure.as_ref().map(Error::kind) != Some(ErrorKind::Unavailable) {
             self.session.close();
         }
@@ -83,24 +84,35 @@ impl MongoTx {
 
     /// Returns the error of a transaction that cannot continue after `failure`. It is retryable only if another attempt
     /// can end differently.
-    pub(crate) fn explain(&self, failure: Error) -> Error {
-        let lasted = self.began.elapsed();
-        let message = if failure.kind() == ErrorKind::Unavailable && lasted >= LIFETIME {
-            format!(
-                "the transaction was open for {} seconds, and MongoDB aborts it after 60 by default, so nothing is \
-                 stored; do slow work before the transaction, or use smaller batches",
-                lasted.as_secs()
-            )
-        } else if failure.is_retryable() {
-            return failure;
-        } else {
-            "an operation has failed, which ends a transaction in MongoDB, so nothing is stored; return the error \
-             from the handler, and use an upsert where a document may exist"
-                .into()
-        };
-        let error = Error::new(ErrorKind::TransactionEnded, message);
-        error.with_early_end(EarlyEnd::RolledBack).with_source(failure)
+    pub(crate) async fn explain(&mut self, failure: Error) -> Error {
+        match self.too_old(&failure).await {
+            Some(error) => error,
+            None if failure.is_retryable() => failure,
+            None => {
+                let message = "an operation has failed, which ends a transaction in MongoDB, so nothing is stored; \
+                               return the error from the handler, and use an upsert where a document may exist";
+                rolled_back(message.into(), failure)
+            }
+        }
     }
+
+    /// Returns an error if the transaction has failed because of its age.
+    async fn too_old(&mut self, failure: &Error) -> Option<Error> {
+        let lasted = self.began.elapsed();
+        let limit = self.store.exceeded_lifetime(failure, lasted).await?;
+        let message = format!(
+            "the transaction was open for {:.1} seconds, and the server's transactionLifetimeLimitSeconds is {}, so \
+             nothing is stored; do slow work before the transaction, or use smaller batches",
+            lasted.as_secs_f64(),
+            limit.as_secs()
+        );
+        Some(rolled_back(message, failure.clone()))
+    }
+}
+
+fn rolled_back(message: String, failure: Error) -> Error {
+    let error = Error::new(ErrorKind::TransactionEnded, message);
+    error.with_early_end(EarlyEnd::RolledBack).with_source(failure)
 }
 
 fn unknown_outcome(error: &DriverError) -> Error {
@@ -138,9 +150,14 @@ impl Session {
     }
 
     pub(crate) async fn abort(&mut self) -> Result<()> {
-        match timeout(ABORT_PATIENCE, self.get().abort_transaction()).await {
-            Ok(_) => Ok(()),
-            Err(_) => kill(self.get()).await,
+        let session = self.get();
+        if timeout(ABORT_PATIENCE, session.abort_transaction()).await.is_ok() {
+            return Ok(());
+        }
+        match kill(&session.client(), session.id()).await {
+            // The server aborts the transaction when the next one with its session begins.
+            Err(error) if code_of(&error) == Some(OUTSIDE_STABLE_API) => Ok(()),
+            killed => killed.during("roll back"),
         }
     }
 
@@ -164,16 +181,15 @@ impl Drop for Session {
                 let _ = session.abort_transaction().await;
             };
             let _ = timeout(ABORT_PATIENCE, abort).await;
-            if let Err(error) = kill(&session).await {
-                tracing::debug!(%error, "the server aborts the transaction when its lifetime ends");
+            if let Err(error) = kill(&session.client(), session.id()).await {
+                tracing::debug!(error = %error.kind, "the server aborts the transaction when its lifetime ends");
             }
         });
     }
 }
 
 /// Stops the session's operation, and aborts its transaction on all shards. Users may do this to their own sessions.
-async fn kill(session: &ClientSession) -> Result<()> {
-    let admin = session.client().database("admin");
-    let killed = admin.run_command(doc! { "killSessions": [session.id()] }).await;
-    killed.during("roll back").map(drop)
+pub(crate) async fn kill(client: &Client, session: &Document) -> mongodb::error::Result<()> {
+    let admin = client.database("admin");
+    admin.run_command(doc! { "killSessions": [session] }).await.map(drop)
 }

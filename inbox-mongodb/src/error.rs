@@ -1,9 +1,14 @@
 //! Converts the errors of the driver.
 
+use std::fmt;
+
 use inbox_core::{Error, ErrorKind, Result};
 use mongodb::error::{Error as DriverError, ErrorKind as Cause, TRANSIENT_TRANSACTION_ERROR, WriteFailure};
 
 pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
+pub(crate) const NO_SUCH_TRANSACTION: i32 = 251;
+/// The client has asked for the strict Stable API, and the command is not a part of it.
+pub(crate) const OUTSIDE_STABLE_API: i32 = 323;
 pub(crate) const DUPLICATE_KEY: i32 = 11_000;
 
 /// Returns the server's code of an error.
@@ -58,7 +63,7 @@ impl Meaning {
             // LockTimeout, WriteConflict
             24 | 112 => Self::Conflict,
             // TransactionTooOld, NoSuchTransaction, TransactionExceededLifetimeLimitSeconds
-            225 | 251 | 290 => Self::Aborted,
+            225 | NO_SUCH_TRANSACTION | 290 => Self::Aborted,
             // A server or shard is unreachable, shuts down, is no primary, or has no majority.
             6 | 7 | 64 | 89 | 91 | 133 | 134 | 189 | 9_001 | 10_058 | 10_107 | 11_600 | 11_602 | 13_435 | 13_436
             // The operation was interrupted, or ran out of time or cache.
@@ -106,15 +111,68 @@ impl Meaning {
     }
 
     /// Creates the error that `action` has failed because of `cause`.
-    pub(crate) fn error(self, action: &str, cause: impl std::fmt::Display) -> Error {
+    pub(crate) fn error(self, action: &str, cause: impl fmt::Display) -> Error {
         Error::new(self.kind(), format!("cannot {action}: {cause}; {}", self.advice()))
     }
 }
 
 pub(crate) fn convert(action: &str, error: &DriverError) -> Error {
-    Meaning::of(error)
-        .error(action, &error.kind)
-        .with_source(cause_of(error))
+    let converted = Meaning::of(error).error(action, &error.kind);
+    if error.contains_label(TRANSIENT_TRANSACTION_ERROR) {
+        converted.with_source(Transient(error.clone()))
+    } else {
+        converted.with_source(cause_of(error))
+    }
+}
+
+/// Keeps an error whose label makes the driver run a transaction again. Prints only its kind, and not the server's whole
+/// answer.
+struct Transient(DriverError);
+
+impl fmt::Display for Transient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0.kind, f)
+    }
+}
+
+impl fmt::Debug for Transient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.0.kind, f)
+    }
+}
+
+impl std::error::Error for Transient {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&*self.0.kind)
+    }
+}
+
+/// Converts an error of the inbox for a callback of the driver's `and_run2`, so that the driver runs the transaction again
+/// after a conflict or a failover.
+///
+/// If the cause has the label `TransientTransactionError`, this returns that cause. Otherwise, it returns a custom error,
+/// from which `get_custom::<inbox::Error>()` gets `error` back.
+///
+/// ```no_run
+/// use inbox_core::{Inbox, MessageId};
+/// use inbox_mongodb::mongodb::{self, ClientSession, bson::doc};
+/// use inbox_mongodb::{MongoInbox, driver_error};
+///
+/// async fn bill(inbox: &Inbox<MongoInbox>, session: &mut ClientSession, id: MessageId) -> mongodb::error::Result<()> {
+///     let invoices = inbox.store().database().collection("invoices");
+///     session.start_transaction().and_run2(async |session| {
+///         if !inbox.is_duplicate(session, id).await.map_err(driver_error)? {
+///             invoices.insert_one(doc! { "order": 17 }).session(session).await?;
+///         }
+///         Ok(())
+///     }).await
+/// }
+/// ```
+pub fn driver_error(error: Error) -> DriverError {
+    match error.downcast_ref::<Transient>() {
+        Some(Transient(cause)) => cause.clone(),
+        None => DriverError::custom(error),
+    }
 }
 
 /// Gives an error of the store the type of a handler's other errors. The transaction remembers what it means.

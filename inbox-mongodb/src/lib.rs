@@ -34,7 +34,8 @@
 //!
 //! # Errors
 //!
-//! The source of an error is a `mongodb::error::ErrorKind`. The driver's `Error` would print the server's whole answer.
+//! `Error::downcast_ref` finds the cause of an error as a `mongodb::error::ErrorKind`. The driver's `Error` would print the
+//! server's whole answer. Inside the driver's `and_run2`, convert errors with [`driver_error`].
 
 mod builder;
 mod check;
@@ -46,8 +47,11 @@ mod duplicates;
 mod early_end;
 mod end;
 mod error;
+mod guard;
 #[cfg(feature = "http")]
 mod http;
+mod lifetime;
+mod pauses;
 mod pending;
 mod placement;
 mod privileges;
@@ -59,6 +63,7 @@ mod session;
 mod setup;
 mod store;
 mod time;
+mod too_large;
 mod traces;
 mod tx;
 mod upkeep;
@@ -66,6 +71,7 @@ mod work;
 
 pub use builder::Builder;
 pub use collection::TxCollection;
+pub use error::driver_error;
 pub use mongodb;
 pub use placement::{id_beside, stored_id};
 pub use store::MongoInbox;

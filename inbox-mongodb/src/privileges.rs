@@ -5,12 +5,12 @@ use mongodb::Namespace;
 use mongodb::bson::{Bson, Document, doc};
 
 use crate::MongoInbox;
-use crate::error::During;
+use crate::error::{During, OUTSIDE_STABLE_API, code_of};
 use crate::schema::Part;
 
 const ACTIONS: [&str; 5] = ["find", "insert", "update", "remove", "listIndexes"];
 
-/// The user's privileges, or `None` if nobody is logged in. Then either everything is allowed, or nothing.
+/// The user's privileges, or `None` if only an attempt shows them: nobody is logged in, or the client may not ask.
 pub(crate) struct Privileges(Option<Vec<Bson>>);
 
 impl Privileges {
@@ -46,11 +46,10 @@ fn covers(resource: &Document, namespace: &Namespace) -> bool {
 impl MongoInbox {
     pub(crate) async fn privileges(&self) -> Result<Privileges> {
         let ask = doc! { "connectionStatus": 1, "showPrivileges": true };
-        let status = self
-            .database()
-            .run_command(ask)
-            .await
-            .during("read the user's privileges")?;
+        let status = match self.database().run_command(ask).await {
+            Err(error) if code_of(&error) == Some(OUTSIDE_STABLE_API) => return Ok(Privileges(None)),
+            status => status.during("read the user's privileges")?,
+        };
         let list = |name| status.get_document("authInfo").ok()?.get_array(name).ok();
         let is_logged_in = list("authenticatedUsers").is_some_and(|users| !users.is_empty());
         let privileges = list("authenticatedUserPrivileges").filter(|_| is_logged_in);

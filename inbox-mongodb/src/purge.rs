@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Key, MessageId, Purge, PurgeCursor, Purged, Result};
+use inbox_core::{ConsumerGroup, ErrorKind, Key, MessageId, Purge, PurgeCursor, Purged, Result};
 use mongodb::bson::{self, DateTime, Document, doc};
 use serde::Deserialize;
 
@@ -102,10 +102,15 @@ impl Work<'_, '_> {
         let old: Vec<Entry> = old.await.during(ACTION)?;
         let ids: Vec<MessageId> = old.iter().map(|entry| entry.id.0).collect();
         let removed = self.delete(group, &ids, |row| has_ended(row, cutoff)).await?;
-        Ok(match old.get(limit - 1) {
-            Some(last) => Purged::new(removed, true).continued_at(last.cursor()),
-            None => Purged::new(removed, false),
-        })
+        Ok(step_over(&old, limit, removed))
+    }
+}
+
+/// Returns the result of a step that has looked at a page.
+fn step_over(page: &[Entry], limit: usize, removed: u64) -> Purged {
+    match page.get(limit - 1) {
+        Some(last) => Purged::new(removed, true).continued_at(last.cursor()),
+        None => Purged::new(removed, false),
     }
 }
 
@@ -149,7 +154,16 @@ impl MongoInbox {
         loop {
             let step =
                 self.transact(|mut work| Box::pin(async move { work.purge_page(group, cutoff, after, limit).await }));
-            let purged = step.await?;
+            let purged = match step.await {
+                // Another purge keeps winning, or a crashed one still has its locks. As in the other stores, locked
+                // records are left to their holder or to the next purge.
+                Err(error) if error.kind() == ErrorKind::Busy => {
+                    tracing::debug!(%group, %error, "passing over old records");
+                    let old = work::read(&self.0.records, by_age(), page(group, cutoff, after, limit));
+                    step_over(&old.await.during(ACTION)?, limit, 0)
+                }
+                purged => purged?,
+            };
             if purge.follows_cursors || purged.removed > 0 || !purged.more {
                 return Ok(purged);
             }

@@ -11,7 +11,8 @@ use mongodb::bson::doc;
 use mongodb::error::ErrorKind as Cause;
 
 use crate::MongoInbox;
-use crate::error::{During, is_from_the_driver};
+use crate::error::is_from_the_driver;
+use crate::guard::{CommitGuard, is_blocked, session_is_blocked};
 use crate::server::require_majority;
 use crate::work::{Owner, Work, only};
 
@@ -28,6 +29,9 @@ pub(crate) async fn is_in_transaction(session: &mut ClientSession) -> bool {
 impl MongoInbox {
     async fn work_in<'t>(&'t self, session: &'t mut ClientSession) -> Result<Work<'t, 't>> {
         require_majority(session.client().write_concern())?;
+        if is_blocked(session) {
+            return Err(session_is_blocked());
+        }
         if !is_in_transaction(session).await {
             let message = "the session has no running transaction, so the message would be recorded without its \
                            effects; call `start_transaction` first";
@@ -59,8 +63,11 @@ impl ClaimIn<ClientSession> for MongoInbox {
     }
 }
 
-/// A call that is cancelled aborts the transaction, and so does an error of the driver. Except after a
-/// [conflict](ErrorKind::Conflict), the session then refuses all writes and commits, so start a new one.
+/// After an error of the driver, the server has aborted the transaction, so a commit fails.
+///
+/// After a call that is cancelled, or if the server does not confirm that abort, it refuses all commands of the session.
+/// Start a new one. If the cancelled call was the transaction's only operation, the driver may confirm a commit without
+/// asking the server. Nothing is stored then, and the store logs a warning.
 #[async_trait]
 impl EnqueueIn<ClientSession> for MongoInbox {
     async fn enqueue_in(
@@ -77,51 +84,20 @@ impl EnqueueIn<ClientSession> for MongoInbox {
         session: &mut ClientSession,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let mut guard = CommitGuard::new(session).await?;
+        let Some((first, _)) = messages.first() else {
+            return self.work_in(session).await.map(|_| Vec::new());
+        };
+        let guard = CommitGuard::new(self, session, &first.group);
         let answers = async { self.work_in(guard.session).await?.enqueue(messages).await }.await;
         match answers {
             // The server aborts a transaction at a conflict, but knows nothing of a command that has not reached it.
             Err(error) if is_from_the_driver(&error) && error.kind() != ErrorKind::Conflict => {
-                let message = format!("{error}; the transaction is aborted, so run it again in a new session");
-                Err(Error::new(error.kind(), message).with_source(error))
+                Err(Box::pin(guard.abort(error)).await)
             }
             answers => {
-                guard.stand_in = None;
+                guard.disarm();
                 answers
             }
-        }
-    }
-}
-
-/// Keeps the caller from committing after an unfinished enqueue, which may have written a record but not its message.
-///
-/// Aborting would not do, because the driver then sends further writes outside any transaction. So the session is dropped,
-/// which aborts it, and a snapshot session takes its place, which can neither write nor commit.
-struct CommitGuard<'s> {
-    session: &'s mut ClientSession,
-    stand_in: Option<ClientSession>,
-}
-
-impl<'s> CommitGuard<'s> {
-    /// Sends nothing to the server.
-    async fn new(session: &'s mut ClientSession) -> Result<Self> {
-        let client = session.client();
-        let stand_in = client
-            .start_session()
-            .snapshot(true)
-            .await
-            .during("enqueue a message")?;
-        Ok(Self {
-            session,
-            stand_in: Some(stand_in),
-        })
-    }
-}
-
-impl Drop for CommitGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(stand_in) = self.stand_in.take() {
-            *self.session = stand_in;
         }
     }
 }

@@ -42,6 +42,7 @@ pub(crate) struct Shared {
     pub(crate) checkpoints: Collection<Document>,
     pub(crate) transaction: TransactionOptions,
     pub(crate) longest_wait: Duration,
+    pub(crate) transaction_lifetime: Option<Duration>,
     /// When the collections were last found suitable.
     pub(crate) verified_at: Mutex<Option<Instant>>,
 }
@@ -67,6 +68,7 @@ impl MongoInbox {
             database,
             collection,
             longest_wait,
+            transaction_lifetime,
         } = builder;
         let primary = SelectionCriteria::ReadPreference(ReadPreference::Primary);
         let mut majority = WriteConcern::majority();
@@ -96,6 +98,7 @@ impl MongoInbox {
             checkpoints: open(&format!("{prefix}_checkpoints")),
             transaction,
             longest_wait,
+            transaction_lifetime,
             verified_at: Mutex::default(),
             database,
         }))
@@ -126,10 +129,13 @@ impl InboxStore for MongoInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        tx.run(self, |mut work| {
+        let claims = tx.run(self, |mut work| {
             Box::pin(async move { work.claim(group, deliveries).await })
-        })
-        .await
+        });
+        match claims.await {
+            Err(error) => Err(Box::pin(tx.blame_the_cache(error, group, deliveries, 0)).await),
+            claims => claims,
+        }
     }
 
     async fn write_answer(&self, tx: &mut MongoTx, key: &Key, answer: &[u8]) -> Result<()> {
@@ -200,7 +206,14 @@ impl Transactions for MongoInbox {
         tx: &mut MongoTx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        tx.run(self, |mut work| Box::pin(async move { work.enqueue(messages).await }))
-            .await
+        let answers = tx.run(self, |mut work| Box::pin(async move { work.enqueue(messages).await }));
+        match (answers.await, messages.first()) {
+            (Err(error), Some((first, _))) => {
+                let deliveries: Vec<Delivery> = messages.iter().map(|(one, _)| one.delivery()).collect();
+                let bytes = messages.iter().map(|(one, _)| one.message.payload.len()).sum();
+                Err(Box::pin(tx.blame_the_cache(error, &first.group, &deliveries, bytes)).await)
+            }
+            (answers, _) => answers,
+        }
     }
 }

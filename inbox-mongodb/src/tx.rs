@@ -11,6 +11,8 @@ use mongodb::options::TransactionOptions;
 use crate::early_end::{Witness, has_ended};
 use crate::end::Session;
 use crate::error::{During, for_the_handler, is_from_the_driver};
+use crate::guard::is_blocked;
+use crate::pauses::Pauses;
 use crate::record::Stamp;
 use crate::session::is_in_transaction;
 use crate::traces::Traces;
@@ -128,7 +130,7 @@ impl MongoTx {
 
     /// A cancelled operation may be half done, such as an enqueue that has written only the record.
     pub(crate) fn note_cancellation(&mut self) {
-        if self.is_in_operation {
+        if self.is_in_operation || (self.usage == Usage::Lent && is_blocked(self.session.get())) {
             let message = "an operation was cancelled, so its transaction cannot be committed; run it again";
             self.failure.get_or_insert(Error::new(ErrorKind::TimedOut, message));
         }
@@ -140,7 +142,10 @@ impl MongoTx {
     /// beginning again.
     pub(crate) async fn run<'a, T>(&mut self, store: &MongoInbox, operation: impl Operation<'a, T>) -> Result<T> {
         let is_first = self.usage == Usage::Unused;
-        let (end, mut pause) = (Instant::now() + store.0.longest_wait, FIRST_PAUSE);
+        let (end, mut pauses) = (
+            Instant::now() + store.0.longest_wait,
+            Pauses::between(FIRST_PAUSE, LONGEST_PAUSE),
+        );
         loop {
             let conflict = match self.run_once(store, &operation).await {
                 Err(error) if is_first && error.kind() == ErrorKind::Conflict => error,
@@ -150,8 +155,7 @@ impl MongoTx {
                 return Err(self.failure.insert(busy(store.0.longest_wait, conflict)).clone());
             }
             self.session.abort().await?;
-            tokio::time::sleep(with_jitter(pause)).await;
-            pause = LONGEST_PAUSE.min(pause * 2);
+            pauses.next().await;
             self.start().await?;
             (self.usage, self.witness, self.failure) = (Usage::Unused, None, None);
             self.traces = Traces::default();
@@ -175,8 +179,8 @@ impl MongoTx {
     /// Begins an operation of the store. [`leave`](Self::leave) or [`end`](Self::end) must follow.
     pub(crate) async fn work<'t, 'a: 't>(&'t mut self, store: &'t MongoInbox) -> Result<Work<'t, 'a>> {
         self.note_cancellation();
-        if let Some(failure) = &self.failure {
-            return Err(self.explain(failure.clone()));
+        if let Some(failure) = self.failure.clone() {
+            return Err(self.explain(failure).await);
         }
         self.enter().await?;
         Ok(Work {
@@ -190,12 +194,6 @@ impl MongoTx {
             borrows: PhantomData,
         })
     }
-}
-
-/// Separates transactions that have aborted each other.
-fn with_jitter(pause: Duration) -> Duration {
-    let random = u32::from(Stamp::random().0.to_le_bytes()[0]);
-    pause / 2 + pause * random / 512
 }
 
 fn busy(waited: Duration, conflict: Error) -> Error {

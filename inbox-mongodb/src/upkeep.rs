@@ -7,12 +7,12 @@ use inbox_core::{
     ConsumerGroup, Health, Key, Purge, Purged, Record, RecordAges, RecordCounts, Result, SchemaVersion, Upkeep,
     async_trait,
 };
-use mongodb::bson::{Bson, DateTime, doc};
+use mongodb::bson::{DateTime, Document, doc};
 use serde::Deserialize;
 
 use crate::MongoInbox;
 use crate::error::{During, code_of, convert};
-use crate::schema::{Part, by_age};
+use crate::schema::{Part, by_age, by_position};
 use crate::time::age;
 use crate::work;
 
@@ -131,10 +131,16 @@ impl MongoInbox {
     pub(crate) async fn all_groups(&self) -> Result<BTreeSet<ConsumerGroup>> {
         self.require_setup().await?;
         let mut groups = BTreeSet::new();
-        for part in Part::REQUIRED {
-            let names = part.of(self).distinct("_id.group", doc! {}).await;
-            let names = names.during("list the groups")?;
-            let names = names.iter().filter_map(Bson::as_str);
+        for (collection, index) in [(&self.0.records, by_age()), (&self.0.pending, by_position())] {
+            // Like `distinct`, which the Stable API lacks, this reads one entry of the index for each group.
+            let pipeline = vec![
+                doc! { "$sort": { "_id.group": 1 } },
+                doc! { "$group": { "_id": "$_id.group" } },
+            ];
+            let found: Vec<Document> = work::read(collection, index, pipeline)
+                .await
+                .during("list the groups")?;
+            let names = found.iter().filter_map(|group| group.get_str("_id").ok());
             groups.extend(names.filter_map(|name| ConsumerGroup::new(name).ok()));
         }
         Ok(groups)

@@ -5,11 +5,15 @@
 mod cluster;
 mod conformance;
 mod consumer;
+mod contention;
+mod limits;
 mod majority;
 mod place;
 mod privileges;
 mod queues;
 mod released;
+mod rollback;
+mod sending;
 mod sessions;
 mod settings;
 mod transactions;

@@ -92,6 +92,22 @@ pub(crate) async fn process(inbox: &Inbox<MongoInbox>, name: &str) -> Result<Out
     inbox.process(id(name), async |tx| write_effect(tx, name).await).await
 }
 
+/// Makes the server fail its next commands of one kind.
+pub(crate) async fn fail(place: &Place, command: &str, times: i32, mut how: Document) {
+    how.insert("failCommands", vec![command]);
+    let fail = doc! { "configureFailPoint": "failCommand", "mode": { "times": times }, "data": how };
+    place.admin(fail).await.unwrap();
+}
+
+pub(crate) async fn open_transactions(place: &Place) -> i64 {
+    let status = place.admin(doc! { "serverStatus": 1 }).await.unwrap();
+    status
+        .get_document("transactions")
+        .unwrap()
+        .get_i64("currentOpen")
+        .unwrap()
+}
+
 pub(crate) async fn eventually(what: &str, is_true: impl AsyncFn() -> bool) {
     let wait = async {
         while !is_true().await {

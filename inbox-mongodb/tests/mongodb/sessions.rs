@@ -1,8 +1,8 @@
 //! Claims and enqueues in the caller's own session.
 
 use inbox_core::{Enqueued, ErrorKind, Inbox, NewMessage, Upkeep};
-use inbox_mongodb::MongoInbox;
 use inbox_mongodb::mongodb::bson::doc;
+use inbox_mongodb::{MongoInbox, driver_error, mongodb};
 
 use crate::place::{Place, assert_says, id, open, process};
 
@@ -86,6 +86,41 @@ async fn claim_of_a_message_in_flight_is_a_conflict() {
         inbox.try_claim(&mut other, id("a")).await.unwrap_err().kind(),
         ErrorKind::Conflict
     );
+}
+
+#[tokio::test]
+async fn drivers_loop_runs_again_after_a_conflict_and_returns_other_errors() {
+    let place = Place::new().await;
+    let (inbox, client) = (place.inbox().await, place.database.client());
+    let (mut session, mut other) = (
+        client.start_session().await.unwrap(),
+        client.start_session().await.unwrap(),
+    );
+    for name in ["claimed", "enqueued"] {
+        other.start_transaction().await.unwrap();
+        assert!(inbox.try_claim(&mut other, id(name)).await.unwrap().is_new());
+        let mut runs = 0;
+        let work = session.start_transaction().and_run2(async |session| {
+            runs += 1;
+            let answer = match name {
+                "claimed" => inbox.try_claim(session, id(name)).await.map(drop),
+                _ => inbox.enqueue(session, message(name)).await.map(drop),
+            };
+            if let Err(error) = &answer {
+                assert!(error.downcast_ref::<mongodb::error::ErrorKind>().is_some());
+                assert!(!format!("{error:#} {error:?}").contains("clusterTime"));
+                other.abort_transaction().await?;
+            }
+            answer.map_err(driver_error)
+        });
+        Box::pin(work).await.unwrap();
+        assert_eq!(runs, 2, "{name}");
+    }
+    assert_eq!(place.counts().await.0, 2);
+
+    let refused = driver_error(inbox.enqueue(&mut session, message("a")).await.unwrap_err());
+    let kind = refused.get_custom().map(inbox_core::Error::kind);
+    assert_eq!((kind, refused.labels().len()), (Some(ErrorKind::TransactionEnded), 0));
 }
 
 #[tokio::test]

@@ -9,23 +9,9 @@ use inbox_mongodb::mongodb;
 use inbox_mongodb::mongodb::bson::{Document, doc};
 use inbox_test_servers::{MongoDb, unique_name};
 
-use crate::place::{HasRun, Place, SINGLE, assert_says, eventually, id, process, write_effect};
-
-/// Makes the server fail its next commands of one kind.
-async fn fail(place: &Place, command: &str, times: i32, mut how: Document) {
-    how.insert("failCommands", vec![command]);
-    let fail = doc! { "configureFailPoint": "failCommand", "mode": { "times": times }, "data": how };
-    place.admin(fail).await.unwrap();
-}
-
-async fn open_transactions(place: &Place) -> i64 {
-    let status = place.admin(doc! { "serverStatus": 1 }).await.unwrap();
-    status
-        .get_document("transactions")
-        .unwrap()
-        .get_i64("currentOpen")
-        .unwrap()
-}
+use crate::place::{
+    HasRun, Place, SINGLE, assert_says, eventually, fail, id, open_transactions, process, write_effect,
+};
 
 #[tokio::test]
 async fn write_conflict_runs_the_handler_again_even_if_it_hides_the_error() {
@@ -162,6 +148,10 @@ async fn callers_session_can_neither_write_nor_commit_after_a_cancelled_enqueue(
         answer = place.admin(is_held) => drop(answer.unwrap()),
     }
     effects.insert_one(doc! {}).session(&mut session).await.unwrap_err();
+    assert_says(
+        inbox.try_claim(&mut session, id("b")).await.unwrap_err(),
+        &["new session"],
+    );
     session.commit_transaction().await.unwrap_err();
     eventually("the abort", async || open_transactions(&place).await == 0).await;
     assert_eq!(place.counts().await, (0, 0));
@@ -180,7 +170,7 @@ async fn callers_session_cannot_commit_after_the_network_has_failed_between_reco
     place.admin(cut).await.unwrap();
     let enqueued = inbox.enqueue(&mut session, NewMessage::new("a", "").unwrap()).await;
     session.commit_transaction().await.unwrap_err();
-    assert_says(enqueued.unwrap_err(), &["new session"]);
+    assert_says(enqueued.unwrap_err(), &["aborted", "run it again"]);
     eventually("the abort", async || open_transactions(&place).await == 0).await;
     assert_eq!(place.counts().await, (0, 0));
 }
@@ -318,7 +308,7 @@ async fn interrupted_transactions_leave_no_locks_and_no_second_effect() {
         eventually("the server aborts it", async || open_transactions(&place).await == 0).await;
         write_effect(tx, "slow").await
     });
-    assert_says(slow.await.unwrap_err(), &["aborted"]);
+    assert_says(slow.await.unwrap_err(), &["transactionLifetimeLimitSeconds is 1"]);
     assert_eq!(place.counts().await, (5, 5));
 }
 

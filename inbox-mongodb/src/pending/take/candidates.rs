@@ -42,29 +42,36 @@ struct Earliest {
     available_at: DateTime,
 }
 
+/// Returns the server's time if a message is due, after one look at an index.
+pub(super) async fn now_if_due(store: &MongoInbox, group: &ConsumerGroup) -> Result<Option<DateTime>> {
+    let stages = Stage::any_of(&[Stage::Waiting, Stage::Running]);
+    let pipeline = vec![
+        doc! { "$match": { "_id.group": group.as_str(), "state": stages } },
+        doc! { "$sort": { "available_at": 1 } },
+        doc! { "$limit": 1 },
+        doc! { "$project": { "_id": 0, "available_at": 1, "now": "$$NOW" } },
+    ];
+    let earliest: Vec<Earliest> = work::read(&store.0.pending, by_time(), pipeline).await.during(READ)?;
+    let due = earliest.first().filter(|first| first.available_at <= first.now);
+    Ok(due.map(|first| first.now))
+}
+
 impl Candidates {
-    /// Returns `None` after one look at an index if nothing is due.
-    pub(super) async fn find(store: &MongoInbox, group: &ConsumerGroup, search: &Search) -> Result<Option<Self>> {
-        let stages = Stage::any_of(&[Stage::Waiting, Stage::Running]);
-        let pipeline = vec![
-            doc! { "$match": { "_id.group": group.as_str(), "state": stages } },
-            doc! { "$sort": { "available_at": 1 } },
-            doc! { "$limit": 1 },
-            doc! { "$project": { "_id": 0, "available_at": 1, "now": "$$NOW" } },
-        ];
-        let earliest: Vec<Earliest> = work::read(&store.0.pending, by_time(), pipeline).await.during(READ)?;
-        let Some(&Earliest { now, .. }) = earliest.first().filter(|first| first.available_at <= first.now) else {
-            return Ok(None);
-        };
+    pub(super) async fn find(
+        store: &MongoInbox,
+        group: &ConsumerGroup,
+        search: &Search,
+        now: DateTime,
+    ) -> Result<Self> {
         let due = |stage| due(store, group, search, stage, now);
         let (mut all, waiting) = try_join(due(Stage::Running), due(Stage::Waiting)).await?;
         let fill_the_window = all.len().max(waiting.len()) >= search.window as usize;
         all.extend(waiting);
-        Ok(Some(Self {
+        Ok(Self {
             now,
             all,
             fill_the_window,
-        }))
+        })
     }
 
     pub(super) fn len(&self) -> u32 {

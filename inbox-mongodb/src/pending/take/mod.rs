@@ -1,18 +1,22 @@
 //! Leases due messages.
 //!
-//! A take works in rounds. Each finds *candidates* without a transaction, and then reads the front of their queues,
-//! chooses and writes in one. It needs another round if it has met a lock, or if marks let it look further.
+//! A take waits for its *turn*, and then works in rounds. Each finds *candidates* without a transaction, and then
+//! reads the front of their queues, chooses and writes in one. It needs another round if it has met a lock, or if marks let
+//! it look further.
 
 mod candidates;
 mod plan;
+mod turn;
 mod write;
 
 use std::collections::HashSet;
 
 use inbox_core::{ConsumerGroup, ErrorKind, PendingMessage, Result, Take};
+use mongodb::bson::DateTime;
 
 use self::candidates::Candidates;
 use self::plan::{Name, Plan};
+use self::turn::Turn;
 use crate::MongoInbox;
 
 /// The most messages in one take, and the most candidates that one round marks.
@@ -56,8 +60,8 @@ impl Search {
         self.conflicts < CONFLICTS_FOR_EXPIRED
     }
 
-    /// The server does not say which message is locked. Usually, another take has them all. But large messages that
-    /// exceed its cache look the same.
+    /// The server does not say which message is locked. Usually, one transaction has them all. But large messages
+    /// that exceed its cache look the same.
     fn pass_over(&mut self, queues: Vec<Name>) {
         self.conflicts += 1;
         self.passed.extend(queues);
@@ -81,11 +85,24 @@ impl Search {
 
 pub(super) async fn take(store: &MongoInbox, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
     store.require_setup().await?;
-    let mut search = Search::new(take);
-    while take.limit > 0 && search.conflicts < MOST_CONFLICTS {
-        let Some(candidates) = Candidates::find(store, group, &search).await? else {
-            break;
-        };
+    if take.limit == 0 {
+        return Ok(Vec::new());
+    }
+    let Some(turn) = Box::pin(Turn::wait(store, group)).await? else {
+        return Ok(Vec::new());
+    };
+    let rounds = Box::pin(rounds(store, group, Search::new(take), turn.began));
+    Box::pin(turn.run(rounds)).await
+}
+
+async fn rounds(
+    store: &MongoInbox,
+    group: &ConsumerGroup,
+    mut search: Search,
+    now: DateTime,
+) -> Result<Vec<PendingMessage>> {
+    while search.conflicts < MOST_CONFLICTS {
+        let candidates = Candidates::find(store, group, &search, now).await?;
         let mut plan = Plan::default();
         match round(store, group, &search, &candidates, &mut plan).await {
             Ok(taken) if !taken.is_empty() => return Ok(taken),

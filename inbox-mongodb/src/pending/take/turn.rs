@@ -1,0 +1,114 @@
+//! Lets the takes of a group take turns. No guarantee depends on this.
+//!
+//! The server cannot skip what another transaction has written. So takes that run at once would choose the same messages,
+//! and learn that only after all their work. Instead, each first gets the group's lock: it inserts a document in a
+//! transaction that it never commits. The others conflict with that, and pause without having read any message.
+//!
+//! The transaction of a crashed process stays open for a minute. So there is one document for each *slot* of time, and a
+//! take has those of the current slot and the next.
+
+use std::future::pending;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{Either, select};
+use inbox_core::{ConsumerGroup, ErrorKind, Result};
+use mongodb::bson::{DateTime, doc};
+use mongodb::options::{ReadConcern, WriteConcern};
+
+use super::candidates::now_if_due;
+use crate::error::During;
+use crate::pauses::Pauses;
+use crate::time::later;
+use crate::{MongoInbox, MongoTx};
+
+const SLOT_MILLIS: i64 = 2_000;
+const SLOT: Duration = Duration::from_millis(SLOT_MILLIS.unsigned_abs());
+/// Longer than the turn of a crashed process lasts.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// About the time of a small take.
+const FIRST_PAUSE: Duration = Duration::from_millis(40);
+/// While the turn is rarely free, more takes get no more messages, and their tries only cost the server time.
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct Turn<'g> {
+    group: &'g ConsumerGroup,
+    tx: MongoTx,
+    /// The server's time just before the turn, when a message was due.
+    pub(super) began: DateTime,
+    /// The first slot that it does not have.
+    next_slot: i64,
+}
+
+const fn slot_of(time: DateTime) -> i64 {
+    time.timestamp_millis() / SLOT_MILLIS
+}
+
+impl<'g> Turn<'g> {
+    /// Returns `None` if no message is due, or if other takes have been faster all the time.
+    pub(super) async fn wait(store: &MongoInbox, group: &'g ConsumerGroup) -> Result<Option<Self>> {
+        let (end, mut pauses) = (Instant::now() + PATIENCE, Pauses::between(FIRST_PAUSE, LONGEST_PAUSE));
+        let mut options = store.0.transaction.clone();
+        (options.read_concern, options.write_concern) = (Some(ReadConcern::local()), Some(WriteConcern::nodes(1)));
+        while let Some(began) = now_if_due(store, group).await? {
+            let mut turn = Self {
+                group,
+                tx: MongoTx::begin(store, options.clone()).await?,
+                began,
+                next_slot: slot_of(began),
+            };
+            let Err(error) = turn.extend(began).await else {
+                return Ok(Some(turn));
+            };
+            turn.end().await;
+            if error.kind() != ErrorKind::Conflict {
+                return Err(error);
+            }
+            if Instant::now() >= end {
+                break;
+            }
+            pauses.next().await;
+        }
+        Ok(None)
+    }
+
+    /// Keeps the turn until `take` has ended.
+    pub(super) async fn run<T>(mut self, take: impl Future<Output = T>) -> T {
+        let keep = async {
+            let start = Instant::now();
+            loop {
+                tokio::time::sleep(SLOT / 4).await;
+                if self.extend(later(self.began, start.elapsed())).await.is_err() {
+                    // Without its turn, a take only risks a conflict.
+                    return pending().await;
+                }
+            }
+        };
+        let taken = match select(pin!(take), pin!(keep)).await {
+            Either::Left((taken, _)) | Either::Right((taken, _)) => taken,
+        };
+        self.end().await;
+        taken
+    }
+
+    /// Gets the slot of `now` and the next.
+    async fn extend(&mut self, now: DateTime) -> Result<()> {
+        let slots = self.next_slot..slot_of(now) + 2;
+        if slots.is_empty() {
+            return Ok(());
+        }
+        self.next_slot = slots.end;
+        let lock = |slot| doc! { "_id": { "turn": self.group.as_str(), "slot": slot } };
+        let (locks, store) = (slots.map(lock), self.tx.store.clone());
+        let work = self.tx.work(&store).await?;
+        let inserted = store.0.pending.insert_many(locks).session(work.session).await;
+        let inserted = inserted.during("take pending messages").map(drop);
+        self.tx.leave(inserted.clone().err());
+        inserted
+    }
+
+    async fn end(self) {
+        // If this fails, the turn ends with its slots.
+        let _ = self.tx.roll_back().await;
+    }
+}

@@ -1,0 +1,54 @@
+//! Tells a batch that does not fit into the server's cache from one that meets another transaction.
+//!
+//! The server reports both as a conflict, with the same code.
+
+use inbox_core::{ConsumerGroup, Delivery, Error, ErrorKind, Result};
+
+use crate::record::IDS_PER_COMMAND;
+use crate::{MongoInbox, MongoTx};
+
+/// A batch with fewer bytes, and the ids of one command, fits into the smallest cache.
+const SMALL: usize = 1 << 20;
+
+impl MongoTx {
+    /// Corrects the error of a large batch that has conflicted until its time was up, if no transaction has its messages.
+    pub(crate) async fn blame_the_cache(
+        &mut self,
+        error: Error,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+        bytes: usize,
+    ) -> Error {
+        let is_large = deliveries.len() > IDS_PER_COMMAND || bytes >= SMALL;
+        if error.kind() != ErrorKind::Busy || !is_large {
+            return error;
+        }
+        if self.session.abort().await.is_err() || self.store.try_claims(group, deliveries).await.is_err() {
+            return error;
+        }
+        let message = format!(
+            "cannot write {} messages with {bytes} bytes of payload in one transaction: the server keeps aborting it, \
+             although no other transaction has these messages, so it does not fit into the server's cache; use \
+             smaller batches, or give the server a larger cache",
+            deliveries.len()
+        );
+        let mut corrected = Error::new(ErrorKind::Busy, message);
+        if let Some(conflict) = error.downcast_ref::<Error>() {
+            corrected = corrected.with_source(conflict.clone());
+        }
+        self.failure.insert(corrected).clone()
+    }
+}
+
+impl MongoInbox {
+    /// Claims messages in small transactions, and rolls each back.
+    async fn try_claims(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        for part in deliveries.chunks(IDS_PER_COMMAND) {
+            let mut tx = self.begin_own().await?;
+            let claims = tx.work(self).await?.claim(group, part).await;
+            tx.leave(claims.as_ref().err().cloned());
+            claims.and(tx.roll_back().await)?;
+        }
+        Ok(())
+    }
+}

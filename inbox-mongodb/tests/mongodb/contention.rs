@@ -1,0 +1,137 @@
+//! Takes and purges that want the same documents.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_core::{Delivery, Inbox, Lease, NewMessage, Pending, Purge, Take, Transactions};
+use inbox_mongodb::MongoInbox;
+use inbox_mongodb::mongodb::bson::{DateTime, Document, doc};
+use inbox_mongodb::mongodb::event::EventHandler;
+use inbox_mongodb::mongodb::event::command::CommandEvent;
+use inbox_mongodb::mongodb::{ClientSession, options::ClientOptions};
+use parking_lot::Mutex;
+
+use crate::place::{HOUR, PATIENCE, Place, id};
+
+/// The names of the commands that have failed.
+#[derive(Clone, Default)]
+struct Failures(Arc<Mutex<Vec<String>>>);
+
+impl Failures {
+    async fn inbox(&self, place: &Place, group: &str) -> Inbox<MongoInbox> {
+        let (mut options, failures) = (ClientOptions::parse(&place.url).await.unwrap(), self.clone());
+        options.command_event_handler = Some(EventHandler::callback(move |event| {
+            if let CommandEvent::Failed(failed) = event {
+                failures.0.lock().push(failed.command_name);
+            }
+        }));
+        Inbox::new(MongoInbox::connect_with(options).await.unwrap(), group).unwrap()
+    }
+
+    fn count(&self, command: &str) -> usize {
+        self.0.lock().iter().filter(|name| *name == command).count()
+    }
+}
+
+async fn enqueue(inbox: &Inbox<MongoInbox>, messages: usize, keys: Option<usize>) {
+    let message = |number: usize| {
+        let mut message = NewMessage::new(number.to_string(), "").unwrap();
+        message.ordering_key = keys.map(|keys| (number % keys).to_string());
+        message
+    };
+    let mut tx = inbox.store().begin().await.unwrap();
+    let messages: Vec<NewMessage> = (0..messages).map(message).collect();
+    inbox.enqueue_batch(&mut tx, messages).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+}
+
+/// Returns a transaction that has written a document, like that of a process that has crashed.
+async fn lock(place: &Place, collection: &str, name: &str) -> ClientSession {
+    let mut session = place.database.client().start_session().await.unwrap();
+    session.start_transaction().await.unwrap();
+    let filter: Document = doc! { "_id.id": inbox_mongodb::stored_id(id(name)) };
+    let collection = place.collection(collection);
+    let update = collection.update_one(filter, doc! { "$set": { "locked": true } });
+    assert_eq!(update.session(&mut session).await.unwrap().modified_count, 1);
+    session
+}
+
+#[tokio::test]
+async fn eight_takers_get_whole_batches_and_do_not_write_the_same_messages() {
+    const MESSAGES: usize = 400;
+    const BATCH: u32 = 40;
+    let place = Place::new().await;
+    place.inbox().await;
+    for keys in [Some(20), None] {
+        let failures = Failures::default();
+        let inbox = failures.inbox(&place, &format!("{keys:?}")).await;
+        enqueue(&inbox, MESSAGES, keys).await;
+        let (finished, batches) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let relay = async |_| {
+            while finished.load(Ordering::SeqCst) < MESSAGES {
+                let taken = inbox
+                    .store()
+                    .take_batch(inbox.group(), Take::new(BATCH, HOUR).per_key(BATCH));
+                let leases: Vec<Lease> = taken.await.unwrap().iter().map(|one| one.message.lease()).collect();
+                if leases.is_empty() {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    continue;
+                }
+                inbox.store().finish_batch(inbox.group(), &leases).await.unwrap();
+                finished.fetch_add(leases.len(), Ordering::SeqCst);
+                batches.fetch_add(1, Ordering::SeqCst);
+            }
+        };
+        let ended = tokio::time::timeout(PATIENCE, join_all((0..8).map(relay))).await;
+        let (fewest, batches) = (MESSAGES / BATCH as usize, batches.into_inner());
+        let conflicts = failures.count("update");
+        assert!(
+            ended.is_ok() && batches <= 2 * fewest && conflicts <= fewest,
+            "{keys:?} keys: {batches} batches, {conflicts} conflicts"
+        );
+        assert_eq!(finished.into_inner(), MESSAGES);
+    }
+}
+
+#[tokio::test]
+async fn take_outlasts_the_turn_of_a_crashed_process_and_passes_over_its_messages() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    enqueue(&inbox, 2, None).await;
+    let mut crashed = lock(&place, "inbox_pending", "0").await;
+    let slot = DateTime::now().timestamp_millis() / 2_000;
+    let turn = [slot, slot + 1].map(|slot| doc! { "_id": { "turn": "billing", "slot": slot } });
+    let pending = place.collection("inbox_pending");
+    pending.insert_many(turn).session(&mut crashed).await.unwrap();
+
+    let taken = inbox.store().take(inbox.group(), 2, HOUR).await.unwrap();
+    assert!(
+        DateTime::now().timestamp_millis() / 2_000 >= slot + 2,
+        "it has ignored the turn"
+    );
+    assert_eq!(taken[0].message.original_id, "1");
+    assert_eq!(pending.count_documents(doc! {}).await.unwrap(), 2);
+}
+
+#[tokio::test]
+async fn purges_pass_over_the_records_that_another_transaction_has() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    let mut tx = inbox.store().begin().await.unwrap();
+    let deliveries: Vec<Delivery> = (0..600).map(|number| id(&number.to_string()).into()).collect();
+    inbox.try_claim_batch(&mut tx, &deliveries).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+
+    let mut other = lock(&place, "inbox_events", "0").await;
+    let hasty = MongoInbox::builder(place.database.clone()).longest_wait(Duration::from_secs(1));
+    let hasty = Inbox::new(hasty.build().unwrap(), "billing").unwrap();
+    let mut purge = Purge::everything();
+    purge.step = 100.try_into().unwrap();
+    let removed = join_all((0..4).map(|_| Box::pin(hasty.purge_with(purge.clone(), |_| ())))).await;
+    let removed: u64 = removed.into_iter().map(Result::unwrap).sum();
+    assert!(removed >= 500, "{removed}");
+    other.abort_transaction().await.unwrap();
+    assert_eq!(inbox.purge_with(purge, |_| ()).await.unwrap(), 600 - removed);
+}
