@@ -2,6 +2,7 @@
 //! this file. Their module `database` defines the types.
 
 pub(crate) mod cancel;
+mod contention;
 mod enqueue;
 mod handover;
 mod rollback;
