@@ -125,7 +125,10 @@ pub(crate) fn for_repeat(
     // A survey reads each position once.
     let was_replayed = (facts.steps.iter()).any(|step| step.action == Action::Replay && step.at <= done.at);
     let last_swap = facts.steps_since(done.at, &[Action::SwapVolume]).last();
-    let is_gone = last_swap.is_some_and(|step| step.entries.contains(&entry));
+    let mut deletions = facts
+        .steps_since(done.at, &[Action::Compact, Action::Expire])
+        .chain(last_swap);
+    let is_gone = deletions.any(|step| step.entries.contains(&entry));
     first([
         (
             facts.was_forgotten(entry) || facts.happened_since(since, &[Action::Reset]),
