@@ -34,6 +34,7 @@ pages! {
     Http: "http.md",
     Testing: "testing.md",
     Migrating: "migrating.md",
+    Deploying: "deploying.md",
     Stores: "stores.md",
     Postgres: "stores/postgres.md",
     MySql: "stores/mysql.md",
@@ -176,7 +177,8 @@ mod tests {
     /// Rustdoc would silently skip a Rust code block that is marked as another language.
     #[test]
     fn code_blocks_name_a_known_language() {
-        let known = "rs rust rust,no_run rust,compile_fail,E0277 ini js python sh sql text toml console".split(' ');
+        let known =
+            "rs rust rust,no_run rust,compile_fail,E0277 ini js python sh sql text toml yaml console".split(' ');
         for &page in PAGES {
             let text = read(page);
             let fences = text.lines().filter_map(|line| line.strip_prefix("```"));

@@ -17,7 +17,7 @@ use axum::routing::{Router, get, post};
 use inbox::http::{Failure, IdempotencyLayer, Tx};
 use inbox::nats::{JetStream, JetStreamPublisher, async_nats};
 use inbox::postgres::{PostgresInbox as Store, PostgresTx, sqlx};
-use inbox::{BoxError, Consumer, Inbox, Json, NewMessage, Outbox, Purge, Routes, Service};
+use inbox::{BoxError, Consumer, Inbox, Json, NewMessage, Outbox, Purge, Routes, Service, Status};
 
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 const TABLES: &str = "CREATE TABLE IF NOT EXISTS orders (id bigserial PRIMARY KEY, item text);
@@ -121,10 +121,14 @@ async fn main() -> Result<(), BoxError> {
     // The wiring. One call runs all parts, and stops them in the right order after SIGTERM or Ctrl-C.
     let consumer = Consumer::new(events.context(jetstream.clone()), inbox.clone()).in_order_of_keys();
     let service = Service::new().relay(outbox.relay(JetStreamPublisher::new(jetstream)).retention(WEEK));
+    // An order needs only the database, so the service takes requests while the broker is down.
+    let is_ready = |_: &str, status: Status| status.is_ready() || status == Status::BrokerUnavailable;
+    let probes = service.probes().ready_if(is_ready);
     let api = Router::new()
         .route("/orders", post(place).with_state(outbox.clone()))
         .route_layer(IdempotencyLayer::new(requests.clone()))
-        .route("/ready", get(service.probes().readiness()));
+        .route("/ready", get(probes.readiness()))
+        .route("/live", get(probes.liveness()));
     let service = service
         .consumer(consumer.retention(WEEK), routes(Shop { inbox, outbox, nats }))
         .task(requests.purge_every(Duration::from_secs(3600), Purge::older_than(WEEK))?)

@@ -22,15 +22,14 @@ use crate::worker::Worked;
 /// How often the loop looks at conditions that do not wake it, such as the end of an outage.
 const TICK: Duration = Duration::from_millis(100);
 
-/// A relay that has not failed for this long has nothing to publish. If it stayed unready, it might never get anything.
-const RELAY_MEMORY: Duration = Duration::from_secs(90);
-
 pub(crate) struct Dispatcher<'p, B: Broker, S: Transactions, T> {
     parts: &'p Parts<B, S>,
     role: watch::Receiver<Result<Role>>,
     broker: BrokerSource<'p, B, S, T>,
     store: StoreSource<'p, B, S>,
     scheduler: Scheduler<T>,
+    /// A consumer that stands by or is paused has started, although it has not fetched yet.
+    has_been_ready: bool,
 }
 
 impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
@@ -45,6 +44,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             broker,
             store: StoreSource::new(parts),
             scheduler: Scheduler::new(&parts.options),
+            has_been_ready: false,
         }
     }
 
@@ -60,7 +60,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
         loop {
             let (now, is_running) = (Instant::now(), !parts.shutdown.is_cancelled());
             if is_running {
-                let wake = self.move_on(now, |batch| workers.push(start_worker(batch)));
+                let wake = self.move_on(now, !workers.is_empty(), |batch| workers.push(start_worker(batch)));
                 if timer.is_elapsed() || wake < timer.deadline() {
                     timer.as_mut().reset(wake);
                 }
@@ -89,11 +89,13 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
     }
 
     /// Starts the requests and batches for which there is room. Returns when to do so again at the latest.
-    fn move_on(&mut self, now: Instant, mut start: impl FnMut(Batch<T>)) -> Instant {
+    fn move_on(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch<T>)) -> Instant {
         let parts = self.parts;
         let activity = self.activity();
         let is_idle = self.scheduler.is_empty() && self.store.is_drained(now);
-        parts.status.report(self.status(activity, now), is_idle, now);
+        let status = self.status(activity, has_workers);
+        self.has_been_ready |= status.is_ready();
+        parts.status.report(status, is_idle, now);
         // Keep the workers for the shards that work. With only one, they wait for it.
         if parts.shards.len() > 1 {
             for (position, shard) in parts.shards.iter().enumerate() {
@@ -103,17 +105,23 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
 
         let is_active = activity == Status::Working;
         let next_take = self.store.ask(&mut self.scheduler, is_active, now);
+        // During a pause, deliveries wait here, because returning them would raise their count and could break their order.
+        // Messages from the store go back, where operators can change them.
+        let is_paused = activity == Status::Paused;
+        self.scheduler.hold_deliveries(is_paused);
         while let Some(batch) = self.scheduler.next_batch(now) {
-            start(batch);
+            if is_paused {
+                self.store.give_back(batch, &mut self.scheduler);
+            } else {
+                start(batch);
+            }
         }
         let has_ready_jobs = self.scheduler.has_ready_jobs();
         parts.commits.head_start.set_wanted(has_ready_jobs);
         if !has_ready_jobs {
             parts.acks.hurry();
         }
-        if is_active {
-            self.broker.ask(&self.scheduler);
-        }
+        self.broker.ask(&self.scheduler, is_active);
         let times = next_take.into_iter().chain(self.scheduler.next_wake());
         times.fold(now + TICK, Instant::min)
     }
@@ -128,17 +136,20 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
         }
     }
 
-    fn status(&self, activity: Status, now: Instant) -> Status {
+    fn status(&self, activity: Status, has_workers: bool) -> Status {
         let Parts {
             shards,
             broker_health,
             options,
             ..
         } = self.parts;
-        let is_current = |age| options.sources != Sources::Store || age < RELAY_MEMORY;
+        let is_paused = activity == Status::Paused;
         match activity {
-            _ if shards.iter().any(|shard| shard.health.has_trouble(now)) => Status::StoreUnavailable,
-            Status::Working if broker_health.last_failure(now).is_some_and(is_current) => Status::BrokerUnavailable,
+            _ if shards.iter().any(|shard| shard.health.is_down(is_paused)) => Status::StoreUnavailable,
+            _ if broker_health.is_down() => Status::BrokerUnavailable,
+            // A running batch can still start handlers.
+            Status::Paused if has_workers => Status::Working,
+            Status::Working | Status::Starting if self.has_been_ready => Status::Working,
             Status::Working if options.sources != Sources::Store && !broker_health.has_worked() => Status::Starting,
             activity => activity,
         }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use inbox_core::for_consumers::{HandlerProgress, meter};
+use inbox_core::for_consumers::HandlerProgress;
 use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage};
 use tokio::time::Instant;
 use tracing::Span;
 
 use crate::conflicts::Conflicts;
+use crate::outage::Outage;
 use crate::receipts::DeliveryNumber;
 
 /// A message that the consumer works on. `T` is the result of the step before the transaction.
@@ -37,8 +38,8 @@ pub(crate) struct JobState<T> {
     pub(crate) conflicts: Conflicts,
     /// How often the store failed in this attempt while it worked on the message.
     pub(crate) interruptions: u32,
-    /// Keeps the gauge up from a transaction that the store has failed to the next that it has not.
-    pub(crate) outage: Option<meter::Outage>,
+    /// Lasts from a transaction that the store has failed to the next that it has not.
+    pub(crate) outage: Option<Outage>,
     /// The span for all log events about the message.
     pub(crate) span: Span,
 }

@@ -276,6 +276,10 @@ impl Broker for MemoryBroker {
         Ok(())
     }
 
+    async fn ping(&self) -> Result<()> {
+        self.connect().map(drop)
+    }
+
     fn keep_order(&self) -> DeliveryOrder {
         self.ordered_client.get_or_init(Arc::default);
         DeliveryOrder::Kept

@@ -8,6 +8,8 @@ use inbox_core::for_consumers::{self, meter};
 use inbox_core::{Inbox, Transactions};
 use tokio::time::sleep;
 
+use crate::outage::StoreHealth;
+
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Without the table or the privilege, each look leaves an error in the server's log.
@@ -24,12 +26,13 @@ impl Pause {
     }
 
     /// Asks the store, and returns when to do so again. Without an answer, everything stays as it is.
-    pub(crate) async fn look<S: Transactions>(&self, inbox: &Inbox<S>) -> Duration {
+    pub(crate) async fn look<S: Transactions>(&self, inbox: &Inbox<S>, health: &StoreHealth) -> Duration {
         let is_on = match for_consumers::is_paused(inbox).await {
             Ok(is_on) => is_on,
             Err(error) if error.is_retryable() => return INTERVAL,
             Err(_) => return INTERVAL_AFTER_REFUSAL,
         };
+        health.answered();
         let group = inbox.group();
         match (self.is_on.swap(is_on, Ordering::Relaxed), is_on) {
             (false, true) => tracing::warn!(%group, "an operator has paused the group; `inbox resume` continues it"),
@@ -40,12 +43,12 @@ impl Pause {
     }
 
     /// Looks regularly, in an endless loop.
-    pub(crate) async fn keep_looking<S: Transactions>(self: Arc<Self>, inbox: Inbox<S>) {
+    pub(crate) async fn keep_looking<S: Transactions>(self: Arc<Self>, inbox: Inbox<S>, health: Arc<StoreHealth>) {
         let mut interval = INTERVAL;
         loop {
             let _gauge = self.is_on().then(|| meter::paused(inbox.group()));
             sleep(interval).await;
-            interval = self.look(&inbox).await;
+            interval = self.look(&inbox, &health).await;
         }
     }
 }

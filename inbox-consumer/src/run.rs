@@ -68,7 +68,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             retention,
             until,
         } = self;
-        let _running = parts.status.run(parts.options.handler_timeout);
+        let _running = parts.status.run(&parts.options);
         let _reading = start::check(&parts)?;
         let mut background = Background::start(&parts, retention.as_ref())?;
         let mut keepers = Keepers::default();
@@ -162,6 +162,10 @@ impl Background {
         };
         this.tasks.spawn(Arc::clone(&parts.acks).keep_sending());
         this.tasks.spawn(Arc::clone(&parts.acks).keep_extending());
+        if parts.options.sources != Sources::Store {
+            let pinging = Arc::clone(&parts.broker_health).keep_pinging(Arc::clone(&parts.broker));
+            this.until(&parts.shutdown, pinging);
+        }
         let inboxes = parts.shards.iter().map(|shard| shard.inbox.clone());
         this.tasks.spawn(meter::keep_recording_shards(inboxes.collect()));
         for shard in &parts.shards {
@@ -169,8 +173,10 @@ impl Background {
                 this.tasks.spawn(retention.purging(shard)?);
             }
             let (pause, started) = (Arc::clone(&shard.pause), shard.started());
-            let looking = pause.keep_looking(shard.inbox.clone());
+            let looking = pause.keep_looking(shard.inbox.clone(), Arc::clone(&shard.health));
             this.tasks.spawn(started.then(|_| looking));
+            let pinging = Arc::clone(&shard.health).keep_pinging(shard.inbox.clone());
+            this.until(&parts.shutdown, shard.started().then(|_| pinging));
             // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
             if parts.options.sources == Sources::Store {
                 let listening = keep_listening(shard.inbox.clone());
@@ -180,6 +186,13 @@ impl Background {
             this.lease_holders.push(tokio::spawn(renewing));
         }
         Ok(this)
+    }
+
+    fn until(&mut self, stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
+        let stop = stop.clone();
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(task).await;
+        });
     }
 
     /// Returns the consumer's role, which changes only if the broker needs a single active consumer.

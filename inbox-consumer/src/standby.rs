@@ -66,22 +66,20 @@ impl<S: Transactions> Election<S> {
         let (mut has_worked, mut outage) = (false, None);
         let mut active_since = Instant::now();
         while !stop.is_cancelled() {
-            if self.token.is_some() && broker.outage().min(active_since.elapsed()) > self.lease {
+            if self.token.is_some() && broker.fetch_outage().min(active_since.elapsed()) > self.lease {
                 tracing::warn!(group = %inbox.group(), "the broker does not answer; making way for another consumer");
                 drop(role.send_replace(Ok(Role::StandingBy)));
                 self.resign(store).await;
                 stop.run_until_cancelled(sleep(3 * POLL_INTERVAL)).await;
                 continue;
             }
-            match for_consumers::answer(&inbox, self.acquire_or_renew(store)).await {
+            let request = Box::pin(for_consumers::answer(&inbox, self.acquire_or_renew(store)));
+            let answer = self.health.watch(request, &mut outage).await;
+            match answer {
                 Ok(token) => {
                     has_worked = true;
-                    outage.take();
-                    match (self.token, token) {
-                        // The broker's outage is now the concern of the active consumer.
-                        (_, None) => broker.reset(),
-                        (None, Some(_)) => active_since = Instant::now(),
-                        (Some(_), Some(_)) => {}
+                    if self.token.is_none() {
+                        active_since = Instant::now();
                     }
                     self.token = token;
                     let now = if token.is_some() {
@@ -92,7 +90,7 @@ impl<S: Transactions> Election<S> {
                     log_change(inbox.group(), role.send_replace(Ok(now)).unwrap_or(now), now);
                 }
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
-                Err(error) if !ends_run(&error, has_worked) => outage = Some(self.health.report(&error)),
+                Err(error) if !ends_run(&error, has_worked) => outage = Some(self.health.failed(&error)),
                 Err(error) => {
                     drop(role.send_replace(Err(error)));
                     break;

@@ -60,7 +60,7 @@ pub(crate) async fn shard<S: Transactions>(
         GroupUse::Outbox => health.ask(|| mark::group(inbox)).await?,
         GroupUse::Handlers => health.ask(|| mark::refuse_group(inbox)).await?,
     }
-    shard.pause.look(inbox).await;
+    shard.pause.look(inbox, health).await;
     let idle = match retention {
         Some(retention) => for_consumers::answer(inbox, retention.ages(inbox)).await.ok(),
         None => None,

@@ -8,12 +8,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::options::YEAR;
+use crate::options::{Options, YEAR};
 
 /// A consumer is stuck if a handler, or its loop, is this much past the handler's time limit.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// What a [`Consumer`](crate::Consumer) or a [`Relay`](crate::Relay) is doing.
+///
+/// A server is unavailable from the first request that fails, or has no answer for five seconds, until one works again. A part
+/// that has nothing to do keeps asking, so it notices an outage too. If both servers are unavailable, the status names the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Status {
@@ -24,7 +27,7 @@ pub enum Status {
     Working,
     /// Another consumer of an ordered subscription is active.
     StandingBy,
-    /// An operator has [paused](inbox_core::Inbox::pause) the group.
+    /// An operator has [paused](inbox_core::Inbox::pause) the group. No handler runs, and none starts.
     Paused,
     /// It waits for its store, or for one of the shards.
     StoreUnavailable,
@@ -81,6 +84,7 @@ struct State {
     calls: BTreeMap<u64, Instant>,
     last_call: u64,
     patience: Duration,
+    shutdown_timeout: Duration,
 }
 
 impl LiveStatus {
@@ -98,9 +102,25 @@ impl LiveStatus {
         self.0.lock().is_idle
     }
 
+    /// Returns whether the application's code runs, which it still can after the consumer has ended.
+    #[cfg(feature = "service")]
+    pub(crate) fn has_calls(&self) -> bool {
+        !self.0.lock().calls.is_empty()
+    }
+
+    #[cfg(feature = "service")]
+    pub(crate) fn shutdown_timeout(&self) -> Duration {
+        self.0.lock().shutdown_timeout
+    }
+
+    pub(crate) fn set_shutdown_timeout(&self, timeout: Duration) {
+        self.0.lock().shutdown_timeout = timeout;
+    }
+
     /// The status is [`Status::Stopped`] once the result is dropped.
-    pub(crate) fn run(&self, handler_timeout: Duration) -> Running {
-        self.0.lock().patience = handler_timeout.min(YEAR) + GRACE;
+    pub(crate) fn run(&self, options: &Options) -> Running {
+        self.0.lock().patience = options.handler_timeout.min(YEAR) + GRACE;
+        self.set_shutdown_timeout(options.shutdown_timeout);
         Running(self.clone())
     }
 

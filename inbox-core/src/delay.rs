@@ -24,8 +24,9 @@ struct Delayed {
 }
 
 impl Error {
-    /// Creates an error for a handler to return when it knows how long the next attempt should wait, as after the HTTP
-    /// status 429. A consumer uses `delay` instead of its backoff. The attempt counts.
+    /// Creates an error for a handler to return when it knows how long the next attempt should wait. A consumer uses
+    /// `delay` instead of its backoff. **The attempt counts**, so a short delay soon makes a dead letter. For a rate limit, such
+    /// as the HTTP status 429, use [`postpone`](Self::postpone).
     ///
     /// Outside a consumer, this is an ordinary error of the handler.
     pub fn retry_after(delay: Duration, cause: impl Into<BoxError>) -> Self {

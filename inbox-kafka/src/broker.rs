@@ -234,6 +234,11 @@ impl Broker for Kafka {
         None
     }
 
+    /// Sends no request, because the threads watch Kafka from the first fetch on.
+    async fn ping(&self) -> Result<()> {
+        self.shared.health.lock().error(Instant::now()).map_or(Ok(()), Err)
+    }
+
     fn source(&self) -> Option<String> {
         Some(self.source.clone())
     }

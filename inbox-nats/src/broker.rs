@@ -181,6 +181,14 @@ impl Broker for JetStream {
         Some(*self.puller.ack_waits().start())
     }
 
+    /// Asks for the consumer's state, unless a request for messages has just worked.
+    async fn ping(&self) -> Result<()> {
+        if self.puller.has_just_worked() {
+            return Ok(());
+        }
+        self.puller.info().await.map(drop)
+    }
+
     fn source(&self) -> Option<String> {
         Some(self.puller.source())
     }

@@ -46,6 +46,8 @@ pub(crate) struct Puller {
     limits: Mutex<Limits>,
     unreadable: Mutex<Unreadable>,
     last_delivery: Mutex<Option<u64>>,
+    /// When a request has last worked.
+    worked_at: Mutex<Option<Instant>>,
 }
 
 /// What the log learns from the deliveries.
@@ -128,6 +130,7 @@ impl Puller {
             limits,
             unreadable: Mutex::new(Unreadable::NoSign),
             last_delivery: Mutex::new(None),
+            worked_at: Mutex::new(None),
         };
         puller.warn_of_settings(puller.consumer.cached_info());
         puller
@@ -166,6 +169,10 @@ impl Puller {
         matches!(*self.unreadable.lock(), Unreadable::Likely { until } if Instant::now() < until)
     }
 
+    pub(crate) fn has_just_worked(&self) -> bool {
+        self.worked_at.lock().is_some_and(|time| time.elapsed() < REPLY)
+    }
+
     /// Waits briefly for a message, and returns all that are available then.
     pub(crate) async fn pull(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         let mut limits = *self.limits.lock();
@@ -190,6 +197,9 @@ impl Puller {
                     &mut messages,
                 )
                 .await;
+        }
+        if matches!(end, End::Complete) || !messages.is_empty() {
+            *self.worked_at.lock() = Some(Instant::now());
         }
         if let Some(last) = messages.last() {
             *self.last_delivery.lock() = Some(last.receipt.delivery);

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use crate::deliveries::Receipt;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, Link};
 use crate::error::{after_start, within_time};
 use crate::order::{LockWatch, Turn, take_turn};
 use crate::queue::Queue;
@@ -41,6 +41,8 @@ pub struct RabbitMq {
     is_ordered: AtomicBool,
     state: Mutex<State>,
     lock_watch: Mutex<LockWatch>,
+    /// Shows that the server is there while `state` has no connection. Only a fetch may replace that, and it reports why.
+    spare: parking_lot::Mutex<Option<Link>>,
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +77,7 @@ impl RabbitMq {
             is_ordered: AtomicBool::new(false),
             state: Mutex::default(),
             lock_watch: Mutex::default(),
+            spare: parking_lot::Mutex::default(),
         })
     }
 
@@ -108,6 +111,8 @@ impl RabbitMq {
             let text = "messages in RabbitMQ have no position; take their ids from a property, a header or the payload";
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
+        // The server may limit the connections.
+        *self.spare.lock() = None;
         let was_standing_by = matches!(state, State::StandingBy(_));
         let standby = match state {
             State::StandingBy(standby) if standby.channel.status().connected() => standby,
@@ -192,6 +197,23 @@ impl Broker for RabbitMq {
 
     fn ack_deadline(&self) -> Option<Duration> {
         None
+    }
+
+    /// Relies on the heartbeats of an open connection. If there is none, it opens one that does not subscribe.
+    async fn ping(&self) -> Result<()> {
+        let is_connected = match &*self.state.lock().await {
+            State::Disconnected => false,
+            State::StandingBy(standby) => standby.channel.status().connected(),
+            State::Subscribed(subscription) => subscription.is_connected(),
+        };
+        let is_useful = |spare: &Link| !is_connected && spare.connection().status().connected();
+        self.spare.lock().take_if(|spare| !is_useful(spare));
+        if !is_connected && self.spare.lock().is_none() {
+            let name = format!("inbox consumer of {}, not subscribed", self.queue.name);
+            let spare = Box::pin(self.endpoint.connect(&name)).await?;
+            *self.spare.lock() = Some(spare);
+        }
+        Ok(())
     }
 
     fn source(&self) -> Option<String> {

@@ -129,6 +129,10 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
+    pub(crate) fn is_connected(&self) -> bool {
+        self.deliveries.is_connected()
+    }
+
     /// Drop the subscription after an error. Cancel safe.
     pub(crate) async fn fetch(&mut self, limit: FetchLimit, ids: Option<&IdSource>) -> Result<Vec<Fetched<Receipt>>> {
         while self.ready.len() < limit.messages

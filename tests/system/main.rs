@@ -38,6 +38,8 @@ mod shards;
 #[cfg(feature = "json")]
 mod signatures;
 mod single_files;
+#[cfg(all(feature = "nats", feature = "postgres", feature = "rabbitmq"))]
+mod status;
 
 #[cfg(all(
     feature = "kafka",

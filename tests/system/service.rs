@@ -158,7 +158,7 @@ async fn assert_ends_well(mut process: Child) {
 }
 
 #[tokio::test]
-async fn sigterm_under_load_cuts_nothing_off_and_readiness_follows_the_broker() {
+async fn sigterm_under_load_cuts_nothing_off_and_requests_outlast_the_broker() {
     let mut servers = Servers::start().await;
     servers.prepare_the_shop().await;
     let (process, stopping) = servers.run("service");
@@ -179,6 +179,9 @@ async fn sigterm_under_load_cuts_nothing_off_and_readiness_follows_the_broker() 
     is_last.store(true, Ordering::SeqCst);
     signal(&process, Signal::TERM);
     timeout(PATIENCE, stopping).await.unwrap().unwrap();
+    // The server still takes new connections during the drain time.
+    let probe = request(servers.port, "GET /ready", "").await.unwrap();
+    assert!(probe.starts_with("HTTP/1.1 503"), "{probe}");
     locks.rollback().await.unwrap();
 
     let mut placed = 0;
@@ -199,8 +202,19 @@ async fn sigterm_under_load_cuts_nothing_off_and_readiness_follows_the_broker() 
     servers.wait_for_count(billed, placed).await;
     servers.wait_for_readiness("200", "consumer orders: working").await;
     servers.nats.kill();
-    servers.wait_for_readiness("503", "the broker is unavailable").await;
+    servers
+        .wait_for_readiness("200", "consumer orders: the broker is unavailable")
+        .await;
+    let response = request(servers.port, "POST /orders", "without the broker")
+        .await
+        .unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    placed += 1;
+    servers
+        .wait_for_readiness("200", "relay orders-outbox: the broker is unavailable")
+        .await;
     servers.nats.start_again();
+    servers.wait_for_count(billed, placed).await;
     servers.wait_for_readiness("200", "consumer orders: working").await;
     signal(&process, Signal::INT);
     assert_ends_well(process).await;

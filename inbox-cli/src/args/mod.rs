@@ -288,8 +288,8 @@ JSON: group, result, count";
 
 const PAUSE: &str = "\
 Name the group with --group. Within about two seconds, its consumers take no more messages. They
-finish those that they have, and the others wait in the broker or the store. The pause outlasts
-restarts, until `inbox resume`. HTTP requests and `inbox exec` are not paused.
+finish those that they have begun, and the others wait. The pause outlasts restarts, until
+`inbox resume`. HTTP requests and `inbox exec` are not paused.
 
 JSON: group, result (paused or unchanged), paused_since";
 

@@ -6,7 +6,7 @@
 //! | order and partitions | [`keep_order`](Broker::keep_order), [`is_current`](Broker::is_current), [`close`](Broker::close) |
 //! | restores and replays | [`Log`], returned by [`Broker::log`] |
 //! | the outbox | [`Publisher`](crate::Publisher) |
-//! | **operators** | [`source`](Broker::source) |
+//! | **operators** | [`source`](Broker::source), [`ping`](Broker::ping) |
 //! | **only speed and memory** | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
 
 mod log;
@@ -110,6 +110,20 @@ pub trait Broker: Send + Sync + 'static {
     /// `check` warns if the sources of one group differ. The default implementation returns `None`, for unknown.
     fn source(&self) -> Option<String> {
         None
+    }
+
+    /// Checks that the broker can be reached, without subscribing or taking a message. The consumer calls this every two seconds,
+    /// also during a fetch, so that its [status](crate::Status) is right while it stands by, is paused or has no room for
+    /// messages. The default implementation returns `Ok`, and only fetches then show an outage.
+    ///
+    /// The future is dropped when the shutdown begins.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return an error for as long as the broker cannot be reached, and connect again if necessary. No error of
+    /// this method stops the consumer. Five seconds without an answer count as an outage too.
+    async fn ping(&self) -> Result<()> {
+        Ok(())
     }
 
     /// Returns the broker's log, if its messages have positions and can be read again. The consumer then keeps

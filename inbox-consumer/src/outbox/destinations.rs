@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::ConsumerGroup;
-use inbox_core::for_consumers::meter;
 use tokio::time::Instant;
+
+use crate::outage::{BrokerHealth, OVERDUE, Outage};
 
 /// The pause between two probes grows between these limits.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
@@ -40,8 +40,7 @@ pub(super) struct Destinations {
     patience: Duration,
     /// When the last postponed message is due.
     horizon: Instant,
-    forgotten_at: Instant,
-    outage: Option<meter::Outage>,
+    outage: Option<Outage>,
 }
 
 struct Failing {
@@ -58,7 +57,6 @@ impl Destinations {
             failing: HashMap::new(),
             patience: SHORTEST_PATIENCE,
             horizon: now,
-            forgotten_at: now,
             outage: None,
         }
     }
@@ -115,16 +113,18 @@ impl Destinations {
         first - now
     }
 
-    /// Keeps the gauge of outages up while any destination fails, even if others work.
-    pub(super) fn report(&mut self, group: &ConsumerGroup, now: Instant) {
-        // Another relay may have published its messages, and subjects can be as many as messages.
-        if now > self.forgotten_at + MEMORY {
-            self.forgotten_at = now;
-            self.failing
-                .retain(|_, failing| failing.next_probe.is_none_or(|time| now < time + MEMORY));
-        }
-        let is_failing = self.failing.values().any(|failing| failing.probes > 0);
-        self.outage = is_failing.then(|| self.outage.take().unwrap_or_else(|| meter::broker_outage(group)));
+    /// Forgets the destinations that get no more messages. Another relay may have published them, and subjects can be as many
+    /// as messages.
+    pub(super) fn forget_unused(&mut self, now: Instant) {
+        self.failing
+            .retain(|_, failing| failing.next_probe.is_none_or(|time| now < time + MEMORY));
+    }
+
+    /// Keeps up an outage while any destination fails or is overdue, even if others work.
+    pub(super) fn report(&mut self, health: &BrokerHealth, now: Instant) {
+        let is_down = |failing: &Failing| failing.probes > 0 || now >= failing.since + OVERDUE;
+        let is_down = self.failing.values().any(is_down);
+        self.outage = is_down.then(|| self.outage.take().unwrap_or_else(|| health.begin_outage()));
     }
 
     fn entry(&mut self, subject: &str, now: Instant) -> &mut Failing {

@@ -4,7 +4,9 @@
 //! one up. The leases in the store keep the order of keys meanwhile.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -14,7 +16,7 @@ use inbox_core::{BoxError, Error, ErrorKind, Message, PendingMessage, Result, Tr
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Span;
 
 use super::destinations::{Admission, Destinations};
@@ -31,6 +33,8 @@ use crate::worker::Worked;
 
 /// This many batches can have calls without a worker. That limits the memory.
 const LATE_BATCHES: usize = 4;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Sender<P, S: Transactions> {
     parts: Arc<Parts<NoBroker, S>>,
@@ -90,6 +94,16 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
             publisher,
             destinations: Mutex::new(Destinations::new(Instant::now())),
             late_batches: Arc::new(Semaphore::new(LATE_BATCHES)),
+        }
+    }
+
+    /// Keeps the status up to date while no call ends, in an endless loop.
+    pub(super) async fn keep_reporting(&self) -> Infallible {
+        loop {
+            sleep(REPORT_INTERVAL).await;
+            let (mut destinations, now) = (self.destinations.lock(), Instant::now());
+            destinations.forget_unused(now);
+            destinations.report(&self.parts.broker_health, now);
         }
     }
 

@@ -127,7 +127,11 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
         let sender = Arc::new(Sender::new(Arc::clone(&run.parts), self.publisher));
         // In tasks, so that the round trips of the next take do not wait while a batch is encoded.
         let send = |batch| in_own_task(Arc::clone(&sender).send(batch).in_current_span());
-        Box::pin(run.run(send)).await
+        tokio::select! {
+            biased;
+            ended = Box::pin(run.run(send)) => ended,
+            never = sender.keep_reporting() => match never {},
+        }
     }
 }
 

@@ -56,12 +56,9 @@ impl Answers {
     ) -> Result<Outlook> {
         let (shard, mut outlook) = (&parts.shards[0], Outlook::now());
         let has_answer = !self.confirmed.is_empty() || !self.rejected.is_empty();
-        destinations.lock().report(shard.inbox.group(), Instant::now());
-        match &self.outage {
-            Some(outage) => parts.broker_health.failed(outage),
-            None if has_answer => parts.broker_health.worked(),
-            // A batch that was not sent says nothing about the broker.
-            None => {}
+        destinations.lock().report(&parts.broker_health, Instant::now());
+        if let Some(outage) = &self.outage {
+            parts.broker_health.warn(outage);
         }
         if has_answer || !self.postponed.is_empty() {
             outlook.quiet = Some(if has_answer { Duration::ZERO } else { QUIET });

@@ -64,6 +64,7 @@ pub(crate) struct Scheduler<T> {
     /// How long each source has used workers while the other one waited.
     worked: BySource<Duration>,
     solo: Solo<T>,
+    holds_deliveries: bool,
 }
 
 /// The state of a batch that runs alone.
@@ -165,6 +166,7 @@ impl<T> Scheduler<T> {
             copies: Copies::new(options.batch, options.concurrency),
             worked: BySource::default(),
             solo: Solo::None,
+            holds_deliveries: false,
         }
     }
 
@@ -226,6 +228,15 @@ impl<T> Scheduler<T> {
         }
     }
 
+    /// Says whether the jobs from the broker have to wait.
+    pub(crate) const fn hold_deliveries(&mut self, holds: bool) {
+        self.holds_deliveries = holds;
+    }
+
+    const fn is_held(&self, source: Source) -> bool {
+        self.holds_deliveries && matches!(source, Source::Broker)
+    }
+
     /// Returns whether jobs wait only for a worker.
     pub(crate) fn has_ready_jobs(&self) -> bool {
         self.next_source().is_some()
@@ -248,7 +259,7 @@ impl<T> Scheduler<T> {
         self.wake(now);
         let batch = match mem::replace(&mut self.solo, Solo::None) {
             Solo::None if self.idle_workers() > 0 => self.collect(self.next_source()?, now)?,
-            Solo::Waiting(batch) => batch,
+            Solo::Waiting(batch) if !self.is_held(batch.turn.source) => batch,
             solo => {
                 self.solo = solo;
                 return None;
@@ -384,7 +395,9 @@ impl<T> Scheduler<T> {
 
     /// Returns the source that has fewer workers, or that has had them for less time.
     fn next_source(&self) -> Option<Source> {
-        let sources = [Source::Store, Source::Broker].into_iter();
+        let sources = [Source::Store, Source::Broker]
+            .into_iter()
+            .filter(|source| !self.is_held(*source));
         let ready = sources.filter(|source| {
             self.ready[*source]
                 .keys()

@@ -2,21 +2,25 @@
 
 mod probes;
 mod signals;
+mod stopping;
+mod watchdog;
 
-use std::collections::HashMap;
 use std::fmt;
 use std::mem;
+use std::panic::Location;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select};
 use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions};
-use tokio::task::{Id, JoinError, JoinSet};
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio::time::sleep;
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 pub use self::probes::Probes;
-use self::signals::Signals;
+use self::signals::{Signal, Signals};
+use self::stopping::{Kind, Running, Stops, failure, time_limit};
+use self::watchdog::Watchdog;
 use crate::broker::Broker;
 use crate::consumer::Consumer;
 use crate::counts::ConsumerCounts;
@@ -24,23 +28,15 @@ use crate::handler::Handler;
 use crate::outbox::{self, Relay};
 use crate::publisher::Publisher;
 
-/// How long relays may publish what the last requests and messages have sent. The next process publishes the rest.
-const LAST_MESSAGES: Duration = Duration::from_secs(2);
+/// Kubernetes usually needs a second or two to stop sending requests to a pod.
+const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// Completes when a [server](Service::server) should stop.
 pub type Stop = WaitForCancellationFutureOwned;
 
-/// The parts stop in this order, so that those which create work end before those which do it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    ServersAndConsumers,
-    Relays,
-    Tasks,
-}
-
 struct Part {
     name: String,
-    stage: Stage,
+    kind: Kind,
     /// Takes the time limit for a server's shutdown.
     start: Box<dyn FnOnce(Duration) -> BoxFuture<'static, Result<()>> + Send>,
 }
@@ -67,30 +63,39 @@ struct Part {
 ///
 /// The shutdown begins with SIGTERM or Ctrl-C, or when any part ends:
 ///
-/// 1. The service is no longer [ready](Probes). Servers finish their requests, and consumers their messages.
-/// 2. Relays get two seconds to publish what these have sent, and stop.
+/// 1. The service is no longer [ready](Probes), and consumers finish their messages. Servers still take requests for the
+///    [drain time](Self::drain_time), and then finish them.
+/// 2. Relays get up to two seconds to publish what these have sent, and stop.
 /// 3. Tasks are dropped.
 ///
-/// A second signal cancels whatever still runs. That loses no message, but leases then have to expire.
+/// All of this has **one deadline**: two seconds more than the longest of the [`server_timeout`](Self::server_timeout) and the
+/// `shutdown_timeout`s of the consumers and relays, which makes 32 s by default. The deadline or a second signal cancels whatever
+/// still runs. That loses no message, but leases then have to expire.
+///
+/// Code that blocks its thread cannot be cancelled. So unless you call [`until`](Self::until), the service **ends the process**
+/// if it still runs one second after a second signal, with the exit code 130 or 143. It does so with the code 1 if a part or a
+/// handler still blocks one second after the deadline.
 #[must_use = "a service does nothing until it runs"]
 pub struct Service {
     parts: Vec<Part>,
-    stops: [CancellationToken; 3],
+    stops: Stops,
     probes: Probes,
     until: Option<BoxFuture<'static, ()>>,
     server_timeout: Duration,
+    drain_time: Option<Duration>,
 }
 
 impl Service {
     /// Creates a service without parts.
     pub fn new() -> Self {
-        let stops: [CancellationToken; 3] = Default::default();
+        let stops = Stops::default();
         Self {
             parts: Vec::new(),
-            probes: Probes::new(stops[Stage::ServersAndConsumers as usize].clone()),
+            probes: Probes::new(stops.shutdown.clone()),
             stops,
             until: None,
             server_timeout: Duration::from_secs(30),
+            drain_time: None,
         }
     }
 
@@ -114,53 +119,56 @@ impl Service {
     where
         F: Future<Output = Result<ConsumerCounts>> + Send + 'static,
     {
-        let stage = Stage::ServersAndConsumers;
-        let name = self.watch("consumer", &mut consumer, self.stop_of(stage));
+        let name = self.watch("consumer", &mut consumer, self.stops.shutdown.clone().cancelled_owned());
         let running = run(consumer).map(|ended| ended.map(drop)).boxed();
-        self.add(name, stage, |_| running);
+        self.add(name, Kind::Consumer, |_| running);
         self
     }
 
     /// Adds a relay.
     pub fn relay<P: Publisher, S: Transactions>(mut self, mut relay: Relay<P, S>) -> Self {
-        let (stop, inbox) = (self.stop_of(Stage::Relays), relay.consumer.inboxes[0].clone());
+        let (if_idle, stop) = (self.stops.idle_relays.clone(), self.stops.relays.clone());
+        let inbox = relay.consumer.inboxes[0].clone();
         let stop = async move {
-            stop.await;
-            let _ = timeout(LAST_MESSAGES, outbox::drained(&inbox)).await;
+            if_idle.cancelled().await;
+            let _ = stop.run_until_cancelled(outbox::drained(&inbox)).await;
         };
         let name = self.watch("relay", &mut relay.consumer, stop);
-        self.add(name, Stage::Relays, |_| {
-            relay.run().map(|ended| ended.map(drop)).boxed()
-        });
+        self.add(name, Kind::Relay, |_| relay.run().map(|ended| ended.map(drop)).boxed());
         self
     }
 
-    /// Adds a server, or any other part that shuts down gracefully when its [`Stop`] completes.
+    /// Adds a server, or any other part that shuts down gracefully when its [`Stop`] completes. Logs name it by the
+    /// file and line of this call.
+    #[track_caller]
     pub fn server<F, E>(mut self, serve: impl FnOnce(Stop) -> F) -> Self
     where
         F: IntoFuture<Output = Result<(), E>, IntoFuture: Send + 'static>,
         E: Into<BoxError>,
     {
-        let stage = Stage::ServersAndConsumers;
-        let (serving, stop) = (serve(self.stop_of(stage)).into_future(), self.stop_of(stage));
+        let serving = serve(self.stops.servers.clone().cancelled_owned()).into_future();
+        let shutdown = self.stops.shutdown.clone().cancelled_owned();
         let start = |limit| async move {
             tokio::select! {
                 ended = serving => ended.map_err(|error| failure("a server has failed".into(), error)),
-                () = stop.then(|()| sleep(limit)) => {
+                () = shutdown.then(|()| sleep(limit)) => {
                     tracing::warn!(?limit, "a server takes too long to shut down; cancelling it");
                     Ok(())
                 }
             }
         };
-        self.add("server".into(), stage, |limit| start(limit).boxed());
+        self.add(name_by_caller("server"), Kind::Server, |limit| start(limit).boxed());
         self
     }
 
     /// Adds an endless task that can be dropped at any time, such as [`Inbox::purge_every`](inbox_core::Inbox::purge_every).
+    ///
+    /// **If it returns, the service stops**, with a warning that names the task by the file and line of this call.
+    #[track_caller]
     pub fn task(mut self, task: impl Future<Output = ()> + Send + 'static) -> Self {
-        let stop = self.stop_of(Stage::Tasks);
+        let stop = self.stops.tasks.clone().cancelled_owned();
         let running = select(task.boxed(), stop.boxed()).map(|_| Ok(()));
-        self.add("task".into(), Stage::Tasks, |_| running.boxed());
+        self.add(name_by_caller("task"), Kind::Task, |_| running.boxed());
         self
     }
 
@@ -170,7 +178,19 @@ impl Service {
         self
     }
 
-    /// Limits how long servers may finish their requests. The default is 30 s. Consumers and relays have their own limits.
+    /// Sets how long servers still take requests after the shutdown has begun, while the readiness probe fails. That gives load
+    /// balancers the time to send requests elsewhere. It is a part of the [`server_timeout`](Self::server_timeout), and must be
+    /// shorter.
+    ///
+    /// By default, only SIGTERM has a drain time: 5 s, or half of the `server_timeout` if that is less. One that you set holds
+    /// for every shutdown, also after Ctrl-C or [`until`](Self::until). A service without a server never waits.
+    pub const fn drain_time(mut self, time: Duration) -> Self {
+        self.drain_time = Some(time);
+        self
+    }
+
+    /// Limits how long servers may run after the shutdown has begun. The default is 30 s. Consumers and relays have their own
+    /// limits.
     pub const fn server_timeout(mut self, timeout: Duration) -> Self {
         self.server_timeout = timeout;
         self
@@ -185,7 +205,8 @@ impl Service {
     /// # Errors
     ///
     /// Returns the first error of a part, after all have stopped. A server's error, a panic and a second signal have the kind
-    /// [`ErrorKind::Handler`]. Returns [`ErrorKind::InvalidInput`] if there is no part.
+    /// [`ErrorKind::Handler`]. Returns [`ErrorKind::InvalidInput`] if there is no part, or if the
+    /// [drain time](Self::drain_time) is too long.
     pub async fn run(self) -> Result<()> {
         if self.parts.is_empty() {
             return Err(Error::new(
@@ -193,45 +214,59 @@ impl Service {
                 "the service has no part; add a consumer, a relay or a server",
             ));
         }
+        if let Some(time) = self
+            .drain_time
+            .filter(|time| !time.is_zero() && *time >= self.server_timeout)
+        {
+            let text = format!(
+                "the drain time of {time:?} leaves servers no time to finish their requests; raise `server_timeout` from {:?}",
+                self.server_timeout
+            );
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        }
+        let has_server = self.parts.iter().any(|part| part.kind == Kind::Server);
+        let server_timeout = if has_server {
+            self.server_timeout
+        } else {
+            Duration::ZERO
+        };
+        let alive = Arc::new(());
+        let watchdog = Watchdog {
+            probes: self.probes.clone(),
+            server_timeout,
+            service: Arc::downgrade(&alive),
+        };
         let mut signals = match self.until {
             Some(until) => Signals::of(until),
-            None => Signals::of_the_process()?,
+            None => watchdog.start()?,
         };
         let mut running = Running::default();
-        for Part { name, stage, start } in self.parts {
-            let task = running.tasks.spawn(start(self.server_timeout));
-            running.parts.insert(task.id(), (name, stage));
+        for Part { name, kind, start } in self.parts {
+            let alive = Arc::clone(&alive);
+            running.spawn(name, kind, start(server_timeout).inspect(|_| drop(alive)));
         }
-        let had_signal = tokio::select! {
-            () = signals.next() => true,
-            () = running.join_one() => false,
+        let signal = tokio::select! {
+            signal = signals.next() => Some(signal),
+            () = running.first_end() => None,
         };
         tracing::info!("the service is stopping");
 
-        let stop_in_order = async {
-            for stage in [Stage::ServersAndConsumers, Stage::Relays, Stage::Tasks] {
-                self.stops[stage as usize].cancel();
-                while running.parts.values().any(|(_, own)| *own == stage) {
-                    running.join_one().await;
-                }
-            }
-        };
+        let drain_time = self.drain_time.unwrap_or(match signal {
+            Some(Signal::Terminate) => DRAIN_TIME.min(server_timeout / 2),
+            _ => Duration::ZERO,
+        });
         let second_signal = async {
-            for _ in usize::from(had_signal)..2 {
+            for _ in usize::from(signal.is_some())..2 {
                 signals.next().await;
             }
         };
         tokio::select! {
-            () = stop_in_order => {}
+            () = running.stop(&self.stops, drain_time, time_limit(&self.probes, server_timeout)) => {}
             () = second_signal => {
                 running.error.get_or_insert(Error::new(ErrorKind::Handler, "a second signal has cancelled the shutdown"));
             }
         }
         running.error.map_or(Ok(()), Err)
-    }
-
-    fn stop_of(&self, stage: Stage) -> Stop {
-        self.stops[stage as usize].clone().cancelled_owned()
     }
 
     /// Lets the probes see a consumer, and `stop` end it beside its own shutdown. Returns its name.
@@ -245,6 +280,10 @@ impl Service {
         consumer.shutdown = select(own, stop.boxed()).map(drop).boxed();
         let group = consumer.inboxes.first().map(|inbox| inbox.group().as_str());
         let name = format!("{kind} {}", group.unwrap_or_default());
+        // In case the shutdown begins before the consumer runs.
+        consumer
+            .status()
+            .set_shutdown_timeout(consumer.options.shutdown_timeout);
         self.probes.add(name.clone(), consumer.status());
         name
     }
@@ -252,11 +291,11 @@ impl Service {
     fn add(
         &mut self,
         name: String,
-        stage: Stage,
+        kind: Kind,
         start: impl FnOnce(Duration) -> BoxFuture<'static, Result<()>> + Send + 'static,
     ) {
         let start = Box::new(start);
-        self.parts.push(Part { name, stage, start });
+        self.parts.push(Part { name, kind, start });
     }
 }
 
@@ -274,37 +313,9 @@ impl fmt::Debug for Service {
     }
 }
 
-#[derive(Default)]
-struct Running {
-    tasks: JoinSet<Result<()>>,
-    parts: HashMap<Id, (String, Stage)>,
-    error: Option<Error>,
-}
-
-impl Running {
-    /// Waits until a part has ended. Cancel safe.
-    async fn join_one(&mut self) {
-        let Some(joined) = self.tasks.join_next_with_id().await else {
-            return;
-        };
-        let id = joined.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
-        let Some((part, _)) = self.parts.remove(&id) else {
-            return;
-        };
-        let ended = joined.map_or_else(
-            |panic| Err(failure(format!("the {part} has panicked"), panic)),
-            |(_, ended)| ended,
-        );
-        match ended {
-            Ok(()) => tracing::info!(part, "a part of the service has ended"),
-            Err(error) => {
-                tracing::error!(part, error = format!("{error:#}"), "a part of the service has failed");
-                self.error.get_or_insert(error);
-            }
-        }
-    }
-}
-
-fn failure(text: String, cause: impl Into<BoxError>) -> Error {
-    Error::new(ErrorKind::Handler, text).with_source(cause)
+/// Servers and tasks have no name of their own.
+#[track_caller]
+fn name_by_caller(kind: &str) -> String {
+    let caller = Location::caller();
+    format!("{kind} at {}:{}", caller.file(), caller.line())
 }

@@ -1,8 +1,9 @@
 //! [`Probes`]: the readiness and liveness of a service.
 
-use std::fmt::Write;
+use std::fmt::{self, Write};
 use std::future::{Ready, ready};
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::StatusCode;
 use parking_lot::Mutex;
@@ -10,14 +11,18 @@ use tokio_util::sync::CancellationToken;
 
 use crate::status::{LiveStatus, Status};
 
+/// Says whether a part with this name and status leaves the service ready.
+type Rule = dyn Fn(&str, Status) -> bool + Send + Sync;
+
 /// The readiness and liveness of a [`Service`](crate::Service), from the [`Status`] of its consumers and relays. A look sends
 /// no request to a server.
 ///
 /// With axum, write `.route("/ready", get(probes.readiness()))` and `.route("/live", get(probes.liveness()))`.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Probes {
     parts: Arc<Mutex<Vec<(String, LiveStatus)>>>,
-    shutdown: CancellationToken,
+    pub(super) shutdown: CancellationToken,
+    is_ready: Arc<Rule>,
 }
 
 impl Probes {
@@ -25,11 +30,41 @@ impl Probes {
         Self {
             parts: Arc::default(),
             shutdown,
+            is_ready: Arc::new(|_, status| status.is_ready()),
         }
     }
 
     pub(super) fn add(&self, name: String, status: LiveStatus) {
         self.parts.lock().push((name, status));
+    }
+
+    pub(super) fn longest_shutdown(&self) -> Duration {
+        let parts = self.parts.lock();
+        let timeouts = parts.iter().map(|(_, status)| status.shutdown_timeout());
+        timeouts.max().unwrap_or_default()
+    }
+
+    pub(super) fn has_running_handler(&self) -> bool {
+        self.parts.lock().iter().any(|(_, status)| status.has_calls())
+    }
+
+    /// Returns probes with your own rule for readiness, instead of [`Status::is_ready`]. They are ready if `rule` accepts the
+    /// [name and status](Self::statuses) of each consumer and relay, and the shutdown has not begun. Liveness stays the same.
+    ///
+    /// A server that only writes to the database and its outbox can take requests while the broker is down:
+    ///
+    /// ```
+    /// use inbox_consumer::{Service, Status};
+    ///
+    /// let service = Service::new();
+    /// let probes = service.probes().ready_if(|_, status| status.is_ready() || status == Status::BrokerUnavailable);
+    /// ```
+    #[must_use = "the rule holds only for the returned probes"]
+    pub fn ready_if(&self, rule: impl Fn(&str, Status) -> bool + Send + Sync + 'static) -> Self {
+        Self {
+            is_ready: Arc::new(rule),
+            ..self.clone()
+        }
     }
 
     /// Returns the name and the status of each consumer and relay, such as `consumer billing`.
@@ -41,9 +76,14 @@ impl Probes {
             .collect()
     }
 
-    /// Returns whether all parts are [ready](Status::is_ready), and the shutdown has not begun.
+    /// Returns whether all parts are [ready](Status::is_ready), or pass [your rule](Self::ready_if), and the shutdown has not
+    /// begun.
     pub fn is_ready(&self) -> bool {
-        !self.shutdown.is_cancelled() && self.parts.lock().iter().all(|(_, status)| status.get().is_ready())
+        !self.shutdown.is_cancelled()
+            && self
+                .statuses()
+                .iter()
+                .all(|(name, status)| (self.is_ready)(name, *status))
     }
 
     /// Returns whether all parts are [alive](Status::is_alive), or have stopped in the shutdown.
@@ -77,5 +117,11 @@ impl Probes {
             }
             ready((code, text))
         }
+    }
+}
+
+impl fmt::Debug for Probes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.statuses()).finish()
     }
 }

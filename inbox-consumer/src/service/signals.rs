@@ -3,39 +3,56 @@
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
-use inbox_core::{Error, ErrorKind, Result};
 
-pub(super) struct Signals(BoxStream<'static, ()>);
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Signal {
+    /// Ctrl-C.
+    Interrupt,
+    #[cfg_attr(windows, allow(dead_code, reason = "Windows has no SIGTERM"))]
+    Terminate,
+    /// The application's own.
+    Until,
+}
+
+pub(super) struct Signals(BoxStream<'static, Signal>);
 
 impl Signals {
+    pub(super) fn new(signals: impl stream::Stream<Item = Signal> + Send + 'static) -> Self {
+        Self(signals.fuse().boxed())
+    }
+
     /// Has one request.
     pub(super) fn of(shutdown: BoxFuture<'static, ()>) -> Self {
-        Self(shutdown.into_stream().chain(stream::pending()).boxed())
+        Self::new(shutdown.map(|()| Signal::Until).into_stream())
     }
 
     /// From now on, Ctrl-C and SIGTERM no longer end the process by themselves.
-    pub(super) fn of_the_process() -> Result<Self> {
-        let text = "cannot listen for signals; give the service its shutdown with `until`";
-        let signals = listen().map_err(|error| Error::new(ErrorKind::Unsupported, text).with_source(error))?;
-        Ok(Self(signals.chain(stream::pending()).boxed()))
+    #[cfg(unix)]
+    pub(super) fn of_the_process() -> std::io::Result<Self> {
+        use tokio::signal::unix::{SignalKind, signal};
+
+        let each = |kind, name: Signal| {
+            signal(kind).map(|mut signal| stream::poll_fn(move |context| signal.poll_recv(context)).map(move |()| name))
+        };
+        Ok(Self::new(stream::select(
+            each(SignalKind::interrupt(), Signal::Interrupt)?,
+            each(SignalKind::terminate(), Signal::Terminate)?,
+        )))
+    }
+
+    /// From now on, Ctrl-C no longer ends the process by itself.
+    #[cfg(windows)]
+    pub(super) fn of_the_process() -> std::io::Result<Self> {
+        let mut signal = tokio::signal::windows::ctrl_c()?;
+        let signals = stream::poll_fn(move |context| signal.poll_recv(context));
+        Ok(Self::new(signals.map(|()| Signal::Interrupt)))
     }
 
     /// Cancel safe.
-    pub(super) async fn next(&mut self) {
-        self.0.next().await;
+    pub(super) async fn next(&mut self) -> Signal {
+        match self.0.next().await {
+            Some(signal) => signal,
+            None => std::future::pending().await,
+        }
     }
-}
-
-#[cfg(unix)]
-fn listen() -> std::io::Result<BoxStream<'static, ()>> {
-    use tokio::signal::unix::{SignalKind, signal};
-
-    let each = |kind| signal(kind).map(|mut signal| stream::poll_fn(move |context| signal.poll_recv(context)));
-    Ok(stream::select(each(SignalKind::interrupt())?, each(SignalKind::terminate())?).boxed())
-}
-
-#[cfg(windows)]
-fn listen() -> std::io::Result<BoxStream<'static, ()>> {
-    let mut signal = tokio::signal::windows::ctrl_c()?;
-    Ok(stream::poll_fn(move |context| signal.poll_recv(context)).boxed())
 }

@@ -64,12 +64,13 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
     }
 
     /// Asks the broker for messages if there is room.
-    pub(crate) fn ask(&mut self, scheduler: &Scheduler<T>) {
+    pub(crate) fn ask(&mut self, scheduler: &Scheduler<T>, is_active: bool) {
         if self.parts.options.sources == Sources::Store || !self.fetch.is_empty() {
             return;
         }
-        if let Some(limit) = self.limit(scheduler) {
-            self.fetch.push(Box::pin(fetch(self.parts, limit)));
+        match self.limit(scheduler).filter(|_| is_active) {
+            Some(limit) => self.fetch.push(Box::pin(fetch(self.parts, limit))),
+            None => self.parts.broker_health.is_not_fetching(),
         }
     }
 
@@ -178,17 +179,14 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
 async fn fetch<B: Broker, S: Transactions>(parts: &Parts<B, S>, limit: FetchLimit) -> Result<Deliveries<B>> {
     let started = Instant::now();
-    let result = parts.broker.fetch_within(limit).await;
-    if result.is_ok() {
-        parts.broker_health.worked();
-    }
-    let pause = match result {
-        Ok(fetched) if fetched.is_empty() => IDLE_PAUSE,
-        Err(error) if !parts.broker_health.ends_run(&error) => {
-            parts.broker_health.failed(&error);
-            OUTAGE_PAUSE
-        }
-        result => return result,
+    let pause = match parts
+        .broker_health
+        .watch_fetch(parts.broker.fetch_within(limit))
+        .await?
+    {
+        Some(fetched) if fetched.is_empty() => IDLE_PAUSE,
+        Some(fetched) => return Ok(fetched),
+        None => OUTAGE_PAUSE,
     };
     parts.shutdown.run_until_cancelled(sleep_until(started + pause)).await;
     Ok(Vec::new())

@@ -10,6 +10,7 @@ use super::early_end;
 use super::steps::{Abort, has_temporary_cause};
 use crate::decision::Ending;
 use crate::job::{Job, Progress};
+use crate::outage::Outage;
 use crate::parts::Shard;
 
 /// The pause after a conflict. Its jitter separates the transactions.
@@ -44,7 +45,7 @@ pub(super) async fn diagnose<S: Transactions, T>(
             Ending::Refused(error) => Some(health.report(error)),
             // A single lost connection is no outage, and a probe finds most others.
             Ending::Outage(error) if job.outage.is_some() => Some(health.report(error)),
-            Ending::Outage(_) => Some(meter::store_outage(inbox.group())),
+            Ending::Outage(_) => Some(Outage::only_in(meter::store_outage(inbox.group()))),
             _ => None,
         };
     }

@@ -54,7 +54,10 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
         outcome
     };
     let ending = match outcome.await {
-        Ok(()) => Ending::Committed,
+        Ok(()) => {
+            shard.health.answered();
+            Ending::Committed
+        }
         Err(abort) => ending::diagnose(shard, &mut jobs, abort).await?,
     };
 

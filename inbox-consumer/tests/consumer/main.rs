@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod acks;
+mod advice;
 mod batches;
 mod brokers;
 mod chaos;
@@ -35,7 +36,10 @@ mod routes;
 mod service;
 mod shards;
 mod shutdown;
+#[cfg(all(unix, feature = "service"))]
+mod signals;
 mod start;
+mod status;
 mod store;
 mod takes;
 mod test_kit;

@@ -25,7 +25,7 @@ struct Pause {
 impl<S: InboxStore> Inbox<S> {
     /// Pauses the group's consumers, or its relays, in all processes. Returns `false` if it was paused already. Cancel safe.
     ///
-    /// Within about two seconds, they fetch and take nothing more, and finish the messages that they have. Messages can still
+    /// Within about two seconds, they start nothing more, and finish the batches that they have begun. Messages can still
     /// be enqueued, and [`process`](Self::process) still works. The pause outlasts restarts.
     ///
     /// # Errors

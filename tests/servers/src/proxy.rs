@@ -35,6 +35,7 @@ struct Faults {
     /// Both ends of all connections.
     sockets: Vec<Weak<TcpStream>>,
     is_silent: bool,
+    refuses: bool,
     /// How long each answer is held back.
     latency: Duration,
     /// Where new connections lead.
@@ -67,6 +68,9 @@ impl Proxy {
         let (handle, host) = (proxy.clone(), host.to_owned());
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
+                if handle.faults().refuses {
+                    continue;
+                }
                 let port = handle.faults().server_port;
                 if let Ok(server) = TcpStream::connect((host.as_str(), port)) {
                     handle.connect(&Arc::new(client), &Arc::new(server));
@@ -138,6 +142,14 @@ impl Proxy {
     pub fn cut(&self) {
         for socket in self.faults().sockets.iter().filter_map(Weak::upgrade) {
             let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+
+    /// Sets whether to close each new connection at once. Turning that on also cuts the open ones.
+    pub fn refuse(&self, refuses: bool) {
+        self.faults().refuses = refuses;
+        if refuses {
+            self.cut();
         }
     }
 

@@ -14,7 +14,7 @@ use crate::checkpoints::evidence::Seal;
 use crate::checkpoints::gate::{Lanes, News};
 use crate::checkpoints::servers::{Failure, Site};
 use crate::checkpoints::shards::Shards;
-use crate::outage::ends_run;
+use crate::outage::{Outage, ends_run};
 use crate::standby::Role;
 
 /// The keeper's ends of its gate.
@@ -37,7 +37,7 @@ pub(super) struct Crew<'s> {
     pub(super) has_warned_of_skips: AtomicBool,
     is_ready: AtomicBool,
     warning: Shared<()>,
-    outage: Shared<meter::Outage>,
+    outage: Shared<Outage>,
 }
 
 /// Something that lasts for as long as any partition holds it.
@@ -56,7 +56,7 @@ impl<T> Shared<T> {
 #[derive(Default)]
 pub(super) struct Trouble {
     warning: Option<Arc<()>>,
-    outage: Option<Arc<meter::Outage>>,
+    outage: Option<Arc<Outage>>,
 }
 
 impl<'s> Crew<'s> {
@@ -101,7 +101,7 @@ impl<'s> Crew<'s> {
                 let outage = is_asked.then(|| site.health.report(&error));
                 (error, outage)
             }
-            Failure::Log(error) => (error, is_asked.then(|| meter::broker_outage(group))),
+            Failure::Log(error) => (error, is_asked.then(|| Outage::only_in(meter::broker_outage(group)))),
         };
         trouble.outage = outage.map(|outage| self.outage.hold(|| outage));
         let warn = || {

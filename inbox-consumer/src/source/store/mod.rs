@@ -25,7 +25,7 @@ use crate::broker::Broker;
 use crate::job::{Company, Job, JobState, Origin, Task};
 use crate::options::Sources;
 use crate::parts::Parts;
-use crate::scheduler::{Draining, Scheduler, Source};
+use crate::scheduler::{Batch, Draining, Finished, Place, Scheduler, Source};
 use crate::shard::shard_of;
 use crate::worker::Worked;
 
@@ -154,11 +154,23 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
         if let Some(rest) = rest {
             self.requests.push(Box::pin(rest.map_ok(Event::Returned)));
         }
-        let mut followers: BTreeMap<usize, Vec<Lease>> = BTreeMap::new();
-        for job in scheduler.finish(finished) {
-            followers.entry(job.shard).or_default().push(job.message().lease());
+        self.release_all(scheduler.finish(finished));
+    }
+
+    /// Returns a batch to the store instead of running it, with the later messages of its keys. That is no attempt.
+    pub(crate) fn give_back<T>(&mut self, Batch { jobs, turn }: Batch<T>, scheduler: &mut Scheduler<T>) {
+        let mut finished = Finished::new(turn, Duration::ZERO);
+        finished.unsettled = jobs.iter().filter_map(Place::of).collect();
+        let followers = scheduler.finish(finished);
+        self.release_all(jobs.into_iter().chain(followers));
+    }
+
+    fn release_all<T>(&mut self, jobs: impl IntoIterator<Item = Job<T>>) {
+        let mut by_shard: BTreeMap<usize, Vec<Lease>> = BTreeMap::new();
+        for job in jobs {
+            by_shard.entry(job.shard).or_default().push(job.message().lease());
         }
-        for (shard, leases) in followers {
+        for (shard, leases) in by_shard {
             let released = release(&self.parts.shards[shard], leases);
             self.requests
                 .push(Box::pin(released.map_ok(|()| Event::Returned(Outlook::now()))));

@@ -1,0 +1,107 @@
+//! [`Watchdog`]: receives the signals of the process, and ends it if the service cannot.
+//!
+//! Code that blocks its thread cannot be cancelled. It can keep the application's runtime from seeing signals, and that runtime
+//! waits for it when `main` returns. So the watchdog has a thread and a runtime of its own.
+
+use std::io;
+use std::process::exit;
+use std::sync::Weak;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::stream;
+use inbox_core::{Error, ErrorKind, Result};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use super::probes::Probes;
+use super::signals::{Signal, Signals};
+use super::stopping::time_limit;
+
+/// How long the program has to end by itself, after the deadline or a second signal.
+const GRACE: Duration = Duration::from_secs(1);
+
+const TICK: Duration = Duration::from_millis(100);
+
+pub(super) struct Watchdog {
+    pub(super) probes: Probes,
+    /// Zero without a server.
+    pub(super) server_timeout: Duration,
+    /// Alive until the service and the tasks of its parts are dropped.
+    pub(super) service: Weak<()>,
+}
+
+impl Watchdog {
+    /// Returns the signals for the service, once the thread listens for them.
+    pub(super) fn start(self) -> Result<Signals> {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let (report, started) = std::sync::mpsc::channel();
+        let thread = move || {
+            let run = || {
+                tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build()?
+                    .block_on(async {
+                        let signals = Signals::of_the_process()?;
+                        let _ = report.send(Ok(()));
+                        self.watch(signals, &sender).await;
+                        Ok(())
+                    })
+            };
+            if let Err(error) = run() {
+                let _ = report.send(Err(error));
+            }
+        };
+        let text = "cannot listen for signals; give the service its shutdown with `until`";
+        std::thread::Builder::new()
+            .name("inbox-signals".into())
+            .spawn(thread)
+            .and_then(|_| started.recv().map_err(io::Error::other)?)
+            .map_err(|error| Error::new(ErrorKind::Unsupported, text).with_source(error))?;
+        Ok(Signals::new(stream::poll_fn(move |context| {
+            receiver.poll_recv(context)
+        })))
+    }
+
+    /// Returns if the service has ended without a signal, because the program may then continue with other work.
+    async fn watch(&self, mut signals: Signals, service: &mpsc::UnboundedSender<Signal>) {
+        let (has_signal, first_signal) = (AtomicBool::new(false), tokio::sync::Notify::new());
+        let second_signal = async {
+            let _ = service.send(signals.next().await);
+            has_signal.store(true, Ordering::Relaxed);
+            first_signal.notify_one();
+            let second = signals.next().await;
+            let _ = service.send(second);
+            sleep(GRACE).await;
+            tracing::error!("the program has not ended after a second signal; ending the process");
+            // As if the signal had ended it.
+            exit(if second == Signal::Terminate { 143 } else { 130 })
+        };
+        let deadline = async {
+            tokio::select! {
+                biased;
+                () = first_signal.notified() => {}
+                () = self.probes.shutdown.cancelled() => {}
+                () = service.closed() => return,
+            }
+            let deadline = Instant::now() + time_limit(&self.probes, self.server_timeout) + GRACE;
+            while self.service.strong_count() > 0 || self.probes.has_running_handler() {
+                if Instant::now() >= deadline {
+                    tracing::error!(
+                        "some code blocks its thread past the deadline of the shutdown; ending the process"
+                    );
+                    exit(1);
+                }
+                sleep(TICK).await;
+            }
+            // The runtime may still wait for other blocking work.
+            if has_signal.load(Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            () = second_signal => {}
+            () = deadline => {}
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! [`Line`]: the connection to a server in memory, which can fail as real ones do.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_consumer::{Broker, Committed, DeliveryOrder, Fetched, MemoryBroker, Publisher};
+use inbox_core::{
+    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind,
+    InboxStore, Key, MemoryInbox, Message, Pending, PendingCounts, PendingMessage, PendingState, Result, Transactions,
+    async_trait,
+};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::store::{Effects, Tx};
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Outage {
+    /// Requests fail at once.
+    Refused,
+    /// Requests are answered after the outage.
+    Frozen,
+    /// Requests wait for a connection, with pauses that double, as in the pool of sqlx.
+    Restarted,
+}
+
+#[derive(Clone)]
+pub(crate) struct Line<T> {
+    pub(crate) server: T,
+    outage: watch::Sender<Option<Outage>>,
+}
+
+impl<T> Line<T> {
+    pub(crate) fn to(server: T) -> Self {
+        let outage = watch::Sender::new(None);
+        Self { server, outage }
+    }
+
+    pub(crate) fn set(&self, outage: Option<Outage>) {
+        self.outage.send_replace(outage);
+    }
+
+    async fn reach(&self) -> Result<&T> {
+        let mut pause = Duration::from_millis(10);
+        loop {
+            let outage = *self.outage.borrow();
+            match outage {
+                None => return Ok(&self.server),
+                Some(Outage::Refused) => return Err(unavailable()),
+                Some(Outage::Frozen) => drop(self.outage.subscribe().changed().await),
+                Some(Outage::Restarted) => sleep(pause).await,
+            }
+            pause = (2 * pause).min(Duration::from_secs(6));
+        }
+    }
+
+    /// The consumer limits the time of a store's requests, but a broker's client does that itself.
+    async fn reach_in_time(&self) -> Result<&T> {
+        let reached = timeout(Duration::from_secs(15), self.reach()).await;
+        reached.unwrap_or_else(|_| Err(unavailable()))
+    }
+}
+
+fn unavailable() -> Error {
+    Error::new(ErrorKind::Unavailable, "test: no connection")
+}
+
+/// Implements a trait by passing its requests to the server.
+macro_rules! forward {
+    (
+        $trait:ident for $server:ty, by $reach:ident { $($other:tt)* }
+        $(fn $name:ident($($argument:ident: $type:ty),*) -> $answer:ty;)*
+    ) => {
+        #[async_trait]
+        impl $trait for Line<$server> {
+            $($other)*
+            $(async fn $name(&self, $($argument: $type),*) -> Result<$answer> {
+                $trait::$name(self.$reach().await?, $($argument),*).await
+            })*
+        }
+    };
+}
+
+forward! {
+    InboxStore for MemoryInbox<Effects>, by reach {
+        type Tx = Tx;
+
+        fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+            Some(self)
+        }
+    }
+    fn try_claim(tx: &mut Tx, group: &ConsumerGroup, delivery: Delivery) -> Claim;
+}
+
+forward! {
+    Transactions for MemoryInbox<Effects>, by reach {
+        fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {
+            Some(self)
+        }
+    }
+    fn begin() -> Tx;
+    fn commit(tx: Tx) -> ();
+    fn rollback(tx: Tx) -> ();
+}
+
+forward! {
+    Checkpoints for MemoryInbox<Effects>, by reach {}
+    fn read_checkpoints(group: &ConsumerGroup, prefix: &str) -> CheckpointRows;
+    fn swap_checkpoint(group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> bool;
+    fn redate_record(key: &Key, expected: SystemTime, new: SystemTime) -> Option<SystemTime>;
+}
+
+forward! {
+    Pending for MemoryInbox<Effects>, by reach {}
+    fn park(tx: &mut Tx, message: &PendingMessage, delay: Duration) -> bool;
+    fn take(group: &ConsumerGroup, limit: u32, lease: Duration) -> Vec<PendingMessage>;
+    fn settle(tx: &mut Tx, key: &Key, token: i64) -> Option<PendingState>;
+    fn fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
+    fn release(key: &Key, token: i64) -> bool;
+    fn acquire(key: &Key, lease: Duration) -> Acquired;
+    fn renew(key: &Key, token: i64, lease: Duration) -> bool;
+    fn blocked_keys(tx: &mut Tx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
+    fn retry(key: &Key) -> bool;
+    fn discard(key: &Key) -> bool;
+    fn find_pending(key: &Key) -> Option<PendingMessage>;
+    fn list_pending(
+        group: &ConsumerGroup, state: Option<PendingState>, after: Option<&PendingMessage>, limit: u32
+    ) -> Vec<PendingMessage>;
+    fn count_pending(group: &ConsumerGroup) -> PendingCounts;
+}
+
+forward! {
+    Broker for MemoryBroker, by reach_in_time {
+        type Receipt = usize;
+
+        fn ack_deadline(&self) -> Option<Duration> {
+            None
+        }
+
+        fn keep_order(&self) -> DeliveryOrder {
+            DeliveryOrder::KeptForOneClient { subscription: "orders".into() }
+        }
+    }
+    fn fetch(limit: usize) -> Vec<Fetched<usize>>;
+    fn ack(delivery: Committed<usize>) -> ();
+    fn nack(delivery: &usize, delay: Duration) -> ();
+    fn extend(delivery: &usize) -> ();
+    fn ping() -> ();
+}
+
+#[async_trait]
+impl Publisher for Line<MemoryBroker> {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        // Nothing is stored, because the consumers read this broker.
+        vec![self.reach_in_time().await.map(drop); messages.len()]
+    }
+}
