@@ -123,12 +123,10 @@ async fn main() -> Result<(), BoxError> {
     let service = Service::new().relay(outbox.relay(JetStreamPublisher::new(jetstream)).retention(WEEK));
     // An order needs only the database, so the service takes requests while the broker is down.
     let is_ready = |_: &str, status: Status| status.is_ready() || status == Status::BrokerUnavailable;
-    let probes = service.probes().ready_if(is_ready);
     let api = Router::new()
         .route("/orders", post(place).with_state(outbox.clone()))
         .route_layer(IdempotencyLayer::new(requests.clone()))
-        .route("/ready", get(probes.readiness()))
-        .route("/live", get(probes.liveness()));
+        .route("/ready", get(service.probes().ready_if(is_ready).readiness()));
     let service = service
         .consumer(consumer.retention(WEEK), routes(Shop { inbox, outbox, nats }))
         .task(requests.purge_every(Duration::from_secs(3600), Purge::older_than(WEEK))?)
