@@ -34,7 +34,7 @@ pub(crate) struct BrokerHealth {
 struct FailingFetches {
     since: Instant,
     latest: Evidence,
-    _outage: Outage,
+    outage: Outage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -102,6 +102,10 @@ impl BrokerHealth {
     fn fetch_has_failed(&self, error: &Error) {
         self.warn(error);
         self.note(Evidence::FailedFetch);
+        // A ping may have begun the outage in its own task, which a local recorder of metrics does not see.
+        if let Some(failing) = &mut *self.failing_fetches.lock() {
+            failing.outage = self.begin_outage();
+        }
     }
 
     /// Notes a failure, and returns the evidence before it.
@@ -109,7 +113,7 @@ impl BrokerHealth {
         let begin = || FailingFetches {
             since: Instant::now(),
             latest,
-            _outage: self.begin_outage(),
+            outage: self.begin_outage(),
         };
         mem::replace(
             &mut self.failing_fetches.lock().get_or_insert_with(begin).latest,

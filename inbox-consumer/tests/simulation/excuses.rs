@@ -149,6 +149,12 @@ pub(crate) fn for_repeat(
             Excuse::NoCheckpoint,
         ),
         (!is_settled && deleter == Deleter::Stranger, Excuse::RecordsDeleted),
+        // One process was still reading a gap again when the next had to report it.
+        (
+            done.effects.iter().any(|effect| effect.is_reread)
+                && (facts.steps_since(since, &[Action::PurgeBlindly])).any(|step| step.at <= done.at),
+            Excuse::RecordsDeleted,
+        ),
         (
             was_abandoned || facts.happened(&[Action::Damage]),
             Excuse::RecordsDeleted,
