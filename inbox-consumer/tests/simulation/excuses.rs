@@ -239,7 +239,7 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excus
         } else {
             facts.steps[0].at
         };
-        (first..=loss.backup_at).contains(&step.at) || loss.at <= step.at
+        (first..=loss.own_backup_at).contains(&step.at) || loss.at <= step.at
     };
     let has_purged = facts.steps_since(facts.steps[0].at, &purges).any(|step| harms(&step));
     // A consumer needs canaries from half a retention before its checkpoint. And a purge may be under way in a failover.

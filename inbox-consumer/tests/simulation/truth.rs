@@ -77,7 +77,10 @@ impl Contents {
 pub(crate) struct Loss {
     pub(crate) at: Instant,
     pub(crate) done_at: Instant,
+    /// The oldest backup that any shard has gone back to since, and the oldest of its own shard.
     pub(crate) backup_at: Instant,
+    pub(crate) own_backup_at: Instant,
+    place: Place,
     pub(crate) rested_at: Option<Instant>,
     pub(crate) known_partitions: usize,
 }
@@ -237,6 +240,8 @@ impl Facts {
                 at: Instant::now(),
                 done_at: done.at,
                 backup_at: backup.taken_at.unwrap(),
+                own_backup_at: backup.taken_at.unwrap(),
+                place,
                 rested_at: backup.rested_at,
                 known_partitions: backup.known_partitions,
             };
@@ -250,6 +255,9 @@ impl Facts {
             .map(|(_, loss)| loss)
         {
             loss.backup_at = loss.backup_at.min(backup.taken_at.unwrap());
+            if loss.place == place {
+                loss.own_backup_at = loss.own_backup_at.min(backup.taken_at.unwrap());
+            }
             loss.rested_at = loss.rested_at.min(backup.rested_at);
             loss.known_partitions = loss.known_partitions.min(backup.known_partitions);
         }
