@@ -30,7 +30,8 @@ pub(crate) fn ends_run(error: &Error, has_worked: bool) -> bool {
     if has_worked {
         matches!(error.kind(), ErrorKind::Schema | ErrorKind::Broker)
     } else {
-        !error.is_retryable()
+        // In an outage, a transaction can outlast the time that the server allows.
+        !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded
     }
 }
 
@@ -97,5 +98,17 @@ impl Throttle {
 
     fn reset(&self) {
         *self.0.lock() = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transaction_that_the_server_has_ended_is_no_wrong_setting() {
+        let ends_start = |kind| ends_run(&Error::new(kind, "test"), false);
+        assert!(ends_start(ErrorKind::Denied));
+        assert!(!ends_start(ErrorKind::TransactionEnded));
     }
 }
