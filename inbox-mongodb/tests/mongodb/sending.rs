@@ -1,17 +1,13 @@
 //! A `send` or `enqueue` in the caller's own session is cancelled or fails, and the caller commits anyway.
 
-use std::future::poll_fn;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::task::Poll;
 
 use inbox_consumer::{Consumer, MemoryBroker, Outbox};
 use inbox_core::{BoxError, Enqueued, Inbox, NewMessage, Result};
 use inbox_mongodb::MongoInbox;
 use inbox_mongodb::mongodb::bson::{Document, doc};
 use inbox_mongodb::mongodb::{self, ClientSession};
-use inbox_test_servers::{MongoDb, collect_logs};
-use tracing::{Event, Level, Metadata, Subscriber, span};
+use inbox_test_servers::{MongoDb, Warnings, cancel_at, collect_logs};
 
 use crate::consumer::{PAUSE, is_done};
 use crate::place::{HOUR, Place, eventually, fail, id, open_transactions, run_during};
@@ -100,54 +96,21 @@ async fn transact(
     }
 }
 
-/// Drops a future when it has to wait for the `nth` time. Returns `None` if it did.
-async fn cancel_at<T>(nth: u32, future: impl Future<Output = T>) -> Option<T> {
-    let (mut future, mut waits) = (Box::pin(future), 0);
-    poll_fn(|context| match future.as_mut().poll(context) {
-        Poll::Pending if waits + 1 == nth => Poll::Ready(None),
-        poll => {
-            waits += 1;
-            poll.map(Some)
-        }
-    })
-    .await
-}
-
-/// Counts the store's warnings.
-struct Warnings(Arc<AtomicU32>);
-
-impl Subscriber for Warnings {
-    fn enabled(&self, what: &Metadata<'_>) -> bool {
-        *what.level() == Level::WARN && what.target().starts_with("inbox")
-    }
-    fn event(&self, _: &Event<'_>) {
-        self.0.fetch_add(1, Ordering::SeqCst);
-    }
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-    fn enter(&self, _: &span::Id) {}
-    fn exit(&self, _: &span::Id) {}
-}
-
 /// Cancels one call at each of its awaits, and commits.
 async fn cancel_everywhere(shop: &Shop, call: Call, commit: Commit, order: Order) {
-    let warnings = Arc::new(AtomicU32::new(0));
-    let _logs = collect_logs(Warnings(Arc::clone(&warnings)));
     // The pool would give an id to the next case while the server still works on the last one.
     let mut used = Vec::new();
     for nth in 1.. {
         let name = format!("{call:?} {commit:?} {order:?} {nth}");
         let (mut session, mut has_finished) = (shop.session().await, false);
         let session_id = session.id().clone();
-        warnings.store(0, Ordering::SeqCst);
+        let warnings = Warnings::default();
+        let _logs = collect_logs(warnings.clone());
         let committed = transact(commit, &mut session, async |session| {
             if order == Order::Before {
                 shop.order(session, &name).await?;
             }
-            let answer = cancel_at(nth, shop.call(call, session, &name)).await;
+            let answer = cancel_at(nth - 1, shop.call(call, session, &name)).await;
             has_finished = answer.transpose().unwrap().is_some();
             if order == Order::After {
                 shop.order(session, &name).await?;
@@ -159,12 +122,12 @@ async fn cancel_everywhere(shop: &Shop, call: Call, commit: Commit, order: Order
             assert!(nth > 3, "{name}");
             committed.unwrap();
             assert_eq!(stored, [u64::from(order != Order::Never), 1, 1], "{name}");
-            assert_eq!(warnings.load(Ordering::SeqCst), 0, "{name}");
+            assert_eq!(warnings.count(""), 0, "{name}");
             return;
         }
         assert_eq!(stored, [0; 3], "{name}");
         // The driver does not ask the server to commit a transaction in which no operation has ended.
-        let has_warned = order == Order::Never && warnings.load(Ordering::SeqCst) > 0;
+        let has_warned = order == Order::Never && warnings.count("was cancelled") > 0;
         assert!(committed.is_err() || has_warned, "{name}");
         assert_eq!(*session.id(), session_id, "{name}");
         used.push(session);
@@ -251,7 +214,7 @@ async fn handler_that_sends_in_the_session_runs_again_after_a_step_down_or_a_can
                 shop.call(Call::Send, session, "a").await?;
                 unreachable!("the transaction has survived the step-down");
             }
-            1 => assert!(cancel_at(2, shop.call(Call::Send, session, "a")).await.is_none()),
+            1 => assert!(cancel_at(1, shop.call(Call::Send, session, "a")).await.is_none()),
             _ => drop(shop.call(Call::Send, session, "a").await?),
         }
         Ok::<_, BoxError>(())
