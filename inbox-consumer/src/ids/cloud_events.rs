@@ -1,6 +1,6 @@
 //! Reads the id of a CloudEvent.
 
-use inbox_core::reading::Envelope;
+use inbox_core::reading::{Envelope, unmarked};
 use inbox_core::{Message, MessageId, Result};
 
 use super::header::{NoId, header, invalid};
@@ -39,6 +39,14 @@ pub(super) fn read(message: &Message) -> Result<(MessageId, String), NoId> {
             NoId::Absent(not_an_event(&not.problem))
         }
     })?;
+    // Released versions store such an event as a dead letter with another id. If it had its own now, a retry and a redelivery
+    // would both run.
+    if unmarked(&message.payload) != message.payload {
+        return Err(NoId::Absent(invalid(
+            "cannot read the id of this CloudEvent: its payload begins with a byte order mark; let the producer send UTF-8 \
+             without one, or add a fallback with `IdSource::or`".into(),
+        )));
+    }
     let attribute = |name: &str| {
         let missing = || NoId::Malformed(not_an_event(&format!("its payload has no text field `{name}`")));
         envelope.text(name).ok_or_else(missing)

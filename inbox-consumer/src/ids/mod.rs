@@ -45,7 +45,7 @@ impl IdSource {
     /// Reads the attributes `source` and `id` of a CloudEvent. The id is `MessageId::from_parts([source, id])`.
     ///
     /// In binary mode, they are headers with the prefix `ce_`, `ce-`, `cloudEvents_` or `cloudEvents:`. Otherwise, the
-    /// payload must be one event in JSON.
+    /// payload must be one event in JSON, in UTF-8 without a byte order mark.
     pub const fn cloud_events() -> Self {
         Self(Place::CloudEvents)
     }
@@ -90,9 +90,9 @@ impl IdSource {
     /// Reads the id from `fallback` if this source finds none. Use it if the producers of a topic put their ids in different
     /// places. Messages for which this source finds an id keep it.
     ///
-    /// A source finds none if its header is missing or blank, if the message is no CloudEvent, or if its function returns an
-    /// error. So a function must answer the same for every delivery. A malformed id still makes a dead letter: a header with
-    /// several values, an incomplete CloudEvent, or a panic.
+    /// A source finds none if its header is missing or blank, or if the message is no CloudEvent. A malformed id still makes a
+    /// dead letter, such as a header with several values or an incomplete CloudEvent. So does the error of a function, because
+    /// it may work for the next delivery, which would then get another id. Put a function last.
     ///
     /// ```
     /// use inbox_consumer::IdSource;
@@ -150,11 +150,11 @@ impl IdSource {
                 Err(NoId::Absent(invalid(text.into())))
             }
             Place::Position => Ok(without_text(position(message))),
-            Place::Function(derive) => without_panic(|| derive(message))
-                .map_err(NoId::Malformed)?
-                .map_err(|error| {
-                    NoId::Absent(invalid("cannot derive the id of the message".into()).with_source(error))
-                }),
+            Place::Function(derive) => {
+                let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);
+                let derived = without_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
+                derived.map_err(NoId::Malformed)
+            }
             Place::Either { sources, .. } => {
                 let first = match sources[0].read(message) {
                     Err(NoId::Absent(error)) => error,

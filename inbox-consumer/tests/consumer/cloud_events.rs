@@ -125,10 +125,20 @@ async fn other_route_reads_the_envelope_and_warns_once() {
 }
 
 #[test]
-fn byte_order_mark_does_not_change_the_id() {
-    let message = IdSource::unidentified(format!("\u{feff}{}", event("paid", "")));
-    let message = IdSource::cloud_events().identify(message, ()).message;
-    assert_eq!(message.id, MessageId::from_parts(["/shop", "pay-17"]).unwrap());
+fn event_with_a_byte_order_mark_keeps_the_id_of_its_dead_letter_unless_a_fallback_reads_one() {
+    let identify = |source: IdSource| {
+        let message = IdSource::unidentified(format!("\u{feff}{}", event("paid", "")));
+        source.identify(message, ())
+    };
+    let refused = identify(IdSource::cloud_events());
+    assert!(refused.invalid.unwrap().to_string().contains("byte order mark"));
+    assert_eq!(refused.message.id, identify(IdSource::header("none")).message.id);
+
+    let marked = IdSource::from_fn(|message| {
+        MessageId::from_parts(["source", "id"].map(|name| message.cloud_event_attribute(name).unwrap_or_default()))
+    });
+    let read = identify(IdSource::cloud_events().or(marked)).message.id;
+    assert_eq!(read, MessageId::from_parts(["/shop", "pay-17"]).unwrap());
 }
 
 #[tokio::test(start_paused = true)]

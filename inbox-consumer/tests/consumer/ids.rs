@@ -124,3 +124,10 @@ fn fallback_is_for_an_absent_id_and_not_for_a_malformed_one() {
     }
     assert!(!source.is_position() && source.or(IdSource::position()).is_position());
 }
+
+#[test]
+fn failed_function_has_no_fallback_because_it_may_work_for_the_next_delivery() {
+    let source = IdSource::from_fn(|_| Err("the registry is down")).or(IdSource::header("b"));
+    let error = id(&source, message(&[("b", "2")], "")).unwrap_err();
+    assert!(error.contains("the registry is down"), "{error}");
+}
