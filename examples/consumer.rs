@@ -23,10 +23,10 @@ async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt::init(); // logs why messages fail
     let setting = |name| std::env::var(name).map_err(|_| format!("set the variable {name}"));
 
-    let pool = sqlx::PgPool::connect(&setting("DATABASE_URL")?).await?;
+    let store = PostgresInbox::connect(&setting("DATABASE_URL")?).await?;
     let table = "CREATE TABLE IF NOT EXISTS invoices (order_id text, cents bigint)";
-    sqlx::query(table).execute(&pool).await?;
-    let inbox = Inbox::new(PostgresInbox::new(pool), "billing")?;
+    sqlx::query(table).execute(store.pool()).await?;
+    let inbox = Inbox::new(store, "billing")?;
     inbox.setup().await?;
 
     let jetstream = jetstream::new(async_nats::connect(setting("NATS_URL")?).await?);

@@ -108,9 +108,9 @@ fn routes(shop: Shop) -> Routes<PostgresTx, Shop> {
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt::init();
     let setting = |name| std::env::var(name).map_err(|_| format!("set the variable {name}"));
-    let pool = sqlx::PgPool::connect(&setting("DATABASE_URL")?).await?;
-    sqlx::raw_sql(TABLES).execute(&pool).await?;
-    let inbox = Inbox::new(Store::new(pool), "orders")?;
+    let store = Store::connect(&setting("DATABASE_URL")?).await?;
+    sqlx::raw_sql(TABLES).execute(store.pool()).await?;
+    let inbox = Inbox::new(store, "orders")?;
     inbox.setup().await?;
     let (outbox, requests) = (Outbox::new(&inbox)?, inbox.for_group("orders-api")?);
     let nats = async_nats::connect(setting("NATS_URL")?).await?;

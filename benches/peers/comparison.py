@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from random import Random
 from statistics import median
 
-ROUNDS = int(os.environ.get("ROUNDS", 3))
 BATCH = int(os.environ.get("BATCH", 500))
 
 Measure = Callable[[], list[float]]
@@ -51,10 +50,10 @@ class Comparison:
         return f"  {contender.name:30}{numbers}{peak:>6}"
 
 
-def in_turns(comparisons: list[Comparison]) -> None:
+def in_turns(comparisons: list[Comparison], rounds: int) -> None:
     """Shuffles each round, so that other load affects all, and so does what a contender leaves the machine to do."""
     start, random = time.monotonic(), Random(0)
-    for number in range(ROUNDS):
+    for number in range(rounds):
         for comparison in comparisons:
             contenders = comparison.ours + comparison.baselines
             for contender in random.sample(contenders, len(contenders)):

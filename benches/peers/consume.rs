@@ -14,7 +14,7 @@ use crate::driver::Driver;
 use crate::measure::{EFFECTS, commits, now, report};
 use crate::{Billing, Order, Result};
 
-const ONE: &str = "INSERT INTO effects (n) VALUES ($1)";
+pub(crate) const ONE: &str = "INSERT INTO effects (n) VALUES ($1)";
 const SLOW: &str = "INSERT INTO effects (n) SELECT $1 FROM pg_sleep(0.01)";
 
 pub(crate) async fn when_idle<P: Driver>(inbox: Billing<P>, total: u32) -> Result {
@@ -34,8 +34,9 @@ pub(crate) async fn when_idle<P: Driver>(inbox: Billing<P>, total: u32) -> Resul
     report(EFFECTS, total, 0.0).await
 }
 
-pub(crate) async fn singly<P: Driver>(inbox: Billing<P>, total: u32) -> Result {
-    let (consumer, rate) = timed(Consumer::from_store(inbox).concurrency(16), total);
+pub(crate) async fn singly<P: Driver>(inbox: Billing<P>, total: u32, prefetch: Option<usize>) -> Result {
+    let consumer = Consumer::from_store(inbox).concurrency(16);
+    let (consumer, rate) = timed(prefetch.into_iter().fold(consumer, Consumer::prefetch), total);
     consumer
         .run(async |tx, message| P::one(tx, ONE, from_json(message)).await)
         .await?;
@@ -93,7 +94,7 @@ fn timed<B: Broker, P: Driver>(
     (consumer.until(done), rate)
 }
 
-fn from_json(message: &Message) -> i64 {
+pub(crate) fn from_json(message: &Message) -> i64 {
     serde_json::from_slice::<Order>(&message.payload).unwrap().n.into()
 }
 

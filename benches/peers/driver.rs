@@ -1,10 +1,8 @@
 //! What differs between sqlx and tokio-postgres.
 
 use std::ops::Range;
-use std::time::Duration;
 
-use inbox::postgres::sqlx::postgres::PgPoolOptions;
-use inbox::postgres::sqlx::{self, Connection, PgPool};
+use inbox::postgres::sqlx::{self, PgPool};
 use inbox::postgres::{Builder, PostgresInbox, PostgresTx, deadpool_postgres, driver, tokio_postgres};
 use inbox::{EnqueueIn, Enqueued, NewMessage};
 
@@ -12,7 +10,9 @@ use crate::measure::now;
 use crate::{Billing, Order, Result};
 
 const MANY: &str = "INSERT INTO effects (n) SELECT unnest($1::bigint[])";
-const CONNECTIONS: u16 = 20;
+
+/// As many as `PostgresInbox::connect` opens.
+const CONNECTIONS: usize = 20;
 
 pub(crate) trait Driver: driver::Pool + Clone {
     async fn open(url: &str) -> Result<Self>;
@@ -20,7 +20,7 @@ pub(crate) trait Driver: driver::Pool + Clone {
     fn store(self, url: &str) -> Result<Builder<Self>>;
     /// Enqueues in one transaction of the driver. Returns the time just before the commit.
     async fn enqueue(&self, inbox: &Billing<Self>, numbers: Range<u32>) -> Result<u128>;
-    async fn one(tx: &mut PostgresTx<Self>, sql: &'static str, n: i64) -> Result;
+    fn one(tx: &mut PostgresTx<Self>, sql: &'static str, n: i64) -> impl Future<Output = Result> + Send;
     async fn many(tx: &mut PostgresTx<Self>, numbers: Vec<i64>) -> Result;
 }
 
@@ -41,18 +41,8 @@ where
 }
 
 impl Driver for PgPool {
-    /// As in the guide's section "Round trips".
     async fn open(url: &str) -> Result<Self> {
-        let options = PgPoolOptions::new().max_connections(CONNECTIONS.into());
-        let options = options.test_before_acquire(false).before_acquire(|connection, usage| {
-            Box::pin(async move {
-                if usage.idle_for > Duration::from_secs(1) {
-                    connection.ping().await?;
-                }
-                Ok(true)
-            })
-        });
-        Ok(options.connect(url).await?)
+        Ok(PostgresInbox::connect(url).await?.pool().clone())
     }
 
     fn store(self, _: &str) -> Result<Builder<Self>> {
@@ -80,7 +70,7 @@ impl Driver for PgPool {
 impl Driver for deadpool_postgres::Pool {
     async fn open(url: &str) -> Result<Self> {
         let manager = deadpool_postgres::Manager::new(url.parse()?, tokio_postgres::NoTls);
-        Ok(Self::builder(manager).max_size(CONNECTIONS.into()).build()?)
+        Ok(Self::builder(manager).max_size(CONNECTIONS).build()?)
     }
 
     fn store(self, url: &str) -> Result<Builder<Self>> {

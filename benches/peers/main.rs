@@ -1,13 +1,19 @@
 //! Our side of the comparison with other libraries. `benches/peers/run` starts it, and describes its commands.
 //!
-//! The first argument is the driver, `sqlx` or `tokio-postgres`. The database is in `DATABASE_URL`.
+//! The first argument is the driver: `sqlx` with the pool of `PostgresInbox::connect`, `sqlx-default` with sqlx's default
+//! pool, or `tokio-postgres`. The database is in `DATABASE_URL`.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
 mod consume;
 mod driver;
 mod enqueue;
+mod lasting;
 mod measure;
+#[path = "../support/producer.rs"]
+mod producer;
+
+use std::time::Duration;
 
 use inbox::postgres::{PostgresInbox, deadpool_postgres, sqlx::PgPool};
 use inbox::{BoxError, Inbox};
@@ -30,8 +36,9 @@ async fn main() -> Result {
     // Under `cargo bench`, `DATABASE_URL` can be anybody's database.
     let is_cargo = arguments.contains(&"--bench");
     match &arguments[..] {
-        ["sqlx", command @ ..] if !is_cargo => run::<PgPool>(command).await,
-        ["tokio-postgres", command @ ..] if !is_cargo => run::<deadpool_postgres::Pool>(command).await,
+        ["sqlx", command @ ..] if !is_cargo => run(PgPool::open, command).await,
+        ["sqlx-default", command @ ..] if !is_cargo => run(async |url| Ok(PgPool::connect(url).await?), command).await,
+        ["tokio-postgres", command @ ..] if !is_cargo => run(deadpool_postgres::Pool::open, command).await,
         _ => {
             println!("To compare the library with its peers, use benches/peers/run.");
             Ok(())
@@ -39,9 +46,9 @@ async fn main() -> Result {
     }
 }
 
-async fn run<P: Driver>(command: &[&str]) -> Result {
+async fn run<P: Driver>(open: impl AsyncFn(&str) -> Result<P>, command: &[&str]) -> Result {
     let url = std::env::var("DATABASE_URL")?;
-    let pool = P::open(&url).await?;
+    let pool = open(&url).await?;
     let mut store = pool.clone().store(&url)?;
     if let ["writers", _, wakeups] = *command {
         store = store.wakeups(wakeups == "on");
@@ -53,7 +60,12 @@ async fn run<P: Driver>(command: &[&str]) -> Result {
         ["writers", total, _] => enqueue::with_writers(&pool, &inbox, total.parse()?).await,
         ["send", total] => enqueue::slowly(&pool, &inbox, total.parse()?).await,
         ["listen", total] => consume::when_idle(inbox, total.parse()?).await,
-        ["single", total] => consume::singly(inbox, total.parse()?).await,
+        ["single", total] => consume::singly(inbox, total.parse()?, None).await,
+        ["single", total, prefetch] => consume::singly(inbox, total.parse()?, Some(prefetch.parse()?)).await,
+        ["consumer", seconds, keys] => {
+            lasting::consume(inbox, Duration::from_secs(seconds.parse()?), keys.parse()?).await
+        }
+        ["relay", seconds, keys] => lasting::relay(inbox, Duration::from_secs(seconds.parse()?), keys.parse()?).await,
         ["batch", total, size] => consume::in_batches(inbox, total.parse()?, size.parse()?).await,
         ["kafka-batch", address, topic, total, size] => {
             let (total, size) = (total.parse()?, size.parse()?);

@@ -8,13 +8,14 @@ from pathlib import Path
 
 from processes import Command, call
 
-# The other versions are in java/pom.xml and river-rust/manifest.toml.
+# The other versions are in java/pom.xml, awa/manifest.toml and river-rust/manifest.toml.
 RIVER, PGX, PG_BOSS, PG = "v0.51.2", "v5.13.0", "12.38.1", "8.23.1"
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 BUILD = Path(os.environ.get("PEERS_BUILD") or Path(tempfile.gettempdir(), "inbox-peers")).resolve()
 RIVER_GO = BUILD / "river/peer"
+AWA = BUILD / "awa/target/release/peer"
 RIVER_RUST = BUILD / "river-rust/target/release/peer"
 
 
@@ -79,6 +80,6 @@ def build_java(folder: Path) -> None:
 
 
 def build_rust() -> None:
-    folder = copy("river-rust")
-    (folder / "manifest.toml").replace(folder / "Cargo.toml")
-    call("cargo", "build", "-q", "--release", "--target-dir", "target", cwd=folder)
+    for folder in map(copy, ["awa", "river-rust"]):
+        (folder / "manifest.toml").replace(folder / "Cargo.toml")
+        call("cargo", "build", "-q", "--release", "--target-dir", "target", cwd=folder)

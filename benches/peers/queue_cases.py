@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from comparison import BATCH, Comparison, Contender, Measure, is_wanted
 from processes import Command, call, start, wait_for
-from programs import RIVER_GO, RIVER_RUST, pg_boss
+from programs import AWA, RIVER_GO, RIVER_RUST, pg_boss
 from servers import EMPTY, Postgres
 
 
@@ -55,14 +55,16 @@ class Queue:
 
 
 def contenders(measures: dict[str, Measure]) -> list[Contender]:
-    """Leaves out River for Rust if it is not built."""
-    return [Contender(name, measure) for name, measure in measures.items() if RIVER_RUST.exists() or "Rust" not in name]
+    """Leaves out the peers in Rust that are not built."""
+    absent = tuple(name for name, program in (("Awa", AWA), ("River for Rust", RIVER_RUST)) if not program.exists())
+    return [Contender(name, measure) for name, measure in measures.items() if not name.startswith(absent)]
 
 
 def cases(stack: ExitStack, ours: str) -> list[Comparison]:
     total, queue, boss = int(os.environ.get("N", 40_000)), Queue(stack), pg_boss()
     drivers: dict[str, Command] = {f"ours, {driver}": [ours, driver] for driver in ("sqlx", "tokio-postgres")}
     sqlx, river_filler = drivers["ours, sqlx"], [RIVER_GO, "plain"]
+    awa_filler: Command = [AWA, "copy"]
 
     def enqueue(count: int, size: int) -> Comparison:
         peers: dict[str, Command] = {
@@ -70,6 +72,7 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
             "River, no deduplication": [RIVER_GO, "plain"],
             "River for Rust, unique jobs": [RIVER_RUST, "unique"],
             "pg-boss, unique ids": boss,
+            "Awa, unique jobs": [AWA, "unique"],
         }
         sides = [
             contenders({name: queue.rate([*program, "enqueue", count, size]) for name, program in side.items()})
@@ -83,12 +86,15 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
         "River, 2,000 workers": queue.work([RIVER_GO, 2_000], river_filler, *single),
         "River for Rust, 100 workers": queue.work([RIVER_RUST, 100], river_filler, *single),
         "pg-boss": queue.work(boss, boss, *single),
+        "Awa, defaults": queue.work([AWA, "default:record"], awa_filler, *single),
+        "Awa, 256 workers": queue.work([AWA, "256:record"], awa_filler, *single),
     }
     idle_peers = {
         "River, defaults": queue.latency([RIVER_GO, "default"]),
         "River, cooldown 2 ms": queue.latency([RIVER_GO, 100]),
         "River for Rust, cooldown 2 ms": queue.latency([RIVER_RUST, 100]),
         "pg-boss, notify": queue.latency(boss),
+        "Awa, defaults": queue.latency([AWA, "default:record"]),
     }
     comparisons = [
         enqueue(total // 40, 1),
@@ -102,6 +108,14 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
             "work, 1 per transaction, 16 at once",
             contenders({name: queue.work(program, sqlx, *single) for name, program in drivers.items()}),
             contenders(single_peers),
+        ),
+        Comparison(
+            "settings, 1 per transaction, 16 at once",
+            [
+                Contender(".prefetch(1_000)", queue.work(sqlx, sqlx, *single, 1_000)),
+                Contender("sqlx's default pool", queue.work([ours, "sqlx-default"], sqlx, *single)),
+            ],
+            [Contender("as in the guide", queue.work(sqlx, sqlx, *single))],
         ),
         # Only River Pro has batches.
         Comparison(

@@ -4,6 +4,7 @@ import itertools
 import os
 import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 import time
@@ -11,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from processes import call, start
+from processes import call, start, wait_for
 from programs import ROOT
 
 EMPTY = "template1"
@@ -31,6 +32,7 @@ class Postgres:
         self.numbers = itertools.count()
         (self.port,) = free_ports(1)
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="peers-"))
+        self.data = Path(folder, "data")
         options = {"cwd": folder}
         if os.geteuid() == 0:
             shutil.chown(folder, "postgres")
@@ -56,6 +58,22 @@ class Postgres:
         name = self.create(template)
         yield self.env(name)
         self.sql("postgres", f"DROP DATABASE {name} WITH (FORCE)")
+
+    def hold_snapshot(self, stack: ExitStack, env: dict[str, str]) -> None:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        session = start(stack, self.bin / "psql", "-XAtq", env["DATABASE_URL"], **pipes)
+        print("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 'held';", file=session.stdin, flush=True)
+        wait_for(session, "held")
+
+    def processor_seconds(self) -> float:
+        """Returns the time of all processes of the server, including those that have ended."""
+        main, ticks = (self.data / "postmaster.pid").read_text().split()[0], 0
+        for stat in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(OSError):
+                fields = stat.read_text().rpartition(")")[2].split()
+                if main in (stat.parent.name, fields[1]):
+                    ticks += sum(map(int, fields[11:15]))
+        return ticks / os.sysconf("SC_CLK_TCK")
 
     def env(self, database: str) -> dict[str, str]:
         address = f"127.0.0.1:{self.port}/{database}"

@@ -1,7 +1,7 @@
 //! Invoices in PostgreSQL.
 
 use inbox::Transactions;
-use inbox::postgres::sqlx::{self, PgPool, Row};
+use inbox::postgres::sqlx::{self, Row};
 use inbox::postgres::{PostgresInbox, PostgresTx};
 
 use crate::Result;
@@ -13,7 +13,7 @@ pub(crate) struct PostgresLedger {
 
 impl PostgresLedger {
     pub(crate) async fn connect(url: &str) -> Result<Self> {
-        let store = PostgresInbox::new(PgPool::connect(url).await?);
+        let store = PostgresInbox::connect(url).await?;
         Ok(Self { store })
     }
 }

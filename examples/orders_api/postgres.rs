@@ -7,7 +7,7 @@ use sqlx::Row;
 use crate::{NewOrder, Order, Orders, Payment};
 
 pub(crate) async fn connect(url: &str) -> Result<PostgresInbox, BoxError> {
-    Ok(PostgresInbox::new(sqlx::PgPool::connect(url).await?))
+    Ok(PostgresInbox::connect(url).await?)
 }
 
 #[async_trait]

@@ -8,8 +8,11 @@ use inbox_core::{Error, ErrorKind, Result, WaitPolicy};
 use sqlx::PgPool;
 
 use crate::backlog::Backlog;
+use crate::bounds::Surveyors;
 use crate::driver::Pool;
+use crate::first_minute::FirstMinutes;
 use crate::guard::{self, Guard};
+use crate::pending::CountStarts;
 use crate::places::Places;
 use crate::spares::Spares;
 use crate::sql::{Names, PLAN_WITH_INDEXES, Statements};
@@ -206,6 +209,9 @@ impl<P> Builder<P> {
                 spares: self.spares,
                 has_wakeups: self.has_wakeups,
                 backlog: Backlog::default(),
+                surveyors: Surveyors::default(),
+                count_starts: CountStarts::default(),
+                first_minutes: FirstMinutes::default(),
                 records_size: TableSize::default(),
                 pending_size: TableSize::default(),
                 places: Places::default(),

@@ -137,6 +137,7 @@ impl<P: Pool> PostgresInbox<P> {
         self.try_privileges(tx).await?;
         try_tables(self, tx).await?;
         self.check_positions(tx, health).await?;
+        self.check_running_index(tx, health).await?;
         self.check_checkpoints(tx, health).await
     }
 

@@ -200,6 +200,25 @@ pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
     Error::new(kind, message).with_source(error)
 }
 
+/// Does not quote the URL, which can contain a password.
+#[cfg(feature = "sqlx")]
+pub(crate) const INVALID_URL: &str =
+    "the URL of the database is invalid; write it as postgres://user:password@host/database";
+
+/// Converts the error of opening a new pool. That has no other users, so a timeout is the server's.
+#[cfg(feature = "sqlx")]
+pub(crate) fn of_connect<C: Connection>(error: BoxError) -> Error {
+    let (kind, message) = match kind_of::<C>(&*error) {
+        Some(ErrorKind::InvalidInput) => (ErrorKind::InvalidInput, INVALID_URL),
+        Some(ErrorKind::Busy) => (
+            ErrorKind::Unavailable,
+            "the database accepts no connection; check its address, and whether it runs",
+        ),
+        _ => return of_begin::<C>(error),
+    };
+    Error::new(kind, message).with_source(error)
+}
+
 /// Converts the error of a commit.
 pub(crate) fn of_commit<C: Connection>(error: BoxError) -> Error {
     let error = match error.downcast::<Error>() {

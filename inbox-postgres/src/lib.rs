@@ -6,8 +6,7 @@
 //! use inbox_core::{Inbox, MessageId};
 //! use inbox_postgres::{PostgresInbox, sqlx};
 //!
-//! let pool = sqlx::PgPool::connect("postgres://localhost/shop").await?;
-//! let inbox = Inbox::new(PostgresInbox::new(pool), "billing")?;
+//! let inbox = Inbox::new(PostgresInbox::connect("postgres://localhost/shop").await?, "billing")?;
 //! inbox.setup().await?; // creates the tables; you can call this at every start
 //!
 //! let id = MessageId::new("order-17")?;
@@ -25,8 +24,8 @@
 //!
 //! # Drivers
 //!
-//! Pass the connection pool of your database driver to [`PostgresInbox::new`], and enable the driver's feature. The
-//! handler gets a transaction of this driver.
+//! If you already have a connection pool, or use another driver than sqlx, pass the pool to [`PostgresInbox::new`], and
+//! enable the driver's feature. The handler gets a transaction of this driver.
 //!
 //! | driver | feature | connection pool | your own transactions |
 //! | --- | --- | --- | --- |
@@ -135,14 +134,18 @@
 
 mod access;
 mod backlog;
+mod bounds;
 mod builder;
 mod check;
 mod checkpoints;
 mod claim;
+#[cfg(feature = "sqlx")]
+mod connect;
 mod connection;
 mod connection_limits;
 pub mod driver;
 mod error;
+mod first_minute;
 mod forecast;
 mod guard;
 #[cfg(feature = "http")]

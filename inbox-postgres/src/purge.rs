@@ -129,7 +129,11 @@ impl<P: Pool> PostgresInbox<P> {
         let (removed, next) = match purge.cursor.map_or(Next::Start { round: 0 }, Next::from) {
             Next::Start { round } => {
                 let messages = tx.rows(step.query(&self.sql.purge.pending)).await?.len();
-                let (removed, next) = self.purge_by_index(&mut tx, step, None, look_at).await?;
+                let first_minute = match messages {
+                    0 => self.first_minute(&mut tx, group).await?,
+                    _ => None,
+                };
+                let (removed, next) = self.purge_by_index(&mut tx, step, first_minute, look_at).await?;
                 let is_unfinished = step.is_full(messages as u64) && (purge.follows_cursors || removed > 0);
                 // The records of further discarded messages can be anywhere.
                 let again = Next::Start {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{Error, ErrorKind, Result, SchemaVersion, SetupProgress, Transactions};
+use inbox_core::{Error, ErrorKind, Health, Result, SchemaVersion, SetupProgress, Transactions};
 
 use crate::connection::one;
 use crate::driver::{Connection, Pool, Query};
@@ -18,6 +18,7 @@ const LONGEST_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 
 /// How long a step tries to get its locks.
 const PATIENCE: Duration = Duration::from_mins(1);
+const PATIENCE_FOR_ADDITIONS: Duration = Duration::from_secs(2);
 
 type Progress<'a> = &'a (dyn Fn(SetupProgress) + Send + Sync);
 
@@ -71,7 +72,34 @@ impl<P: Pool> PostgresInbox<P> {
         Ok(())
     }
 
+    /// Adds the index of running messages if the server lets this role do so within a few seconds. The store works without it.
+    pub(crate) async fn index_running(&self) {
+        let step = &self.sql.schema.index_running;
+        if let Err(error) = self.complete_within(step, PATIENCE_FOR_ADDITIONS, &|_| {}).await {
+            let cause = std::error::Error::source(&error).map(ToString::to_string);
+            tracing::info!(
+                cause,
+                "cannot add the index of running messages; `check` says what to run"
+            );
+        }
+    }
+
+    pub(crate) async fn check_running_index(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
+        if self.is_needed(tx, &self.sql.schema.index_running).await? {
+            health.note(format!(
+                "{} lacks the index of running messages, so ordering keys slow down during a backup; call `setup` as the \
+                 table's owner, or run the output of `inbox setup --print-sql`",
+                self.sql.names.pending
+            ));
+        }
+        Ok(())
+    }
+
     pub(crate) async fn complete(&self, step: &Step, progress: Progress<'_>) -> Result<()> {
+        self.complete_within(step, PATIENCE, progress).await
+    }
+
+    async fn complete_within(&self, step: &Step, patience: Duration, progress: Progress<'_>) -> Result<()> {
         let mut done = 0;
         let mut lock_wait = SHORTEST_LOCK_WAIT;
         let mut last_advance = Instant::now();
@@ -84,7 +112,7 @@ impl<P: Pool> PostgresInbox<P> {
                     last_advance = Instant::now();
                 }
                 Err(error) if !matches!(error.kind(), ErrorKind::Busy | ErrorKind::Conflict) => return Err(error),
-                Err(error) if last_advance.elapsed() > PATIENCE => {
+                Err(error) if last_advance.elapsed() > patience => {
                     let message = format!(
                         "setup could not lock a table for {}; end long transactions, such as a backup, and run it again",
                         step.name

@@ -16,13 +16,16 @@ use parking_lot::Mutex;
 use sqlx::PgPool;
 
 use crate::backlog::Backlog;
+use crate::bounds::Surveyors;
 use crate::connection::one;
 use crate::driver::{Cause, Connection, Pool, Query, Row};
 use crate::error;
+use crate::first_minute::FirstMinutes;
 use crate::forecast::Forecast;
 use crate::guard::Guard;
 use crate::identity::HAS_STANDBYS;
 use crate::interrupt::Interrupter;
+use crate::pending::CountStarts;
 use crate::places::Places;
 use crate::spares::Spares;
 use crate::sql::Statements;
@@ -95,6 +98,9 @@ pub(crate) struct Shared {
     pub(crate) spares: Arc<Spares>,
     pub(crate) has_wakeups: bool,
     pub(crate) backlog: Backlog,
+    pub(crate) surveyors: Surveyors,
+    pub(crate) count_starts: CountStarts,
+    pub(crate) first_minutes: FirstMinutes,
     pub(crate) records_size: TableSize,
     pub(crate) pending_size: TableSize,
     pub(crate) places: Places,

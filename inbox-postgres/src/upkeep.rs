@@ -69,6 +69,7 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         self.remember_tables(&mut tx).await?;
         let is_sequence_behind = self.is_sequence_behind(&mut tx, None).await?;
         let has_checkpoints = !self.is_needed(&mut tx, &self.sql.schema.create_checkpoints).await?;
+        let has_running_index = !self.is_needed(&mut tx, &self.sql.schema.index_running).await?;
         self.rollback(tx).await?;
         try_rollback(self, &ConsumerGroup::internal()).await?;
         if is_sequence_behind {
@@ -76,6 +77,9 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         }
         if !has_checkpoints {
             self.set_up_checkpoints().await?;
+        }
+        if !has_running_index {
+            self.index_running().await;
         }
         Ok(())
     }
@@ -125,9 +129,9 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
             let message = format!("{table} has no index for purging; create the one in `setup_sql`");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        let mut row = one(tx
-            .rows(Query::unprepared(&self.sql.purge.ages).bind(group.as_str()))
-            .await?)?;
+        let first_minute = self.first_minute(&mut tx, group).await?;
+        let ages = Query::unprepared(&self.sql.purge.ages).bind(group.as_str());
+        let mut row = one(tx.rows(ages.bind(first_minute)).await?)?;
         self.rollback(tx).await?;
         let age = |micros: Option<i64>| Duration::from_micros(micros.unwrap_or(0).max(0).unsigned_abs());
         Ok(RecordAges::new(age(row.take(0)?), age(row.take(1)?)))

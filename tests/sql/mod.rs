@@ -4,7 +4,7 @@
 pub(crate) mod cancel;
 mod contention;
 mod enqueue;
-mod handover;
+pub(crate) mod handover;
 mod rollback;
 
 use std::sync::Arc;

@@ -150,7 +150,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Fetches up to this many messages more than the workers can process at the same time. The default is one
     /// [batch](Self::batch), and a commit already fetches the next. While workers are idle because all
-    /// [ordering keys](Self::in_order_of) are busy, the default grows to 64 messages per worker.
+    /// [ordering keys](Self::in_order_of) are busy, the default grows to 64 messages per worker. From the store, fast
+    /// workers get up to 256 more, or as many as you set here if that is less.
     ///
     /// A larger prefetch needs fewer requests, and lets other [ordering keys](Self::in_order_of) pass a busy one. But
     /// other consumers cannot process these messages, and a crash raises the delivery count of each.

@@ -1,6 +1,7 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
 mod cancellation;
+mod count;
 mod enqueue;
 mod operators;
 mod park;
@@ -21,7 +22,8 @@ use inbox_core::{
     duration_to_micros,
 };
 
-use self::row::{attempt, read, state, stored_key, text, ticks, time};
+pub(crate) use self::count::CountStarts;
+use self::row::{attempt, read, stored_key, text, ticks};
 use crate::driver::{Pool, Query, Row};
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
@@ -194,12 +196,7 @@ impl<P: Pool> Pending for PostgresInbox<P> {
     }
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        let mut counts = PendingCounts::default();
-        for mut row in self.inspect(self.on_pending(&self.sql.pending.count, group)).await? {
-            let count: i64 = row.take(1)?;
-            counts.set(state(&mut row, 0)?, count.unsigned_abs(), time(&mut row, 2)?);
-        }
-        Ok(counts)
+        self.count_all(group).await
     }
 
     async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
@@ -230,7 +227,7 @@ impl<P: Pool> Pending for PostgresInbox<P> {
 
 impl<P: Pool> PostgresInbox<P> {
     /// Creates a query on the pending messages of a group.
-    fn on_pending<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
+    pub(crate) fn on_pending<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
         self.query(self.shared.pending_size.mark(sql)).bind(group.as_str())
     }
 

@@ -1,6 +1,9 @@
 //! Leases due messages. The module `sql::take` explains how they are found.
 
 use std::collections::HashMap;
+use std::mem;
+use std::sync::Arc;
+use std::time::Instant;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
@@ -9,6 +12,7 @@ use inbox_core::{
 
 use super::row::read;
 use crate::backlog::Glance;
+use crate::bounds::Bounds;
 use crate::connection::one;
 use crate::driver::{Pool, Row};
 use crate::store::PostgresInbox;
@@ -29,6 +33,7 @@ struct Search {
     busy: Vec<String>,
     /// How many waiting messages to look at.
     reach: i64,
+    bounds: Option<Arc<Bounds>>,
 }
 
 /// The result of one transaction.
@@ -39,6 +44,8 @@ struct Round {
     places: Vec<(Lease, String)>,
     /// Whether another round can find what this one could not.
     may_have_missed: bool,
+    /// The next messages of its keys must not be due before this time, in microseconds since 1970.
+    front: i64,
 }
 
 impl Round {
@@ -54,18 +61,29 @@ impl Round {
 
 impl<P: Pool> PostgresInbox<P> {
     pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        let surveyor = self.shared.surveyors.of(group);
         let mut search = Search {
+            bounds: surveyor.bounds(self, group).await?,
             take,
             busy: Vec::new(),
             reach: i64::from(take.limit) + LOOKAHEAD,
         };
         loop {
-            let round = self.commit_leases(group, &mut search).await?;
+            let began = Instant::now();
+            let mut round = self.commit_leases(group, &mut search).await?;
+            surveyor.spent(began.elapsed());
             if round.taken.is_empty() && !round.may_have_missed {
                 return Ok(Vec::new());
             }
-            self.shared.places.remember(round.places);
-            let keys = self.give_way(group, &round.taken).await;
+            self.shared.places.remember(mem::take(&mut round.places));
+            if let Some(bounds) = &search.bounds {
+                let keyed = round
+                    .taken
+                    .iter()
+                    .filter_map(|(position, pending)| Some((pending.ordering_key.as_deref()?, *position)));
+                surveyor.taken(bounds, keyed);
+            }
+            let keys = self.give_way(group, &round, search.bounds.as_deref()).await;
             let mut taken: Vec<_> = round.taken.into_iter().map(|(_, pending)| pending).collect();
             if keys.is_err() {
                 // The leases are committed. If they expired, each message would lose an attempt.
@@ -90,11 +108,11 @@ impl<P: Pool> PostgresInbox<P> {
     ///
     /// A late commit or a retry can put a message in front of one that is being taken. Both consumers look only after
     /// they have committed their leases, so at least one of them sees the other.
-    async fn give_way(&self, group: &ConsumerGroup, taken: &[(i64, PendingMessage)]) -> Result<Vec<String>> {
+    async fn give_way(&self, group: &ConsumerGroup, round: &Round, bounds: Option<&Bounds>) -> Result<Vec<String>> {
         let mut leases: Vec<Lease> = Vec::new();
         let mut interrupted: Vec<Uuid> = Vec::new();
         let mut last_positions = HashMap::new();
-        for (position, pending) in taken {
+        for (position, pending) in &round.taken {
             let Some(key) = &pending.ordering_key else { continue };
             last_positions.insert(key, position);
             leases.push(pending.message.lease());
@@ -109,10 +127,15 @@ impl<P: Pool> PostgresInbox<P> {
             .into_iter()
             .map(|(key, position)| (key.clone(), position.to_string()))
             .unzip();
-        let query = self.on_leases(&self.sql.take.give_way, group, &leases);
-        let busy = self
-            .run_urgently(query.bind(keys).bind(positions).bind(interrupted))
-            .await?;
+        let query = |sql| {
+            let query = self.on_leases(sql, group, &leases).bind(keys).bind(positions);
+            query.bind(interrupted).bind(round.front)
+        };
+        let query = match bounds.and_then(|bounds| bounds.positions.as_deref()) {
+            Some(lowest) => query(&self.sql.take.give_way_within_bounds).bind(lowest),
+            None => query(&self.sql.take.give_way),
+        };
+        let busy = self.run_urgently(query).await?;
         busy.into_iter().map(|mut row| row.take(0)).collect()
     }
 
@@ -124,34 +147,36 @@ impl<P: Pool> PostgresInbox<P> {
         let guess = backlog.guess(group);
         let mut glance = match guess {
             Some(guess) => guess,
-            None => self.glance(&mut tx, group).await?,
+            None => self.glance(&mut tx, group, search).await?,
         };
-        let mut round = self.lease_without_keys(&mut tx, group, glance, search.take).await?;
+        let mut round = self.lease_without_keys(&mut tx, group, glance, search).await?;
         if round.taken.is_empty() && guess.is_some_and(|guess| !guess.has_keys) {
-            glance = self.glance(&mut tx, group).await?;
+            glance = self.glance(&mut tx, group, search).await?;
             if Some(glance) != guess {
-                round = self.lease_without_keys(&mut tx, group, glance, search.take).await?;
+                round = self.lease_without_keys(&mut tx, group, glance, search).await?;
             }
         }
         if glance.due.is_some() && round.taken.is_empty() {
             round = self.lease_due(&mut tx, group, search).await?;
             backlog.set_busy(group, !round.taken.is_empty());
         }
-        if glance.has_keys
-            && let Some(first_key) = backlog.start_sweep(group)
-        {
-            round.may_have_missed |= self.sweep(&mut tx, group, first_key).await?;
+        // With bounds, a sweep is slow, and surveys decide when it is due.
+        if glance.has_keys && search.bounds.is_none() {
+            round.may_have_missed |= self.sweep(&mut tx, group).await?;
         }
         self.commit(tx).await?;
         round.taken.sort_by_cached_key(|(position, _)| *position);
         Ok(round)
     }
 
-    async fn glance(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<Glance> {
-        let mut row = one(tx.rows(self.on_pending(&self.sql.take.glance, group)).await?)?;
+    async fn glance(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &Search) -> Result<Glance> {
+        let bounds = search.bounds.as_deref();
+        let mut row = one(tx
+            .rows(self.on_pending(&self.sql.take.glance, group).bind_times(bounds))
+            .await?)?;
         let glance = Glance {
             due: optional_state(&mut row, 0)?,
-            has_keys: row.take(1)?,
+            has_keys: row.take(1)? || bounds.is_some_and(|bounds| bounds.has_keys),
         };
         self.shared.backlog.note_glance(group, glance);
         Ok(glance)
@@ -163,7 +188,7 @@ impl<P: Pool> PostgresInbox<P> {
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
         glance: Glance,
-        take: Take,
+        Search { take, bounds, .. }: &Search,
     ) -> Result<Round> {
         let (state, sql) = match glance.due.filter(|_| !glance.has_keys) {
             Some(state @ PendingState::Waiting) => (state, &self.sql.take.waiting_without_keys),
@@ -176,7 +201,8 @@ impl<P: Pool> PostgresInbox<P> {
             .on_pending(sql, group)
             .bind(i64::from(take.limit))
             .bind(duration_to_micros(take.lease))
-            .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX));
+            .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX))
+            .bind_times(bounds.as_deref());
         let (mut round, mut rows) = (Round::default(), tx.rows(query).await?);
         if let Some(first) = rows.first_mut() {
             self.shared.pending_size.set(first.take(16)?);
@@ -198,11 +224,13 @@ impl<P: Pool> PostgresInbox<P> {
             .bind(search.busy.clone())
             .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX))
             .bind(i64::from(take.isolates_interrupted))
-            .bind(search.reach);
+            .bind(search.reach)
+            .bind_bounds(search.bounds.as_deref());
         let mut round = Round::default();
         let (mut looked_at, mut unhinted, mut size) = (0, 0, 0);
         for mut row in tx.rows(query).await? {
             (looked_at, unhinted, size) = (row.take(17)?, row.take(18)?, row.take(19)?);
+            round.front = row.take(20)?;
             if let Some(previous_state) = optional_state(&mut row, 16)? {
                 round.add(row, group, previous_state)?;
             }
@@ -212,7 +240,7 @@ impl<P: Pool> PostgresInbox<P> {
         let mut hinted = 0;
         if unhinted >= WORTH_HINTS {
             let query = self.on_pending(&self.sql.take.set_hints, group).bind(looked_at);
-            hinted = one(tx.rows(query).await?)?.take(0)?;
+            hinted = one(tx.rows(query.bind_bounds(search.bounds.as_deref())).await?)?.take(0)?;
         }
         // Setting hints locks messages, so another take may have passed over them.
         round.may_have_missed = looked_at == search.reach || hinted > 0;
@@ -221,8 +249,11 @@ impl<P: Pool> PostgresInbox<P> {
         Ok(round)
     }
 
-    /// Returns whether a first message had the hint.
-    async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, first_key: String) -> Result<bool> {
+    /// Continues the sweep unless it rests. Returns whether a first message had the hint.
+    pub(crate) async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<bool> {
+        let Some(first_key) = self.shared.backlog.start_sweep(group) else {
+            return Ok(false);
+        };
         let query = self.on_pending(&self.sql.take.sweep, group);
         let mut row = one(tx.rows(query.bind(first_key).bind(KEYS_PER_SWEEP)).await?)?;
         let next_key: Option<String> = row.take(0)?;

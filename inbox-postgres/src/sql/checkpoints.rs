@@ -1,9 +1,9 @@
 //! Statements on the table of checkpoints. `$1` is the group.
 
 use super::access::with_hidden_rows;
+use super::fragments::timeline;
 use super::names::{Names, regclass};
 use super::schema::has_checkpoints;
-use crate::standby::SERVER;
 
 pub(crate) struct CheckpointsSql {
     /// Returns whether the server is a standby, whether the table exists, whether the role may read it, whether it may
@@ -55,22 +55,4 @@ impl CheckpointsSql {
             ),
         }
     }
-}
-
-/// Returns an expression that changes whenever commits can have been lost. Every role may read its parts:
-///
-/// | part | changes with |
-/// | --- | --- |
-/// | the server's start | a restart, a failover, a restore of the files |
-/// | the end of the last recovery | the crash of one server process, after which the start stays the same |
-/// | the id of the database | a copy of the database that gets its name |
-/// | the files of both tables | a restore from a dump, which drops or truncates them |
-///
-/// Amazon Aurora rejects questions about the log.
-fn timeline(checkpoints_id: &str, records_id: &str) -> String {
-    format!(
-        "concat_ws(' ', {SERVER}, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
-             (SELECT oid FROM pg_database WHERE datname = current_database()),
-             pg_relation_filenode({checkpoints_id}), pg_relation_filenode({records_id}))"
-    )
 }

@@ -1,5 +1,7 @@
 //! Parts of several statements on pending messages. In them, `p` is a pending message, and `$1` is the group.
 
+use crate::standby::SERVER;
+
 /// The columns of a message, without its headers and payload. Times are in microseconds since 1970.
 /// `date_part` is faster than `extract`, and exact until the year 2100.
 pub(super) const COLUMNS: &str = "\
@@ -9,6 +11,16 @@ p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.or
 
 /// The time in microseconds since 1970.
 pub(super) const CLOCK: &str = "(date_part('epoch', clock_timestamp()) * 1000000)::bigint";
+
+/// Returns an expression for a time in microseconds since 1970.
+pub(super) fn ticks(time: &str) -> String {
+    format!("(extract(epoch FROM {time}) * 1000000)::bigint")
+}
+
+/// The reverse of [`ticks`].
+pub(super) fn moment(ticks: &str) -> String {
+    format!("(timestamptz 'epoch' + {ticks} * interval '1 microsecond')")
+}
 
 /// Returns a token that is greater than all earlier tokens of the message, even if its row was deleted in between.
 pub(super) fn next_token(clock: &str) -> String {
@@ -57,6 +69,26 @@ pub(super) fn queue(pending: &str, comparison: &str) -> String {
     format!("{pending} q WHERE q.consumer_group {POSIX} = $1 AND q.ordering_key {POSIX} {comparison} AND q.{IS_QUEUED}")
 }
 
+/// Running, in words that only match the index of running messages.
+pub(super) const IS_RUNNING: &str = "(state = 'running') IS TRUE";
+
+/// Returns a table `p` with the messages in a state that have no hint and become due between two times, in that order.
+pub(super) fn ready(pending: &str, state: &str, from: &str, until: &str) -> String {
+    format!(
+        "{pending} p WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = '{state}' AND NOT p.is_behind
+             AND p.available_at >= {from} AND p.available_at <= {until} ORDER BY p.available_at"
+    )
+}
+
+/// Returns a query for a column of the message in front of `p`. No message of its key is before the position `lowest`.
+pub(super) fn previous(pending: &str, column: &str, lowest: &str) -> String {
+    let same_key = queue(pending, "= p.ordering_key");
+    format!(
+        "SELECT {column} FROM {same_key} AND q.position >= {lowest} AND q.position < p.position
+         ORDER BY q.position DESC LIMIT 1"
+    )
+}
+
 /// The state that operators see. A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker),
 /// without a due time.
 pub(super) const STATE: &str =
@@ -68,11 +100,35 @@ pub(super) fn clear_hints(pending: &str, ids: &str) -> String {
     update_unlocked(pending, "is_behind = false", &by_id(ids))
 }
 
+/// Returns the assignments that make `p` the next of its key: it loses its hint, and is due no earlier than `time`. A dead
+/// letter keeps having no due time.
+pub(super) fn bring_forward(time: &str) -> String {
+    format!("is_behind = false, available_at = CASE WHEN p.available_at < {time} THEN {time} ELSE p.available_at END")
+}
+
 /// Returns a query for the first waiting message after `p` with its key, among those that meet `condition`.
 pub(super) fn next_waiting(pending: &str, condition: &str) -> String {
     format!(
-        "SELECT q.event_id, q.is_behind FROM {same_key} AND q.position > p.position AND (q.state = 'waiting') IS TRUE
-         AND {condition} ORDER BY q.position LIMIT 1",
+        "SELECT q.event_id, q.is_behind, q.available_at FROM {same_key} AND q.position > p.position
+         AND (q.state = 'waiting') IS TRUE AND {condition} ORDER BY q.position LIMIT 1",
         same_key = queue(pending, "= p.ordering_key"),
+    )
+}
+
+/// Returns an expression that changes whenever commits can have been lost. Every role may read its parts:
+///
+/// | part | changes with |
+/// | --- | --- |
+/// | the server's start | a restart, a failover, a restore of the files |
+/// | the end of the last recovery | the crash of one server process, after which the start stays the same |
+/// | the id of the database | a copy of the database that gets its name |
+/// | the files of both tables | a restore from a dump, which drops or truncates them |
+///
+/// Amazon Aurora rejects questions about the log.
+pub(super) fn timeline(table_id: &str, records_id: &str) -> String {
+    format!(
+        "concat_ws(' ', {SERVER}, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
+             (SELECT oid FROM pg_database WHERE datname = current_database()),
+             pg_relation_filenode({table_id}), pg_relation_filenode({records_id}))"
     )
 }

@@ -1,6 +1,7 @@
 //! The statements on the inbox's tables. Each store builds them once, with the names of its tables.
 
 mod access;
+mod bounds;
 mod checkpoints;
 mod claim;
 mod enqueue;
@@ -15,6 +16,7 @@ mod settle;
 mod take;
 mod upkeep;
 
+pub(crate) use bounds::{MOST_STRAGGLERS, PREPARED};
 pub(crate) use claim::{Inserts, fingerprint};
 pub(crate) use enqueue::{Enqueues, REFUSAL_CODE};
 pub(crate) use names::Names;
@@ -32,6 +34,7 @@ SET LOCAL plan_cache_mode = force_generic_plan";
 pub(crate) struct Statements {
     pub(crate) names: Names,
     pub(crate) access: access::AccessSql,
+    pub(crate) bounds: bounds::BoundsSql,
     pub(crate) checkpoints: checkpoints::CheckpointsSql,
     pub(crate) claim: claim::ClaimSql,
     pub(crate) enqueue: enqueue::EnqueueSql,
@@ -49,6 +52,7 @@ impl Statements {
     pub(crate) fn new(names: Names, partitions: u16) -> Self {
         Self {
             access: access::AccessSql::new(&names),
+            bounds: bounds::BoundsSql::new(&names),
             checkpoints: checkpoints::CheckpointsSql::new(&names),
             claim: claim::ClaimSql::new(&names),
             enqueue: enqueue::EnqueueSql::new(&names),

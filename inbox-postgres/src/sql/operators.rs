@@ -1,6 +1,6 @@
 //! The statements with which operators read and change many pending messages. `$1` is the group.
 
-use super::fragments::{COLUMNS, STATE, by_id, has_id, next_waiting, queue};
+use super::fragments::{COLUMNS, STATE, bring_forward, by_id, has_id, next_waiting, queue};
 use super::names::{Names, regclass};
 
 pub(crate) struct OperatorsSql {
@@ -10,7 +10,7 @@ pub(crate) struct OperatorsSql {
     pub(crate) take_turn: String,
     /// Takes the ids, the states and tokens to compare, and the new state. Returns the bytes of the changed ids.
     pub(crate) change: String,
-    /// Takes the ids of discarded messages, and clears the hint `is_behind` of the next ones in their queues. Also
+    /// Takes the ids of discarded messages, and hands their keys over to the next ones in their queues. Also
     /// locks those that have no hint, so that they get none before the commit.
     pub(crate) unblock: String,
     /// Takes the id, the state and token to compare, the headers and the payload.
@@ -59,7 +59,11 @@ impl OperatorsSql {
                  )
                  SELECT string_agg(uuid_send(event_id), '') FROM changed"
             ),
-            unblock: format!("UPDATE {pending} p SET is_behind = false FROM {}", by_id(&next_in_line)),
+            unblock: format!(
+                "UPDATE {pending} p SET {} FROM {}",
+                bring_forward("clock_timestamp()"),
+                by_id(&next_in_line)
+            ),
             repair: format!(
                 "UPDATE {pending} p SET state = 'waiting', attempts = 0, available_at = clock_timestamp(),
                      is_behind = false, token = p.token + 1, headers = $5, payload = $6

@@ -2,7 +2,8 @@
 
 use std::fmt::Write;
 
-use super::fragments::{CLOCK, COLUMNS, STATE, clear_hints, has_id, next_token, queue, update_unlocked};
+use super::bounds::all_messages;
+use super::fragments::{CLOCK, COLUMNS, STATE, clear_hints, has_id, next_token, queue, ticks, update_unlocked};
 use super::names::{Names, regclass};
 use crate::identity::IDENTITY;
 
@@ -46,6 +47,8 @@ pub(crate) struct PendingSql {
     pub(crate) find: String,
     pub(crate) list: String,
     pub(crate) count: String,
+    /// Like `count`, and also takes the stragglers and the bound for counts.
+    pub(crate) count_within: String,
 }
 
 impl PendingSql {
@@ -59,6 +62,12 @@ impl PendingSql {
                      available_at = clock_timestamp() + $5 * interval '1 microsecond',
                      state = CASE WHEN $5 IS NULL THEN {final_state} WHEN state = 'running' THEN 'waiting' ELSE state END
                  FROM {LEASE} WHERE {is_leased} RETURNING p.event_id"
+            )
+        };
+        let count = |messages: &str| {
+            format!(
+                "SELECT {STATE}, count(*), {} FROM {messages} GROUP BY 1",
+                ticks("min(created_at)")
             )
         };
         Self {
@@ -105,10 +114,8 @@ impl PendingSql {
                    AND (p.created_at, p.event_id) > (timestamptz 'epoch' + $3 * interval '1 microsecond', $4)
                  ORDER BY p.created_at, p.event_id LIMIT $5"
             ),
-            count: format!(
-                "SELECT {STATE}, count(*), (extract(epoch FROM min(created_at)) * 1000000)::bigint
-                 FROM {pending} p WHERE consumer_group = $1 GROUP BY 1"
-            ),
+            count: count(&format!("{pending} p WHERE consumer_group = $1")),
+            count_within: count(&format!("({}) AS p", all_messages(pending))),
         }
     }
 }

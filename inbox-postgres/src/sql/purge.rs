@@ -29,17 +29,16 @@ pub(crate) struct PurgeSql {
     /// Takes a minute, and two `ctid`s between which it looks at one step of old records of that minute. Returns the number
     /// of deleted records, and the last `ctid` if there were enough to look at.
     pub(crate) by_place: String,
-    /// Takes only the group, and returns the ages of the oldest and the newest record.
+    /// Takes only the group, and the first minute or NULL. Returns the minute of the first record without a pending message,
+    /// or else the last minute.
+    pub(crate) first_minute: String,
+    /// Takes the same, and returns the ages of the oldest and the newest record.
     pub(crate) ages: String,
 }
 
 impl PurgeSql {
     pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
-        // Unlike NOT EXISTS, this cannot become a join that reads all pending messages.
-        let is_free = format!(
-            "(SELECT true FROM {pending} p WHERE {}) IS NULL",
-            has_id("record.event_id")
-        );
+        let is_free = is_free(pending);
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
         // The minute uses the index, and the time is exact. A `ctid` saves a search in the primary key.
         let delete = |which: &str| {
@@ -54,7 +53,6 @@ impl PurgeSql {
             )
         };
         let last_place = "(array_agg(ctid ORDER BY ctid DESC))[1]";
-        let number = |minute: &str| format!("(date_part('epoch', {minute}) / 60)::bigint");
         let minute = "(timestamp 'epoch' + $4 * interval '1 minute')";
         let from_minute = format!("consumer_group = $1 AND {MINUTE} >= coalesce({minute}, '-infinity')");
         // `IS TRUE` keeps the planner from using an index. The server computes a subquery once, and not for each row.
@@ -62,8 +60,6 @@ impl PurgeSql {
             "(consumer_group = $1 AND processed_at >= (SELECT {minute} AT TIME ZONE 'UTC')
               AND processed_at < (SELECT ({minute} + interval '1 minute') AT TIME ZONE 'UTC')) IS TRUE"
         );
-        let age = |time: &str| format!("(date_part('epoch', clock_timestamp() - {time}) * 1000000)::bigint");
-        let in_index = format!("{table} AS record WHERE consumer_group = $1 AND {MINUTE} IS NOT NULL");
         Self {
             has_index: format!(
                 "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid = {} AND indisvalid AND indpred IS NULL
@@ -131,14 +127,51 @@ impl PurgeSql {
                     "ctid > $5::tid AND ctid <= (SELECT last FROM seen) AND {is_of_minute}"
                 )),
             ),
-            ages: format!(
-                "SELECT (SELECT {oldest} FROM (
-                             SELECT processed_at FROM {in_index} AND {is_free} ORDER BY {MINUTE} LIMIT {SAMPLE}) AS first),
-                        (SELECT {newest} FROM (
-                             SELECT processed_at FROM {in_index} ORDER BY {MINUTE} DESC LIMIT {SAMPLE}) AS last)",
-                oldest = age("min(processed_at)"),
-                newest = age("max(processed_at)"),
-            ),
+            first_minute: first_minute(table, &is_free),
+            ages: ages(table, &is_free),
         }
     }
+}
+
+/// Returns the condition that a `record` has no pending message. Unlike NOT EXISTS, it cannot become a join that reads them all.
+fn is_free(pending: &str) -> String {
+    format!(
+        "(SELECT true FROM {pending} p WHERE {}) IS NULL",
+        has_id("record.event_id")
+    )
+}
+
+fn number(minute: &str) -> String {
+    format!("(date_part('epoch', {minute}) / 60)::bigint")
+}
+
+/// Returns a table of the group's records in the index, from the minute with a number on, unless that is NULL.
+fn in_index(table: &str, first: &str) -> String {
+    format!(
+        "{table} AS record WHERE consumer_group = $1
+             AND {MINUTE} >= coalesce(timestamp 'epoch' + {first}::bigint * interval '1 minute', '-infinity')"
+    )
+}
+
+fn first_minute(table: &str, is_free: &str) -> String {
+    format!(
+        "SELECT coalesce((SELECT {found} FROM {records} AND {is_free} ORDER BY {MINUTE} LIMIT 1), {now} - 1)",
+        found = number(MINUTE),
+        records = in_index(table, "$2"),
+        now = number("date_trunc('minute', now() AT TIME ZONE 'UTC')"),
+    )
+}
+
+fn ages(table: &str, is_free: &str) -> String {
+    let age = |time: &str| format!("(date_part('epoch', clock_timestamp() - {time}) * 1000000)::bigint");
+    format!(
+        "SELECT (SELECT {oldest} FROM (
+                     SELECT processed_at FROM {from_first} AND {is_free} ORDER BY {MINUTE} LIMIT {SAMPLE}) AS first),
+                (SELECT {newest} FROM (
+                     SELECT processed_at FROM {all} ORDER BY {MINUTE} DESC LIMIT {SAMPLE}) AS last)",
+        oldest = age("min(processed_at)"),
+        newest = age("max(processed_at)"),
+        from_first = in_index(table, "$2"),
+        all = in_index(table, "NULL"),
+    )
 }

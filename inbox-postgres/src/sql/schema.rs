@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use inbox_core::SchemaVersion;
 
-use super::fragments::{IS_QUEUED, POSIX};
+use super::fragments::{IS_QUEUED, IS_RUNNING, POSIX};
 use super::names::{Names, literal, regclass};
 
 /// The key of the advisory lock that each step takes: "inbox" in ASCII.
@@ -22,6 +22,8 @@ pub(crate) struct SchemaSql {
     pub(crate) steps: Vec<Step>,
     /// An addition to the current version. The store works without it.
     pub(crate) create_checkpoints: Step,
+    /// Another such addition.
+    pub(crate) index_running: Step,
     /// All steps, for a database client.
     pub(crate) script: String,
 }
@@ -55,12 +57,18 @@ impl SchemaSql {
             saved = saved_version(&names.pending),
             current = SchemaVersion::CURRENT,
         ));
-        let create_checkpoints = create_checkpoints(names);
-        script.extend(steps.iter().chain([&create_checkpoints]).map(Step::for_script));
+        let (create_checkpoints, index_running) = (create_checkpoints(names), index_running(names));
+        script.extend(
+            steps
+                .iter()
+                .chain([&create_checkpoints, &index_running])
+                .map(Step::for_script),
+        );
         Self {
             version,
             steps,
             create_checkpoints,
+            index_running,
             script,
         }
     }
@@ -275,6 +283,30 @@ CREATE INDEX IF NOT EXISTS {queued} ON {pending}
     (consumer_group {POSIX}, ordering_key {POSIX}, position)
     WHERE ordering_key IS NOT NULL AND {IS_QUEUED};"
     )
+}
+
+pub(super) fn has_running_index(names: &Names) -> String {
+    format!(
+        "EXISTS (SELECT FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
+                 WHERE indrelid = {} AND indisvalid AND relname = {})",
+        regclass(&names.pending),
+        literal(&format!("{}_running", names.base))
+    )
+}
+
+fn index_running(names: &Names) -> Step {
+    let (pending, running) = (&names.pending, names.index("running"));
+    Step {
+        name: "indexing running messages",
+        is_needed: format!("NOT {}", has_running_index(names)),
+        portion: None,
+        statements: format!(
+            "\
+CREATE INDEX IF NOT EXISTS {running} ON {pending}
+    (consumer_group {POSIX}, ordering_key {POSIX}, position)
+    WHERE ordering_key IS NOT NULL AND {IS_RUNNING};"
+        ),
+    }
 }
 
 /// From version 2. `take` sets the hints as it meets the messages. Long keys get the form of `stored_ordering_key`.

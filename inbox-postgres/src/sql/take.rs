@@ -15,53 +15,66 @@
 //!   clear the hint. After a crash in between, the messages are taken again, because nobody can settle them.
 //! - A discard also locks the next message until it commits, because others still count on the discarded one.
 //!
+//! The next message is also brought forward: it is due no earlier than the first message of that take. So [`Bounds`] may pass a
+//! message for as long as another one waits in front of it.
+//!
 //! The transactions of applications and handlers have no part in this: `enqueue`, `park` and `settle` neither read nor
 //! lock other messages of a key. So their isolation level does not matter, nor how late they commit, and they wait for
 //! nobody. A message that arrives without a hint is in the index of ready messages, where the next take finds it.
 //!
 //! Older versions of this library do not keep the rule, nor does a handwritten `DELETE`. `sweep` repairs what they leave.
+//!
+//! [`Bounds`]: crate::bounds::Bounds
 
+use super::bounds::{Lowest, position};
 use super::fragments::{
-    CLOCK, COLUMNS, POSIX, by_id, clear_hints, has_id, next_token, next_waiting, queue, update_unlocked,
+    CLOCK, COLUMNS, IS_RUNNING, POSIX, bring_forward, by_id, clear_hints, has_id, moment, next_token, next_waiting,
+    previous, queue, ready, ticks, update_unlocked,
 };
 use super::names::{Names, regclass};
 use super::pending::LEASES;
 
 pub(crate) struct TakeSql {
-    /// Takes the group. Returns the state of a message that may be due, where `running` comes first, and whether any has
-    /// an ordering key.
+    /// Takes the group and the bounds for times. Returns the state of a message that may be due, where `running` comes first,
+    /// and whether any has an ordering key. With bounds, it does not look for keys.
     pub(crate) glance: String,
     /// Takes the group, the limit, the limit per key, the lease, keys to skip, the limit in bytes, whether to isolate
-    /// interrupted messages (0 or 1), and how many waiting messages to look at.
+    /// interrupted messages (0 or 1), how many waiting messages to look at, and the bounds.
     ///
     /// Returns whole messages with their position, place and previous state, or one row of NULLs. Each row ends with the
-    /// number of messages that it looked at, how many of those lack a hint, and the size of the table.
+    /// number of messages that it looked at, how many of those lack a hint, the size of the table, and the due time
+    /// of the first waiting message that it has leased.
     pub(crate) take: String,
-    /// Takes the group, the limit, the lease, and the limit in bytes. Leases the next waiting messages if the group has no
-    /// keys, all fit, and no message is interrupted. Returns whole messages with their position and place, and the size of
-    /// the table.
+    /// Takes the group, the limit, the lease, the limit in bytes, and the bounds for times. Leases the next waiting messages if
+    /// the group has no keys, all fit, and no message is interrupted. Returns whole messages with their position and place,
+    /// and the size of the table.
     pub(crate) waiting_without_keys: String,
     /// The same for interrupted messages.
     pub(crate) interrupted_without_keys: String,
-    /// Takes the group, and how many waiting messages to look at. Returns the number of new hints.
+    /// Takes the group, how many waiting messages to look at, and the bounds. Returns the number of new hints.
     pub(crate) set_hints: String,
-    /// Takes the group, the ids and tokens of new leases, their distinct keys, the last leased position of each key, and
-    /// the ids that were running before. Returns the busy keys.
+    /// Takes the group, the ids and tokens of new leases, their distinct keys, the last leased position of each key, the
+    /// ids that were running before, and the due time that `take` has returned. Returns the busy keys.
     pub(crate) give_way: String,
+    /// The same, but it also takes the bounds for positions, and needs the index of running messages.
+    pub(crate) give_way_within_bounds: String,
     /// Takes the group, the key to start with, and the number of keys to visit. Returns the key to continue with (NULL
     /// at the end), and the number of cleared hints.
     pub(crate) sweep: String,
 }
 
 impl TakeSql {
-    pub(super) fn new(Names { pending, .. }: &Names) -> Self {
+    pub(super) fn new(names: &Names) -> Self {
+        let (pending, lowest) = (&names.pending, |argument| Lowest::from_argument(names, argument));
+        let interrupted = is_any_due(pending, "running", &lowest(5));
         Self {
-            glance: glance(pending),
-            take: take(pending),
-            waiting_without_keys: take_without_keys(pending, "waiting", &is_any_due(pending, "running")),
-            interrupted_without_keys: take_without_keys(pending, "running", "NULL"),
-            set_hints: set_hints(pending),
-            give_way: give_way(pending),
+            glance: glance(pending, &lowest(2)),
+            take: take(pending, &lowest(9)),
+            waiting_without_keys: take_without_keys(pending, "waiting", &interrupted, &lowest(5)),
+            interrupted_without_keys: take_without_keys(pending, "running", "NULL", &lowest(5)),
+            set_hints: set_hints(pending, &lowest(3)),
+            give_way: give_way(pending, &running_among_all(pending)),
+            give_way_within_bounds: give_way(pending, &running_by_key(names)),
             sweep: sweep(pending),
         }
     }
@@ -72,28 +85,19 @@ const FACTS: &str = "place, event_id, ordering_key, position, state, bytes";
 
 /// Returns a query for the first `limit` due messages in a state, with their [`FACTS`] and the state of the message in
 /// front of them.
-fn due(pending: &str, state: &str, limit: &str) -> String {
+fn due(pending: &str, state: &str, limit: &str, lowest: &Lowest<'_>) -> String {
     format!(
         "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,
-             CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS state_in_front
+             p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS state_in_front
          FROM {ready} LIMIT {limit}",
-        previous = previous(pending, "q.state"),
-        ready = ready(pending, state),
+        previous = previous(pending, "q.state", &lowest.position("p.ordering_key")),
+        ready = due_now(pending, state, lowest),
     )
 }
 
 /// Returns a table `p` with the due messages in a state that have no hint, in the order in which they became due.
-fn ready(pending: &str, state: &str) -> String {
-    format!(
-        "{pending} p WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = '{state}' AND NOT p.is_behind
-             AND p.available_at <= now() ORDER BY p.available_at"
-    )
-}
-
-/// Returns a query for a column of the message in front of `p`.
-fn previous(pending: &str, column: &str) -> String {
-    let same_key = queue(pending, "= p.ordering_key");
-    format!("SELECT {column} FROM {same_key} AND q.position < p.position ORDER BY q.position DESC LIMIT 1")
+fn due_now(pending: &str, state: &str, lowest: &Lowest<'_>) -> String {
+    ready(pending, state, &lowest.time(state), "now()")
 }
 
 /// Returns an expression that tries to lock the row at `place` if `condition` holds. It is true if that has worked, and
@@ -105,32 +109,39 @@ fn lock_if(pending: &str, condition: &str, place: &str) -> String {
     )
 }
 
-/// Returns a query for the next waiting message after each `p` in `last_leased`, if it has the hint.
-fn hinted_successors(pending: &str, last_leased: &str) -> String {
+/// Returns a query for the next waiting message after each `p` in `last_leased`, if it has the hint or is due before `time`.
+fn successors_behind(pending: &str, last_leased: &str, time: &str) -> String {
     let next = next_waiting(pending, "true");
-    format!("SELECT next.event_id, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next WHERE next.is_behind")
-}
-
-/// Returns an expression that is true if a message in a state is due, and otherwise NULL.
-fn is_any_due(pending: &str, state: &str) -> String {
-    format!("(SELECT true FROM {} LIMIT 1)", ready(pending, state))
-}
-
-/// Returns an expression that is true if a waiting or running message has an ordering key, and otherwise NULL.
-fn has_keys(pending: &str) -> String {
-    let keyed = queue(pending, ">= ''");
-    format!("(SELECT true FROM {keyed} ORDER BY q.ordering_key {POSIX}, q.position LIMIT 1)")
-}
-
-fn glance(pending: &str) -> String {
-    let [waiting, running] = ["waiting", "running"].map(|state| is_any_due(pending, state));
     format!(
-        "SELECT CASE WHEN {running} THEN 'running' WHEN {waiting} THEN 'waiting' END, coalesce({}, false)::text",
-        has_keys(pending)
+        "SELECT next.event_id, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next
+         WHERE next.is_behind OR next.available_at < {time}"
     )
 }
 
-fn take(pending: &str) -> String {
+/// Returns an expression that is true if a message in a state is due, and otherwise NULL.
+fn is_any_due(pending: &str, state: &str, lowest: &Lowest<'_>) -> String {
+    format!("(SELECT true FROM {} LIMIT 1)", due_now(pending, state, lowest))
+}
+
+/// Returns an expression that is true if a waiting or running message has an ordering key, and otherwise NULL. No bound can
+/// help this search, so it is left out while there are some.
+fn has_keys(pending: &str, lowest: &Lowest<'_>) -> String {
+    let (keyed, is_cheap) = (queue(pending, ">= ''"), lowest.is_absent());
+    format!(
+        "CASE WHEN {is_cheap} THEN (SELECT true FROM {keyed} ORDER BY q.ordering_key {POSIX}, q.position LIMIT 1) END"
+    )
+}
+
+fn glance(pending: &str, lowest: &Lowest<'_>) -> String {
+    let [waiting, running] = ["waiting", "running"].map(|state| is_any_due(pending, state, lowest));
+    format!(
+        "SELECT CASE WHEN {running} THEN 'running' WHEN {waiting} THEN 'waiting' END, coalesce({}, false)::text",
+        has_keys(pending, lowest)
+    )
+}
+
+fn take(pending: &str, lowest: &Lowest<'_>) -> String {
+    const FRONT: &str = "(SELECT time FROM front)";
     let can_run = "ordering_key IS NULL OR (state_in_front IS NULL AND ordering_key <> ALL ($5))";
     let lock_head = lock_if(pending, can_run, "seen.place");
     let lock_follower = lock_if(
@@ -138,9 +149,10 @@ fn take(pending: &str) -> String {
         "q.available_at <= now() AND (q.state = 'waiting' OR $7 = 0)",
         "q.ctid",
     );
-    let successors = hinted_successors(
+    let successors = successors_behind(
         pending,
         "(SELECT ordering_key, max(position) AS position FROM chosen WHERE ordering_key IS NOT NULL GROUP BY 1) p",
+        FRONT,
     );
     format!(
         "WITH interrupted AS MATERIALIZED (
@@ -152,7 +164,9 @@ fn take(pending: &str) -> String {
              -- The server only reads as many of these as the other queries ask for.
              SELECT *, row_number() OVER () AS number FROM ({waiting}) AS due
          ), heads AS MATERIALIZED (
-             SELECT {FACTS}, number FROM seen WHERE {lock_head} LIMIT (SELECT room FROM room)
+             SELECT {FACTS}, available_at, number FROM seen WHERE {lock_head} LIMIT (SELECT room FROM room)
+         ), front AS MATERIALIZED (
+             SELECT coalesce(min(available_at), clock_timestamp()) AS time FROM heads
          ), firsts AS MATERIALIZED (
              SELECT {FACTS} FROM interrupted UNION ALL SELECT {FACTS} FROM heads
          ), followers AS (
@@ -179,15 +193,16 @@ fn take(pending: &str) -> String {
          ), summary AS MATERIALIZED (
              SELECT count(*) AS looked_at, count(*) FILTER (
                      WHERE state_in_front = 'waiting' AND event_id NOT IN (SELECT event_id FROM chosen)) AS unhinted,
-                 pg_relation_size({relation})
+                 pg_relation_size({relation}), {front} AS front
              FROM (SELECT event_id, state_in_front FROM seen LIMIT (
                  SELECT CASE WHEN count(*) = (SELECT room FROM room) THEN coalesce(max(number), 0) END FROM heads)) AS read
          )
          SELECT taken.*, summary.* FROM summary LEFT JOIN taken ON true",
-        running = due(pending, "running", "ALL"),
-        waiting = due(pending, "waiting", "$8"),
+        running = due(pending, "running", "ALL", lowest),
+        waiting = due(pending, "waiting", "$8", lowest),
+        front = ticks(FRONT),
         same_key = queue(pending, "= p.ordering_key"),
-        clear = clear_hints(pending, &format!("SELECT event_id FROM ({successors}) AS successors")),
+        clear = update_unlocked(pending, &bring_forward(FRONT), &by_id(&format!("SELECT event_id FROM ({successors}) AS successors"))),
         lease = lease(pending, "$4", "SELECT place FROM chosen"),
         relation = regclass(pending),
     )
@@ -196,18 +211,18 @@ fn take(pending: &str) -> String {
 /// Leases nothing unless the expression `others_come_first` is NULL.
 ///
 /// A row that has changed since the statement began can have got a key, so the locked rows are checked too.
-fn take_without_keys(pending: &str, state: &str, others_come_first: &str) -> String {
+fn take_without_keys(pending: &str, state: &str, others_come_first: &str, lowest: &Lowest<'_>) -> String {
     let places = format!(
         "SELECT place FROM due WHERE CASE WHEN coalesce({}, {others_come_first}) IS NULL
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END",
-        has_keys(pending),
+        has_keys(pending, lowest),
     );
     format!(
         "WITH due AS MATERIALIZED (
              SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM {ready}
              LIMIT $2 FOR UPDATE SKIP LOCKED
          ) {lease}, (SELECT pg_relation_size({relation}))",
-        ready = ready(pending, state),
+        ready = due_now(pending, state, lowest),
         lease = lease(pending, "$3", &places),
         relation = regclass(pending),
     )
@@ -227,7 +242,7 @@ fn lease(pending: &str, micros: &str, places: &str) -> String {
 
 /// Of each key, looks at the first message that it has seen. The witness is the message in front of it if that is waiting,
 /// and otherwise the first one itself.
-fn set_hints(pending: &str) -> String {
+fn set_hints(pending: &str, lowest: &Lowest<'_>) -> String {
     format!(
         "WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM ({waiting}) AS due), keys AS MATERIALIZED (
              SELECT p.ordering_key, p.places, CASE WHEN front.state = 'waiting' THEN front.place ELSE p.places[1] END AS witness
@@ -241,43 +256,69 @@ fn set_hints(pending: &str) -> String {
              RETURNING 1
          )
          SELECT count(*) FROM hinted",
-        waiting = due(pending, "waiting", "$2"),
-        previous = previous(pending, "q.ctid AS place, q.state"),
+        waiting = due(pending, "waiting", "$2", lowest),
+        previous = previous(pending, "q.ctid AS place, q.state", &lowest.position("p.ordering_key")),
         lock_witness = lock_if(pending, "places <> ARRAY[witness]", "keys.witness"),
         lock_behind = lock_if(pending, "true", "behind.place"),
     )
 }
 
+/// Returns a query for the running messages with the keys `$4`. It reads the running messages of all keys, which are few.
+fn running_among_all(pending: &str) -> String {
+    format!(
+        "SELECT p.event_id, p.ordering_key, p.token FROM {pending} p
+         WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = 'running' AND NOT p.is_behind
+             AND (p.ordering_key IN (SELECT unnest($4))) IS TRUE"
+    )
+}
+
+/// The same while the server keeps deleted rows. No bound can skip those among all, because their leases end in the future.
+fn running_by_key(names: &Names) -> String {
+    format!(
+        "SELECT p.* FROM unnest((SELECT $4::text[])) AS asked (key), LATERAL (
+             SELECT event_id, ordering_key, token FROM {pending}
+             WHERE consumer_group {POSIX} = $1 AND ordering_key {POSIX} = asked.key AND position >= {lowest}
+                 AND {IS_RUNNING} AND is_behind IS NOT TRUE OFFSET 0) AS p",
+        pending = names.pending,
+        lowest = position(names, 8, "asked.key"),
+    )
+}
+
 /// Undoes new leases whose key is *busy*: another of its messages has a lease that lasts, or is being settled, or the
-/// next one has the hint and is locked. Revokes the other leases of these keys, which have expired, by setting their
+/// next one has to be brought forward and is locked. Revokes the other leases of these keys, which have expired, by setting their
 /// token to 0.
-fn give_way(pending: &str) -> String {
+fn give_way(pending: &str, running: &str) -> String {
     let rivals = by_id("SELECT event_id FROM rivals");
     let expired = format!("{rivals} AND (p.state = 'running' AND p.available_at <= now()) IS TRUE");
     let revoke = update_unlocked(pending, "token = 0", &expired);
     format!(
         "WITH rivals AS MATERIALIZED (
-             SELECT p.event_id, p.ordering_key FROM {pending} p
-             WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = 'running' AND NOT p.is_behind AND p.token <> 0
-                 AND p.event_id NOT IN (SELECT unnest($2::uuid[])) AND (p.ordering_key IN (SELECT unnest($4))) IS TRUE
+             SELECT event_id, ordering_key FROM ({running}) AS running
+             WHERE token <> 0 AND event_id NOT IN (SELECT unnest($2::uuid[]))
          ), revoked AS (
              {revoke} RETURNING p.event_id
          ), successors AS MATERIALIZED ({successors}), cleared AS ({clear} RETURNING p.event_id), busy AS MATERIALIZED (
              SELECT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
              UNION SELECT ordering_key FROM successors WHERE event_id NOT IN (SELECT event_id FROM cleared)
          ), undone AS (
-             UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = now(),
+             UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = clock_timestamp(),
                  state = CASE WHEN p.event_id = ANY ($6::uuid[]) THEN 'running' ELSE 'waiting' END
              FROM {LEASES} WHERE EXISTS (SELECT FROM busy) AND {has_leased_id}
                  AND (p.token = lease.token AND p.ordering_key IN (SELECT ordering_key FROM busy)) IS TRUE
          )
          SELECT ordering_key FROM busy",
         has_leased_id = has_id("lease.event_id"),
-        successors = hinted_successors(
+        successors = successors_behind(
             pending,
-            "(SELECT unnest($4::text[]) COLLATE \"C\" AS ordering_key, unnest($5::bigint[]) AS position) p"
+            "(SELECT unnest($4::text[]) COLLATE \"C\" AS ordering_key, unnest($5::bigint[]) AS position) p",
+            &moment("$7"),
         ),
-        clear = clear_hints(pending, "SELECT event_id FROM successors"),
+        // A bound may have passed the time of the take by now.
+        clear = update_unlocked(
+            pending,
+            &bring_forward("clock_timestamp()"),
+            &by_id("SELECT event_id FROM successors")
+        ),
     )
 }
 

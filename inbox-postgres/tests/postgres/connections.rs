@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Enqueued, Inbox, NewMessage, Pending, Result, Transactions};
+use inbox_core::{ConsumerGroup, Enqueued, ErrorKind, Inbox, NewMessage, Outcome, Pending, Result, Transactions};
 use inbox_postgres::sqlx::postgres::PgListener;
 use inbox_postgres::{Builder, PostgresInbox, sqlx};
 use inbox_test_servers::{PgBouncer, postgres_url};
 use tokio::task::JoinHandle;
 
-use crate::database::{Database, Pool, PoolOptions, Store, eventually, id, pool, proxy};
+use crate::database::{Database, Pool, PoolOptions, Store, eventually, id, pool, process, proxy};
 use crate::support::driver::Driver;
 
 /// A call of `listen`.
@@ -235,4 +235,30 @@ async fn pooler_needs_no_second_connection_and_gets_no_stray_notifications() {
     through_pooler.task.await.unwrap().unwrap();
     let channels = sqlx::raw_sql("SELECT pg_listening_channels()").fetch_all(&pooled);
     assert!(channels.await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn connect_explains_a_malformed_url_and_its_pool_survives_ended_sessions() {
+    for url in [
+        "",
+        "127.0.0.1:1",
+        "mysql://127.0.0.1:1/shop",
+        "postgres://127.0.0.1:port/shop",
+    ] {
+        let error = Store::connect(url).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{url}: {error}");
+    }
+
+    let database = Database::new(1).await;
+    let role = &database.schema;
+    let url = database.application().await;
+    database
+        .run(&format!("ALTER ROLE {role} SET search_path = {role}"))
+        .await;
+    let inbox = Inbox::new(Store::connect(&url).await.unwrap(), "billing").unwrap();
+    let end = format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'");
+    for name in ["first", "second"] {
+        assert_eq!(process(&inbox, name).await.unwrap(), Outcome::Processed(()));
+        database.run(&end).await;
+    }
 }

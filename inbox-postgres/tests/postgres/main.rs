@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, also in their helper functions")]
 
+mod backup;
 #[cfg(all(feature = "tokio-postgres", feature = "sea-orm", feature = "diesel-async"))]
 mod cancel;
 mod checkpoints;

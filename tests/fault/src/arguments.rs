@@ -45,6 +45,9 @@ pub(crate) struct Arguments {
     /// Turns checkpoints off. A run must then fail if it loses commits, or offsets with a retention.
     #[arg(long)]
     pub(crate) no_checkpoints: bool,
+    /// Holds a snapshot all the time, as a backup does. Only on PostgreSQL and MySQL.
+    #[arg(long)]
+    pub(crate) snapshot: bool,
     /// Writes the log of all processes to this file. By default, it is only kept after a violation.
     #[arg(long)]
     pub(crate) journal: Option<PathBuf>,

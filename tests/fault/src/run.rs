@@ -52,6 +52,7 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, Bo
     let violations = tokio::select! {
         violations = test(arguments, Rng::with_seed(seed), system, &traffic, &journal) => violations,
         never = traffic.operate(may_expire) => never,
+        error = traffic.shards(arguments.groups()[0])[0].hold_snapshot(), if arguments.snapshot => Err(error),
     };
     match violations {
         Ok(0) => {

@@ -5,6 +5,7 @@
 
 mod model;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use inbox_core::{
@@ -33,11 +34,18 @@ fn is_postgres() -> bool {
 
 #[tokio::test]
 async fn free_key_can_be_taken_after_each_step_of_overlapping_transactions() {
+    let database = Database::new(12).await;
+    let inbox = database.inbox().await;
+    for seed in prepare(&database, &inbox).await {
+        run(&database, &inbox, &[], seed).await;
+    }
+}
+
+/// Returns the seeds.
+pub(crate) async fn prepare(database: &Database, inbox: &Inbox<Store>) -> Range<u64> {
     let setting = |name, default: u64| std::env::var(name).map_or(default, |value| value.parse().unwrap());
     // The default seeds have late commits that stall a key if an enqueue marks its message as behind another one.
     let first = setting("INBOX_TEST_SEED", 4);
-    let database = Database::new(12).await;
-    let inbox = database.inbox().await;
     let delayed = |number| {
         let name = format!("delayed {number}");
         NewMessage::new(&name, "").unwrap().ordering_key(name).delay(24 * HOUR)
@@ -46,24 +54,26 @@ async fn free_key_can_be_taken_after_each_step_of_overlapping_transactions() {
     let messages: Vec<NewMessage> = (0..DELAYED_KEYS).map(delayed).collect();
     inbox.enqueue_batch(&mut tx, messages).await.unwrap();
     tx.commit().await.unwrap();
+    first..first + setting("INBOX_TEST_SEEDS", 2)
+}
 
-    for seed in first..first + setting("INBOX_TEST_SEEDS", 2) {
-        println!("seed {seed}");
-        let mut run = Run {
-            database: &database,
-            inbox: &inbox,
-            model: Model::default(),
-            open: Vec::new(),
-            transactions: 0,
-            seed,
-            random: seed,
-        };
-        for _ in 0..STEPS {
-            let step = tokio::time::timeout(Duration::from_mins(2), Box::pin(run.step())).await;
-            step.expect("the step waits for an open transaction");
-        }
-        run.drain().await;
+pub(crate) async fn run(database: &Database, inbox: &Inbox<Store>, takers: &[Store], seed: u64) {
+    println!("seed {seed}");
+    let mut run = Run {
+        database,
+        inbox,
+        takers,
+        model: Model::default(),
+        open: Vec::new(),
+        transactions: 0,
+        seed,
+        random: seed,
+    };
+    for _ in 0..STEPS {
+        let step = tokio::time::timeout(Duration::from_mins(2), Box::pin(run.step())).await;
+        assert!(step.is_ok(), "the step waits for an open transaction");
     }
+    run.drain().await;
 }
 
 enum Transaction {
@@ -81,6 +91,7 @@ enum End {
 struct Run<'a> {
     database: &'a Database,
     inbox: &'a Inbox<Store>,
+    takers: &'a [Store],
     model: Model,
     /// The open transactions with their numbers.
     open: Vec<(usize, Transaction)>,
@@ -100,6 +111,15 @@ impl Run<'_> {
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
+    }
+
+    /// Without lasting takers, this is a process that has just started. Its sweep begins at the first key, and ends among the
+    /// delayed ones.
+    fn taker(&mut self) -> Store {
+        match self.takers.len() {
+            0 => Store::new(self.database.pool.clone()),
+            count => self.takers[self.below(count)].clone(),
+        }
     }
 
     async fn step(&mut self) {
@@ -127,7 +147,7 @@ impl Run<'_> {
             let limits = Take::new(self.pick(&[1, 2, 9]), HOUR).per_key(self.pick(&[1, 1, 3]));
             let limits = limits.isolates_interrupted(self.pick(&[true, false]));
             println!("at the same time as the next step: {limits:?}");
-            takes.spawn(take(self.database.pool.clone(), self.inbox.group().clone(), limits));
+            takes.spawn(take(self.taker(), self.inbox.group().clone(), limits));
         }
         // A take needs some round trips before it looks at the messages.
         tokio::time::sleep(Duration::from_millis(self.pick(&[0, 1, 3]))).await;
@@ -341,7 +361,7 @@ impl Run<'_> {
     /// Takes all keys that are free, with one call. Returns them.
     async fn take_free_keys(&mut self, per_key: u32) -> Vec<&'static str> {
         let limits = Take::new(100, HOUR).per_key(per_key).isolates_interrupted(false);
-        let taken = take(self.database.pool.clone(), self.inbox.group().clone(), limits).await;
+        let taken = take(self.taker(), self.inbox.group().clone(), limits).await;
         let before = self.model.clone();
         self.note(&taken, &before);
         for key in KEYS {
@@ -390,9 +410,7 @@ impl Run<'_> {
     }
 }
 
-/// Takes as a process that has just started. Its sweep begins at the first key, and ends among the delayed ones.
-async fn take(pool: Pool, group: ConsumerGroup, limits: Take) -> Vec<PendingMessage> {
-    let store = Store::new(pool);
+async fn take(store: Store, group: ConsumerGroup, limits: Take) -> Vec<PendingMessage> {
     repeat(|| store.take_batch(&group, limits)).await
 }
 

@@ -30,17 +30,23 @@ pub(super) struct Appetite {
 
 impl Appetite {
     pub(super) fn new(options: &Options) -> Self {
-        let is_free = options.step == Step::None && options.prefetch.is_none();
         let (largest, supply) = if options.blames_crashes {
             (LARGEST_TAKE, SUPPLY)
         } else {
             let grown = options.take_size().saturating_mul(HARMLESS_GROWTH);
             (LARGEST_TAKE.max(grown), HARMLESS_SUPPLY)
         };
+        // The extra messages of two takes can wait at a time.
+        let allowed =
+            (options.prefetch).map_or(usize::MAX, |messages| options.take_size().saturating_add(messages / 2));
         Self {
             at_once: options.batch.saturating_mul(options.concurrency),
             smallest: options.take_size(),
-            largest: if is_free { largest } else { 0 },
+            largest: if options.step == Step::None {
+                largest.min(allowed)
+            } else {
+                0
+            },
             supply,
             per_batch: Duration::ZERO,
         }

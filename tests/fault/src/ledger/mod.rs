@@ -48,6 +48,11 @@ pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
     /// Ends the transaction behind the store's back.
     async fn end_early(tx: &mut Self::Tx, statement: Statement) -> Result<(), BoxError>;
 
+    /// Holds a snapshot, and a new one after each broken connection. Returns only if the store has no snapshots.
+    async fn hold_snapshot(&self) -> BoxError {
+        "--snapshot needs PostgreSQL or MySQL".into()
+    }
+
     /// Returns a key in the hash slot of this shard, if the store has slots.
     fn key_in_slot(&self) -> Option<String> {
         None

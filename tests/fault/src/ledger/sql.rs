@@ -1,11 +1,14 @@
 //! Effects in the SQL databases.
 
+use std::time::Duration;
+
 use inbox::mysql::{MySqlInbox, MySqlTx};
 use inbox::postgres::{PostgresInbox, PostgresTx};
 use inbox::sqlite::{SqliteInbox, SqliteTx};
 use inbox::{BoxError, Transactions};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, MySqlPool, PgPool, query_as, raw_sql};
+use tokio::time::sleep;
 
 use super::{Ledger, Settings};
 use crate::early_end::{Statement, Tolerance};
@@ -59,6 +62,21 @@ fn age_records(group: Group, day: &str) -> String {
     )
 }
 
+async fn hold_snapshot<D: sqlx::Database>(pool: &sqlx::Pool<D>, begin: &'static str) -> BoxError
+where
+    for<'c> &'c mut D::Connection: sqlx::Executor<'c>,
+{
+    const PAUSE: Duration = Duration::from_millis(200);
+    loop {
+        if let Ok(mut tx) = pool.begin_with(begin).await {
+            while raw_sql("SELECT 1").execute(&mut *tx).await.is_ok() {
+                sleep(PAUSE).await;
+            }
+        }
+        sleep(PAUSE).await;
+    }
+}
+
 /// Consumers log in as `service`, and switch to `app`. That role may not end or cancel the sessions of `service`.
 const ROLES: &str = "
     CREATE ROLE app IN ROLE pg_read_all_stats;
@@ -92,6 +110,10 @@ impl Ledger for PostgresInbox {
         let statements = format!("{}; {ROLES}", create_tables());
         raw_sql(AssertSqlSafe(statements)).execute(self.pool()).await?;
         Ok(())
+    }
+
+    async fn hold_snapshot(&self) -> BoxError {
+        hold_snapshot(self.pool(), "BEGIN ISOLATION LEVEL REPEATABLE READ").await
     }
 
     async fn increment(tx: &mut PostgresTx, counter: u16) -> Result<(), BoxError> {
@@ -137,6 +159,14 @@ impl Ledger for MySqlInbox {
     async fn create_tables(&self) -> Result<(), BoxError> {
         raw_sql(AssertSqlSafe(create_tables())).execute(self.pool()).await?;
         Ok(())
+    }
+
+    async fn hold_snapshot(&self) -> BoxError {
+        hold_snapshot(
+            self.pool(),
+            "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION WITH CONSISTENT SNAPSHOT",
+        )
+        .await
     }
 
     async fn increment(tx: &mut MySqlTx, counter: u16) -> Result<(), BoxError> {

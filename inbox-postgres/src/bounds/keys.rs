@@ -1,0 +1,84 @@
+//! [`BusyKeys`]: the ordering keys that have left enough deleted rows to be worth a bound. No I/O.
+
+use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
+
+/// A key is busy after this many messages.
+const BUSY: u32 = 16;
+
+/// Each take sends the bounds of all busy keys, so their size is limited. A key counts with some more bytes for its bound.
+const MOST_BYTES: usize = 128 << 10;
+const BYTES_PER_BOUND: usize = 16;
+
+/// The counts of the other keys begin again at this size.
+const MOST_COUNTED_BYTES: usize = 2 << 20;
+
+/// A key without messages gives up its place after this time.
+const IDLE: Duration = Duration::from_mins(1);
+
+#[derive(Default)]
+pub(super) struct BusyKeys {
+    timeline: String,
+    /// With the time of the last message.
+    busy: HashMap<String, Instant>,
+    busy_bytes: usize,
+    counts: HashMap<String, u32>,
+    counted_bytes: usize,
+    last_message: Option<Instant>,
+    /// The highest position of any message.
+    pub(super) position: Option<i64>,
+}
+
+const fn size(key: &str) -> usize {
+    key.len() + BYTES_PER_BOUND
+}
+
+impl BusyKeys {
+    pub(super) fn on(timeline: String) -> Self {
+        Self {
+            timeline,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn note<'k>(&mut self, timeline: &str, messages: impl Iterator<Item = (&'k str, i64)>) {
+        if timeline != self.timeline {
+            return;
+        }
+        let now = Instant::now();
+        for (key, position) in messages {
+            (self.last_message, self.position) = (Some(now), self.position.max(Some(position)));
+            match self.busy.get_mut(key) {
+                Some(last) => *last = now,
+                None => self.count(key, now),
+            }
+        }
+    }
+
+    fn count(&mut self, key: &str, now: Instant) {
+        if self.counted_bytes > MOST_COUNTED_BYTES {
+            (self.counts, self.counted_bytes) = Default::default();
+        }
+        let count = self.counts.entry(key.into()).or_insert_with(|| {
+            self.counted_bytes += size(key);
+            0
+        });
+        *count = count.saturating_add(1);
+        if *count >= BUSY && self.busy_bytes + size(key) <= MOST_BYTES {
+            self.busy_bytes += size(key);
+            self.busy.insert(key.into(), now);
+        }
+    }
+
+    pub(super) fn has_any(&self) -> bool {
+        self.last_message.is_some_and(|last| last.elapsed() < IDLE)
+    }
+
+    /// Returns the busy keys.
+    pub(super) fn list(&mut self) -> Vec<String> {
+        self.busy.retain(|_, last| last.elapsed() < IDLE);
+        self.busy_bytes = self.busy.keys().map(|key| size(key)).sum();
+        self.busy.keys().cloned().collect()
+    }
+}

@@ -1,0 +1,150 @@
+//! Keeps takes fast while a backup or a report holds a snapshot.
+//!
+//! The server then keeps all deleted rows, and a search from the start of an index passes them again each time. So *surveys*
+//! find out where the group's live rows begin, and takes start at these [`Bounds`].
+//!
+//! A bound rests on evidence. It never passes a message that can run, nor what an [open transaction](horizon) may still
+//! commit, nor a dead letter of its key. The bounds for times also rely on the clock, and on the hand-over that `sql::take`
+//! describes. They only decide when a message is found, and a search from the start corrects them now and then. The order of a
+//! key relies on neither.
+
+mod horizon;
+mod keys;
+mod rest;
+mod survey;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::{ConsumerGroup, ErrorKind, Result};
+use parking_lot::Mutex;
+
+use self::keys::BusyKeys;
+pub(crate) use self::rest::Rest;
+use self::survey::Survey;
+use crate::driver::{Pool, Query};
+use crate::store::PostgresInbox;
+
+/// Without bounds, a survey is due once searches have taken this long. So an idle consumer hardly pays for surveys.
+const WORTH_A_SURVEY: Duration = Duration::from_millis(20);
+
+/// The time between two surveys without bounds.
+const SLOW: Duration = Duration::from_secs(1);
+
+/// The same with bounds, unless surveys take more than one part in so many of that.
+const QUICK: Duration = Duration::from_millis(250);
+const SURVEY_SHARE: u32 = 25;
+
+/// The same after the server has refused a survey.
+const AFTER_REFUSAL: Duration = Duration::from_mins(1);
+
+/// Where the searches in a group's messages begin.
+pub(crate) struct Bounds {
+    /// The earliest due times, in microseconds since 1970.
+    pub(crate) waiting: i64,
+    pub(crate) running: i64,
+    /// The lowest position of each busy key, in the form that the server reads. `None` without such keys, or if the table lacks
+    /// the index that their hand-over then needs.
+    pub(crate) positions: Option<String>,
+    /// Whether this store has lately taken a message with an ordering key.
+    pub(crate) has_keys: bool,
+    /// No open transaction has written a message before this time.
+    pub(crate) settled: i64,
+    pub(crate) timeline: String,
+}
+
+impl Query<'_> {
+    /// Adds the bounds for waiting and for running messages.
+    pub(crate) fn bind_times(self, bounds: Option<&Bounds>) -> Self {
+        self.bind(bounds.map(|bounds| bounds.waiting))
+            .bind(bounds.map(|bounds| bounds.running))
+    }
+
+    /// Adds those, and the bounds for positions.
+    pub(crate) fn bind_bounds(self, bounds: Option<&Bounds>) -> Self {
+        self.bind_times(bounds)
+            .bind(bounds.and_then(|bounds| bounds.positions.clone()))
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Surveyors(Mutex<HashMap<ConsumerGroup, Arc<Surveyor>>>);
+
+impl Surveyors {
+    pub(crate) fn of(&self, group: &ConsumerGroup) -> Arc<Surveyor> {
+        Arc::clone(self.0.lock().entry(group.clone()).or_default())
+    }
+}
+
+/// Keeps the bounds of one group.
+#[derive(Default)]
+pub(crate) struct Surveyor {
+    state: Mutex<State>,
+    survey: tokio::sync::Mutex<Survey>,
+}
+
+struct State {
+    bounds: Option<Arc<Bounds>>,
+    next_survey: Instant,
+    /// The time of the searches since the last survey.
+    spent: Duration,
+    keys: BusyKeys,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            bounds: None,
+            next_survey: Instant::now() + SLOW,
+            spent: Duration::ZERO,
+            keys: BusyKeys::default(),
+        }
+    }
+}
+
+impl Surveyor {
+    /// Returns the bounds, after a survey if one is due. There are none while the server removes deleted rows. Cancel safe.
+    pub(crate) async fn bounds<P: Pool>(
+        &self,
+        store: &PostgresInbox<P>,
+        group: &ConsumerGroup,
+    ) -> Result<Option<Arc<Bounds>>> {
+        if let (true, Ok(mut survey)) = (self.is_survey_due(), self.survey.try_lock()) {
+            self.state.lock().next_survey = Instant::now() + SLOW;
+            // Boxed, because each take would otherwise carry this large future.
+            let (bounds, pause) = match Box::pin(survey.run(store, group, &self.state)).await {
+                Ok(Some((bounds, took))) => (Some(Arc::new(bounds)), QUICK.max(took * SURVEY_SHARE)),
+                Ok(None) => (None, SLOW),
+                Err(error) if error.is_retryable() || error.kind() == ErrorKind::Schema => return Err(error),
+                Err(error) => {
+                    let error = format!("{error:#}");
+                    tracing::info!(%group, error, "cannot look for long transactions; takes may slow down beside one");
+                    (None, AFTER_REFUSAL)
+                }
+            };
+            let mut state = self.state.lock();
+            if state.bounds.is_none() && bounds.is_some() {
+                tracing::debug!(%group, "a long transaction keeps deleted messages in the table; takes skip them");
+            }
+            (state.bounds, state.next_survey, state.spent) = (bounds, Instant::now() + pause, Duration::ZERO);
+        }
+        Ok(self.state.lock().bounds.clone())
+    }
+
+    fn is_survey_due(&self) -> bool {
+        let (state, now) = (self.state.lock(), Instant::now());
+        let is_outdated = state.bounds.is_some() && state.next_survey + SLOW <= now;
+        is_outdated || (state.next_survey <= now && state.spent >= WORTH_A_SURVEY)
+    }
+
+    /// Notes how long a search has taken.
+    pub(crate) fn spent(&self, time: Duration) {
+        self.state.lock().spent += time;
+    }
+
+    /// Notes the keys and positions of the messages that a take with `bounds` has got.
+    pub(crate) fn taken<'k>(&self, bounds: &Bounds, messages: impl Iterator<Item = (&'k str, i64)>) {
+        self.state.lock().keys.note(&bounds.timeline, messages);
+    }
+}

@@ -1,0 +1,146 @@
+//! [`Survey`]: finds out whether a group needs bounds, and moves them on.
+
+use std::time::{Duration, Instant};
+
+use inbox_core::{ConsumerGroup, Result, Transactions};
+use parking_lot::Mutex;
+
+use super::horizon::{Horizon, Moment};
+use super::keys::BusyKeys;
+use super::rest::Rest;
+use super::{Bounds, State};
+use crate::connection::one;
+use crate::driver::Pool;
+use crate::store::PostgresInbox;
+use crate::tx::PostgresTx;
+
+/// The shortest time between two searches from the start.
+const SHORTEST_REST: Duration = Duration::from_secs(2);
+
+/// Such a search is given up after this time, because takes wait for it.
+const LONGEST_SEARCH: Duration = Duration::from_secs(3);
+
+/// What the earlier surveys have found.
+#[derive(Default)]
+pub(super) struct Survey {
+    timeline: String,
+    /// The oldest transaction that a snapshot has needed.
+    holder: Option<String>,
+    horizon: Horizon,
+    /// The time of the last look at the writers.
+    looked_at: Option<i64>,
+    rest: Rest,
+}
+
+impl Survey {
+    /// Returns the new bounds and the time that it took to move them on, or `None` if no snapshot has lasted since the last
+    /// survey, or if nothing is settled yet.
+    pub(super) async fn run<P: Pool>(
+        &mut self,
+        store: &PostgresInbox<P>,
+        group: &ConsumerGroup,
+        state: &Mutex<State>,
+    ) -> Result<Option<(Bounds, Duration)>> {
+        let (mut tx, began) = (store.begin_in_index_order().await?, Instant::now());
+        let found = self.move_on(store, &mut tx, group, state).await?;
+        let took = began.elapsed();
+        store.rollback(tx).await?;
+        let Some((mut bounds, is_first)) = found else {
+            return Ok(None);
+        };
+        if is_first {
+            self.rest = Rest::after(took, SHORTEST_REST);
+            return Ok(Some((bounds, Duration::ZERO)));
+        }
+        if self.rest.is_over() {
+            let began = Instant::now();
+            self.rest = Rest::after(LONGEST_SEARCH, SHORTEST_REST);
+            if let Err(error) = search_from_the_start(store, group, &mut bounds).await {
+                tracing::debug!(%group, %error, "cannot look for messages behind the bounds; trying again later");
+            }
+            self.rest = Rest::after(began.elapsed(), SHORTEST_REST);
+        }
+        Ok(Some((bounds, took)))
+    }
+
+    /// Returns the new bounds, and whether they are the first. Each statement must see what was committed before it.
+    async fn move_on<P: Pool>(
+        &mut self,
+        store: &PostgresInbox<P>,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        state: &Mutex<State>,
+    ) -> Result<Option<(Bounds, bool)>> {
+        let sql = &store.sql.bounds;
+        let mut row = one(tx.rows(store.query(&sql.holder)).await?)?;
+        let (timeline, holder): (String, Option<String>) = (row.take(0)?, row.take(1)?);
+        if holder.is_none() || (&timeline, &holder) != (&self.timeline, &self.holder) {
+            let mut state = state.lock();
+            (state.bounds, state.keys) = (None, BusyKeys::on(timeline.clone()));
+            *self = Self {
+                timeline,
+                holder,
+                ..Self::default()
+            };
+            return Ok(None);
+        }
+
+        // Before the look at the writers, so that this position was assigned by then.
+        let (earlier, taken, has_keys, keys) = {
+            let mut state = state.lock();
+            let keys = state.keys.list();
+            (state.bounds.clone(), state.keys.position, state.keys.has_any(), keys)
+        };
+        let writers = store.on_pending(&sql.writers, group).bind(self.looked_at);
+        let mut row = one(tx.rows(writers).await?)?;
+        let now = Moment {
+            time: row.take(0)?,
+            position: taken.max(row.take(1)?),
+        };
+        self.looked_at = Some(now.time);
+        let writers = row.take::<String>(2)?.split_whitespace().map(Into::into).collect();
+        let Some(settled) = self.horizon.advance(now, writers) else {
+            return Ok(None);
+        };
+
+        let mut positions = None;
+        if !keys.is_empty() && settled.position.is_some() && row.take(3)? {
+            let query = store
+                .on_pending(&sql.positions, group)
+                .bind(earlier.as_ref().and_then(|earlier| earlier.positions.clone()))
+                .bind(timeline.clone())
+                .bind(keys)
+                .bind(settled.position);
+            positions = one(tx.rows(query).await?)?.take(0)?;
+        }
+        let query = store.on_pending(&sql.times, group).bind_times(earlier.as_deref());
+        let mut row = one(tx.rows(query.bind(positions.clone()).bind(settled.time)).await?)?;
+        let bounds = Bounds {
+            waiting: row.take(0)?,
+            running: row.take(1)?,
+            positions,
+            has_keys,
+            settled: settled.time,
+            timeline,
+        };
+        Ok(Some((bounds, earlier.is_none())))
+    }
+}
+
+/// Lowers the bounds for times to the messages that handwritten SQL, an older version or the clock has put behind them.
+async fn search_from_the_start<P: Pool>(
+    store: &PostgresInbox<P>,
+    group: &ConsumerGroup,
+    bounds: &mut Bounds,
+) -> Result<()> {
+    let (settings, limit) = (&store.shared.with_indexes, LONGEST_SEARCH.as_millis());
+    let setup = format!("{settings}; SET LOCAL statement_timeout = {limit}");
+    let mut tx = store.begin_with(&setup).await?;
+    let query = store.on_pending(&store.sql.bounds.times, group).bind_times(None);
+    let query = query.bind(bounds.positions.clone()).bind(bounds.settled);
+    let mut row = one(tx.rows(query).await?)?;
+    (bounds.waiting, bounds.running) = (row.take(0)?, row.take(1)?);
+    // This passes the deleted rows of all keys too. The next search finds what it has repaired.
+    store.sweep(&mut tx, group).await?;
+    store.commit(tx).await
+}
