@@ -2,11 +2,10 @@
 //!
 //! ```text
 //! PATH=$PATH:$(scripts/program kafka)
-//! scripts/cargo test --bench partitions
+//! cargo bench --features kafka,postgres --bench partitions
 //! ```
 //!
-//! The consumers mostly wait, so the build of the tests is enough. The variables `PARTITIONS` and `ROUNDS` set their numbers,
-//! and `IDLE_SECONDS` sets for how long writes are counted.
+//! The variables `PARTITIONS` and `ROUNDS` set their numbers, and `IDLE_SECONDS` sets for how long writes are counted.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 

@@ -62,6 +62,7 @@
 //! for the runtime and for TLS in your own `Cargo.toml`: `sqlx = { version = "0.9.1", features = ["runtime-tokio",
 //! "tls-rustls"] }`. To log in to MySQL with a password but without TLS, also enable `mysql-rsa`.
 
+mod bounds;
 mod check;
 mod checkpoints;
 mod claim;

@@ -33,7 +33,7 @@ impl Entry {
         tx.script(queries).await?.rows.iter().map(Self::read).collect()
     }
 
-    fn read(row: &MySqlRow) -> Result<Self> {
+    pub(crate) fn read(row: &MySqlRow) -> Result<Self> {
         let due_in: Option<i64> = get(row, 6)?;
         Ok(Self {
             id: get(row, 0)?,

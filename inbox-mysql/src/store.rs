@@ -13,6 +13,7 @@ use inbox_core::{
 use sqlx::MySqlPool;
 use sqlx::mysql::MySqlRow;
 
+use crate::bounds::Searches;
 use crate::replicas::Replicas;
 use crate::session::Sessions;
 use crate::sql::{MySqlQuery, Statements};
@@ -60,6 +61,7 @@ pub struct MySqlInbox {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sweeps: Arc<Sweeps>,
+    pub(crate) searches: Arc<Searches>,
 }
 
 impl MySqlInbox {
@@ -263,6 +265,7 @@ impl Builder {
             pool: self.pool,
             replicas: Arc::new(Replicas::new(Arc::clone(&sessions), Arc::clone(&sql))?),
             sweeps: Arc::default(),
+            searches: Arc::default(),
             sessions,
             sql,
         })

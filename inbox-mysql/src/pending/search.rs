@@ -9,6 +9,7 @@ use inbox_core::{PendingState, Result, Take};
 
 use super::ordering::{ByKey, Queues};
 use super::rivals::BusyKeys;
+use crate::bounds::Bounds;
 use crate::row::Entry;
 use crate::sql::{Cursor, IfLocked};
 
@@ -21,7 +22,6 @@ const GROWTH: usize = 10;
 const MAX_MARKS: usize = 1_000;
 
 /// How far a search has come among the interrupted and the waiting messages.
-#[derive(Default)]
 pub(super) struct Search {
     after: [Cursor; 2],
 }
@@ -38,6 +38,12 @@ pub(super) struct Found {
 }
 
 impl Search {
+    pub(super) fn within(bounds: Option<Bounds>) -> Self {
+        Self {
+            after: Cursor::at(bounds),
+        }
+    }
+
     /// Continues the search in the states of the `due` messages.
     pub(super) async fn run(
         &mut self,

@@ -4,7 +4,7 @@
 //! [hands their keys over](super::ordering), leases them, and after its commit looks for [rivals].
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingMessage, Result, Take, Transactions};
@@ -13,10 +13,12 @@ use super::lease;
 use super::ordering::Queues;
 use super::rivals::{self, BusyKeys};
 use super::search::{Found, Search};
+use crate::bounds::Bounds;
 use crate::row::{Entry, ids};
 use crate::script::{get, parse};
 use crate::sql::{IfLocked, LIST_SIZE};
 use crate::store::{MySqlInbox, repeat_after_conflict};
+use crate::tx::MySqlTx;
 
 /// The number of payloads that are measured before anything is known about their sizes.
 const SAMPLE: usize = 8;
@@ -49,12 +51,15 @@ async fn commit_leases(
     take: Take,
     busy: &mut BusyKeys,
 ) -> Result<Vec<PendingMessage>> {
-    let (sql, mut search) = (&*store.sql, Search::default());
+    let (sql, mut search) = (&*store.sql, None);
     loop {
-        let mut tx = store.begin().await?;
-        let due = Entry::select(&mut tx, sql.queue.any_due(group)).await?;
+        let (mut tx, due) = begin_with_due(store, group).await?;
+        let begin_search = || Search::within(store.searches.bounds(group, Instant::now()));
         let mut queues = Queues::new(&mut tx, sql, group);
-        let found = search.run(&mut queues, take, &due, busy).await?;
+        let found = search
+            .get_or_insert_with(begin_search)
+            .run(&mut queues, take, &due, busy)
+            .await?;
         let taken = lease_found(&mut queues, take, &found, busy).await?;
         let needs_sweep = due.iter().any(|entry| entry.is_behind) && store.sweeps.is_due(group, taken.is_empty());
         let has_unmarked = needs_sweep && store.sweeps.run(&mut tx, sql, group).await?;
@@ -64,11 +69,29 @@ async fn commit_leases(
         }
         // If first messages were found, their keys have become busy.
         if has_unmarked || !found.heads.is_empty() {
-            search = Search::default();
+            search = None;
         } else if !found.has_many_followers() {
             return Ok(taken);
         }
     }
+}
+
+/// Begins a transaction, and returns the first due message of each kind.
+async fn begin_with_due(store: &MySqlInbox, group: &ConsumerGroup) -> Result<(MySqlTx, Vec<Entry>)> {
+    let asked = Instant::now();
+    let (mut tx, began) = (store.begin().await?, Instant::now());
+    let bounds = store.searches.bounds(group, began);
+    let rows = tx.script(store.sql.queue.any_due(group, bounds)).await?.rows;
+    let due: Vec<Entry> = rows.iter().skip(1).map(Entry::read).collect::<Result<_>>()?;
+    let now = rows.first().map(|row| get(row, 0)).transpose()?;
+    let found = Bounds::after(&due, now.unwrap_or_default());
+    if bounds.is_some() {
+        store.searches.advance(group, found);
+    } else {
+        let delay = began.elapsed().saturating_sub(began - asked);
+        store.searches.restart(group, found, delay, Instant::now());
+    }
+    Ok((tx, due))
 }
 
 /// Leases first messages with their followers, and marks other followers. Adds the keys that it cannot hand over to `busy`.

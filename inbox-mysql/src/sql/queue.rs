@@ -4,6 +4,7 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingState};
 
 use super::fragments::{EPOCH, NOW, are_messages, is_group, is_message, literal, literals, time};
+use crate::bounds::Bounds;
 
 /// A position among the due messages.
 #[derive(Clone, Copy, Default)]
@@ -11,6 +12,17 @@ pub(crate) struct Cursor {
     /// In microseconds since 1970.
     pub(crate) available_at: i64,
     pub(crate) position: i64,
+}
+
+impl Cursor {
+    /// Returns where a search begins among the interrupted and among the waiting messages.
+    pub(crate) fn at(bounds: Option<Bounds>) -> [Self; 2] {
+        let times = bounds.map_or([0; 2], |bounds| [bounds.running, bounds.waiting]);
+        times.map(|available_at| Self {
+            available_at,
+            position: 0,
+        })
+    }
 }
 
 /// What a lock does about a row that another transaction has locked.
@@ -41,15 +53,22 @@ impl Queue {
         format!("{} WHERE {}", self.select, is_message(group, id))
     }
 
-    /// Selects one due message of each kind that exists: interrupted, waiting, and marked.
-    pub(crate) fn any_due(&self, group: &ConsumerGroup) -> Vec<String> {
-        let (select, is_group) = (&self.select, is_group(group));
-        let marked = format!(
-            "{select} FORCE INDEX (by_turn) WHERE {is_group} AND state IN ('waiting', 'running') AND is_behind = TRUE \
+    /// Selects the time, and then the first due message of each kind that exists: interrupted, waiting, and marked. Within
+    /// bounds, it leaves out the marked one.
+    pub(crate) fn any_due(&self, group: &ConsumerGroup, bounds: Option<Bounds>) -> Vec<String> {
+        let (select, is_group, [running, waiting]) = (&self.select, is_group(group), Cursor::at(bounds));
+        let mut queries = vec![
+            format!("SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, {NOW})"),
+            self.due(group, PendingState::Running, running, 1),
+            self.due(group, PendingState::Waiting, waiting, 1),
+        ];
+        queries.extend(bounds.is_none().then(|| {
+            format!(
+                "{select} FORCE INDEX (by_turn) WHERE {is_group} AND state IN ('waiting', 'running') AND is_behind = TRUE \
                  AND available_at <= {NOW} LIMIT 1"
-        );
-        let unmarked = |state| self.due(group, state, Cursor::default(), 1);
-        vec![unmarked(PendingState::Running), unmarked(PendingState::Waiting), marked]
+            )
+        }));
+        queries
     }
 
     /// Locks and selects those of these messages that are waiting, or whose lease has expired.

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, also in their helper functions")]
 
+mod backup;
 mod batches;
 mod checkpoints;
 mod claims;

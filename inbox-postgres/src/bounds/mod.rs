@@ -29,12 +29,12 @@ use crate::store::PostgresInbox;
 /// Without bounds, a survey is due once searches have taken this long. So an idle consumer hardly pays for surveys.
 const WORTH_A_SURVEY: Duration = Duration::from_millis(20);
 
-/// The time between two surveys without bounds.
-const SLOW: Duration = Duration::from_secs(1);
+/// With bounds, it is due once they have taken this many times as long as the last survey, or else after [`SLOW`].
+const SEARCHES_PER_SURVEY: u32 = 4;
 
-/// The same with bounds, unless surveys take more than one part in so many of that.
-const QUICK: Duration = Duration::from_millis(250);
-const SURVEY_SHARE: u32 = 25;
+/// The shortest time between two surveys, without and with bounds.
+const SLOW: Duration = Duration::from_secs(1);
+const QUICK: Duration = Duration::from_millis(100);
 
 /// The same after the server has refused a survey.
 const AFTER_REFUSAL: Duration = Duration::from_mins(1);
@@ -87,8 +87,8 @@ pub(crate) struct Surveyor {
 struct State {
     bounds: Option<Arc<Bounds>>,
     next_survey: Instant,
-    /// The time of the searches since the last survey.
-    spent: Duration,
+    /// How much more time searches may take before the next survey.
+    budget: Duration,
     keys: BusyKeys,
 }
 
@@ -97,7 +97,7 @@ impl Default for State {
         Self {
             bounds: None,
             next_survey: Instant::now() + SLOW,
-            spent: Duration::ZERO,
+            budget: WORTH_A_SURVEY,
             keys: BusyKeys::default(),
         }
     }
@@ -113,21 +113,21 @@ impl Surveyor {
         if let (true, Ok(mut survey)) = (self.is_survey_due(), self.survey.try_lock()) {
             self.state.lock().next_survey = Instant::now() + SLOW;
             // Boxed, because each take would otherwise carry this large future.
-            let (bounds, pause) = match Box::pin(survey.run(store, group, &self.state)).await {
-                Ok(Some((bounds, took))) => (Some(Arc::new(bounds)), QUICK.max(took * SURVEY_SHARE)),
-                Ok(None) => (None, SLOW),
+            let (bounds, pause, budget) = match Box::pin(survey.run(store, group, &self.state)).await {
+                Ok(Some((bounds, took))) => (Some(Arc::new(bounds)), QUICK, took * SEARCHES_PER_SURVEY),
+                Ok(None) => (None, SLOW, WORTH_A_SURVEY),
                 Err(error) if error.is_retryable() || error.kind() == ErrorKind::Schema => return Err(error),
                 Err(error) => {
                     let error = format!("{error:#}");
                     tracing::info!(%group, error, "cannot look for long transactions; takes may slow down beside one");
-                    (None, AFTER_REFUSAL)
+                    (None, AFTER_REFUSAL, WORTH_A_SURVEY)
                 }
             };
             let mut state = self.state.lock();
             if state.bounds.is_none() && bounds.is_some() {
                 tracing::debug!(%group, "a long transaction keeps deleted messages in the table; takes skip them");
             }
-            (state.bounds, state.next_survey, state.spent) = (bounds, Instant::now() + pause, Duration::ZERO);
+            (state.bounds, state.next_survey, state.budget) = (bounds, Instant::now() + pause, budget);
         }
         Ok(self.state.lock().bounds.clone())
     }
@@ -135,12 +135,13 @@ impl Surveyor {
     fn is_survey_due(&self) -> bool {
         let (state, now) = (self.state.lock(), Instant::now());
         let is_outdated = state.bounds.is_some() && state.next_survey + SLOW <= now;
-        is_outdated || (state.next_survey <= now && state.spent >= WORTH_A_SURVEY)
+        is_outdated || (state.next_survey <= now && state.budget.is_zero())
     }
 
     /// Notes how long a search has taken.
     pub(crate) fn spent(&self, time: Duration) {
-        self.state.lock().spent += time;
+        let mut state = self.state.lock();
+        state.budget = state.budget.saturating_sub(time);
     }
 
     /// Notes the keys and positions of the messages that a take with `bounds` has got.
