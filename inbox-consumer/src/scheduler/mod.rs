@@ -345,6 +345,14 @@ impl<T> Scheduler<T> {
         }
     }
 
+    /// Lets the keys run that began to wait during a request, and have got jobs from it. The store has no more for them.
+    pub(crate) fn resume_supplied(&mut self) {
+        let is_supplied = |key: &Key| self.keys[key].first(Source::Store).is_some();
+        let (supplied, waiting) = mem::take(&mut self.draining.0).into_iter().partition(is_supplied);
+        self.draining.0 = waiting;
+        self.resume(Draining(supplied));
+    }
+
     fn insert(&mut self, job: Job<T>) {
         self.held[Source::of(&job)] += Load::of(&job);
         let Some(key) = job.key() else {

@@ -259,3 +259,17 @@ fn jobs_behind_a_delayed_one_are_limited() {
     }
     assert_eq!(scheduler.held(Source::Broker).messages, DELAYED_ALLOWANCE.messages + 2);
 }
+
+#[test]
+fn key_that_has_finished_during_a_take_runs_what_that_take_brings() {
+    let (mut scheduler, now) = (Scheduler::new(&options(1, 1)), Instant::now());
+    scheduler.add(job(Source::Store, Some(1), 1, 1));
+    let first = scheduler.next_batch(now).unwrap();
+    let before_take = scheduler.draining();
+    scheduler.finish(Finished::new(first.turn, Duration::ZERO));
+    scheduler.add(job(Source::Store, Some(1), 2, 1));
+    scheduler.resume(before_take);
+    assert!(scheduler.next_batch(now).is_none());
+    scheduler.resume_supplied();
+    assert!(scheduler.next_batch(now).is_some());
+}

@@ -115,6 +115,18 @@ async fn only_fast_workers_get_large_takes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn prefetch_limits_the_takes_of_fast_workers_only_if_it_is_small() {
+    for (prefetch, sizes) in [(1_000, 64..129), (20, 5..15), (0, 1..5)] {
+        let setup = Setup::new();
+        for number in 0..300 {
+            enqueue_elsewhere(setup.store(), &format!("fast {number}")).await;
+        }
+        setup.consumer().concurrency(4).prefetch(prefetch).run(work).await.unwrap();
+        assert!(sizes.contains(&largest_take(setup.store())), "{prefetch}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn runs_of_one_key_leave_no_worker_idle() {
     let setup = Setup::new();
     setup.publish((0..640).map(|n| format!("{} {n}", n / 20)));

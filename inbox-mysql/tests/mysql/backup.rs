@@ -32,7 +32,7 @@ async fn takes_skip_deleted_rows_and_find_a_message_behind_their_bounds_in_order
     database.run(LEAVE_DELETED_ROWS).await;
     let take = async || {
         let taken = inbox.store().take(inbox.group(), 10, HOUR).await.unwrap();
-        Vec::from_iter(taken.into_iter().map(|pending| pending.message.original_id))
+        taken.into_iter().map(|one| one.message.original_id).collect::<Vec<_>>()
     };
     let cost = async || {
         let before = pages_read(&database).await;

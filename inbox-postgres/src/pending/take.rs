@@ -24,6 +24,9 @@ const LOOKAHEAD: i64 = 2_000;
 /// Passing over fewer messages than this in each take costs less than setting and clearing their hints.
 const WORTH_HINTS: i64 = 32;
 
+/// The same holds for this many per message that the take has got.
+const PASSED_PER_MESSAGE: usize = 4;
+
 const KEYS_PER_SWEEP: i64 = 1_000;
 
 /// What a take has learned in its earlier rounds.
@@ -45,7 +48,7 @@ struct Round {
     /// Whether another round can find what this one could not.
     may_have_missed: bool,
     /// The next messages of its keys must not be due before this time, in microseconds since 1970.
-    front: i64,
+    front: Option<i64>,
 }
 
 impl Round {
@@ -238,7 +241,8 @@ impl<P: Pool> PostgresInbox<P> {
         self.shared.pending_size.set(size);
 
         let mut hinted = 0;
-        if unhinted >= WORTH_HINTS {
+        let tolerated = i64::try_from(round.taken.len() * PASSED_PER_MESSAGE).unwrap_or(i64::MAX);
+        if unhinted >= WORTH_HINTS.max(tolerated) {
             let query = self.on_pending(&self.sql.take.set_hints, group).bind(looked_at);
             hinted = one(tx.rows(query.bind_bounds(search.bounds.as_deref())).await?)?.take(0)?;
         }

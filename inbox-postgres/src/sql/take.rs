@@ -113,7 +113,7 @@ fn lock_if(pending: &str, condition: &str, place: &str) -> String {
 fn successors_behind(pending: &str, last_leased: &str, time: &str) -> String {
     let next = next_waiting(pending, "true");
     format!(
-        "SELECT next.event_id, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next
+        "SELECT next.event_id, next.is_behind, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next
          WHERE next.is_behind OR next.available_at < {time}"
     )
 }
@@ -141,7 +141,9 @@ fn glance(pending: &str, lowest: &Lowest<'_>) -> String {
 }
 
 fn take(pending: &str, lowest: &Lowest<'_>) -> String {
-    const FRONT: &str = "(SELECT time FROM front)";
+    // Without a first message that was waiting, only those behind waiting followers have to be brought forward.
+    const FRONT: &str =
+        "(SELECT coalesce(time, (SELECT clock_timestamp() FROM chosen WHERE state = 'waiting' LIMIT 1)) FROM front)";
     let can_run = "ordering_key IS NULL OR (state_in_front IS NULL AND ordering_key <> ALL ($5))";
     let lock_head = lock_if(pending, can_run, "seen.place");
     let lock_follower = lock_if(
@@ -166,7 +168,7 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
          ), heads AS MATERIALIZED (
              SELECT {FACTS}, available_at, number FROM seen WHERE {lock_head} LIMIT (SELECT room FROM room)
          ), front AS MATERIALIZED (
-             SELECT coalesce(min(available_at), clock_timestamp()) AS time FROM heads
+             SELECT min(available_at) AS time FROM heads
          ), firsts AS MATERIALIZED (
              SELECT {FACTS} FROM interrupted UNION ALL SELECT {FACTS} FROM heads
          ), followers AS (
@@ -285,7 +287,7 @@ fn running_by_key(names: &Names) -> String {
 }
 
 /// Undoes new leases whose key is *busy*: another of its messages has a lease that lasts, or is being settled, or the
-/// next one has to be brought forward and is locked. Revokes the other leases of these keys, which have expired, by setting their
+/// next one has the hint and is locked. Revokes the other leases of these keys, which have expired, by setting their
 /// token to 0.
 fn give_way(pending: &str, running: &str) -> String {
     let rivals = by_id("SELECT event_id FROM rivals");
@@ -299,7 +301,7 @@ fn give_way(pending: &str, running: &str) -> String {
              {revoke} RETURNING p.event_id
          ), successors AS MATERIALIZED ({successors}), cleared AS ({clear} RETURNING p.event_id), busy AS MATERIALIZED (
              SELECT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
-             UNION SELECT ordering_key FROM successors WHERE event_id NOT IN (SELECT event_id FROM cleared)
+             UNION SELECT ordering_key FROM successors WHERE is_behind AND event_id NOT IN (SELECT event_id FROM cleared)
          ), undone AS (
              UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = clock_timestamp(),
                  state = CASE WHEN p.event_id = ANY ($6::uuid[]) THEN 'running' ELSE 'waiting' END

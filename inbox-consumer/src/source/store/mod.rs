@@ -218,6 +218,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
             }
             scheduler.add(job);
         }
+        scheduler.resume_supplied();
     }
 }
 
