@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, Result};
+use inbox_core::{ConsumerGroup, ErrorKind, Result, Transactions};
 use parking_lot::Mutex;
 
 use crate::bounds::Rest;
@@ -30,14 +30,26 @@ struct Known {
 }
 
 impl<P: Pool> PostgresInbox<P> {
-    /// Returns the minute from which to look for records without a pending message, or `None` for the beginning.
-    pub(crate) async fn first_minute(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<Option<i64>> {
+    /// Returns the minute from which to look for records without a pending message, or `None` for the beginning. It needs a
+    /// connection of its own, and fails only in an outage, because a role may lack the privileges for it.
+    pub(crate) async fn first_minute(&self, group: &ConsumerGroup) -> Result<Option<i64>> {
+        let mut tx = self.begin_in_index_order().await?;
+        match self.find_first_minute(&mut tx, group).await {
+            Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
+            found => self.rollback(tx).await.map(|()| found.unwrap_or_default()),
+        }
+    }
+
+    async fn find_first_minute(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<Option<i64>> {
         let minutes = &self.shared.first_minutes.0;
         let known = minutes.lock().remove(group);
         let mut row = one(tx.rows(self.query(&self.sql.bounds.holder)).await?)?;
         let (timeline, Some(_holder)) = (row.take::<String>(0)?, row.take::<Option<String>>(1)?) else {
             return Ok(None);
         };
+        if !self.has_purge_index(tx).await? {
+            return Ok(None);
+        }
         let known = known.filter(|known| known.timeline == timeline && !known.rest.is_over());
         let search = Query::unprepared(&self.sql.purge.first_minute).bind(group.as_str());
         let (search, began) = (search.bind(known.as_ref().map(|known| known.minute)), Instant::now());

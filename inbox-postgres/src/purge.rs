@@ -120,6 +120,10 @@ impl<P: Pool> PostgresInbox<P> {
             age,
             size,
         };
+        let first_minute = match purge.cursor {
+            None => self.first_minute(group).await?,
+            Some(_) => None,
+        };
         let mut tx = self.begin_in_index_order().await?;
         if purge.cursor.is_none() && !self.has_purge_index(&mut tx).await? {
             self.rollback(tx).await?;
@@ -129,10 +133,7 @@ impl<P: Pool> PostgresInbox<P> {
         let (removed, next) = match purge.cursor.map_or(Next::Start { round: 0 }, Next::from) {
             Next::Start { round } => {
                 let messages = tx.rows(step.query(&self.sql.purge.pending)).await?.len();
-                let first_minute = match messages {
-                    0 => self.first_minute(&mut tx, group).await?,
-                    _ => None,
-                };
+                let first_minute = first_minute.filter(|_| messages == 0);
                 let (removed, next) = self.purge_by_index(&mut tx, step, first_minute, look_at).await?;
                 let is_unfinished = step.is_full(messages as u64) && (purge.follows_cursors || removed > 0);
                 // The records of further discarded messages can be anywhere.

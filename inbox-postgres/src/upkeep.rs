@@ -122,6 +122,7 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
     /// In a minute with more than a thousand records, an age can be off by up to a minute. Returns
     /// [`ErrorKind::Unsupported`] if the table has no [index for purging](PostgresInbox::setup_sql).
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        let first_minute = self.first_minute(group).await?;
         let mut tx = self.begin_in_index_order().await?;
         if !self.has_purge_index(&mut tx).await? {
             self.rollback(tx).await?;
@@ -129,7 +130,6 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
             let message = format!("{table} has no index for purging; create the one in `setup_sql`");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        let first_minute = self.first_minute(&mut tx, group).await?;
         let ages = Query::unprepared(&self.sql.purge.ages).bind(group.as_str());
         let mut row = one(tx.rows(ages.bind(first_minute)).await?)?;
         self.rollback(tx).await?;

@@ -121,7 +121,13 @@ async fn prefetch_limits_the_takes_of_fast_workers_only_if_it_is_small() {
         for number in 0..300 {
             enqueue_elsewhere(setup.store(), &format!("fast {number}")).await;
         }
-        setup.consumer().concurrency(4).prefetch(prefetch).run(work).await.unwrap();
+        setup
+            .consumer()
+            .concurrency(4)
+            .prefetch(prefetch)
+            .run(work)
+            .await
+            .unwrap();
         assert!(sizes.contains(&largest_take(setup.store())), "{prefetch}");
     }
 }

@@ -103,31 +103,61 @@ impl Default for State {
     }
 }
 
+enum Finding {
+    /// With the time that it took to move them on.
+    Bounds(Arc<Bounds>, Duration),
+    NoNeed,
+    /// Also if the survey was cancelled.
+    Failed,
+    Refused,
+}
+
+/// Plans the next survey when it is dropped. One that keeps failing must leave the time to the takes.
+struct SurveyEnd<'s> {
+    state: &'s Mutex<State>,
+    began: Instant,
+    finding: Finding,
+}
+
+impl Drop for SurveyEnd<'_> {
+    fn drop(&mut self) {
+        let (bounds, pause, budget) = match &self.finding {
+            Finding::Bounds(bounds, took) => (Some(Arc::clone(bounds)), QUICK, *took * SEARCHES_PER_SURVEY),
+            Finding::NoNeed => (None, SLOW, WORTH_A_SURVEY),
+            Finding::Failed => (None, SLOW + self.began.elapsed() * SEARCHES_PER_SURVEY, WORTH_A_SURVEY),
+            Finding::Refused => (None, AFTER_REFUSAL, WORTH_A_SURVEY),
+        };
+        let mut state = self.state.lock();
+        (state.bounds, state.next_survey, state.budget) = (bounds, Instant::now() + pause, budget);
+    }
+}
+
 impl Surveyor {
-    /// Returns the bounds, after a survey if one is due. There are none while the server removes deleted rows. Cancel safe.
+    /// Returns the bounds, after a survey if one is due. There are none while the server removes deleted rows. Fails only
+    /// in an outage. Cancel safe.
     pub(crate) async fn bounds<P: Pool>(
         &self,
         store: &PostgresInbox<P>,
         group: &ConsumerGroup,
     ) -> Result<Option<Arc<Bounds>>> {
         if let (true, Ok(mut survey)) = (self.is_survey_due(), self.survey.try_lock()) {
-            self.state.lock().next_survey = Instant::now() + SLOW;
+            let mut end = SurveyEnd {
+                state: &self.state,
+                began: Instant::now(),
+                finding: Finding::Failed,
+            };
             // Boxed, because each take would otherwise carry this large future.
-            let (bounds, pause, budget) = match Box::pin(survey.run(store, group, &self.state)).await {
-                Ok(Some((bounds, took))) => (Some(Arc::new(bounds)), QUICK, took * SEARCHES_PER_SURVEY),
-                Ok(None) => (None, SLOW, WORTH_A_SURVEY),
-                Err(error) if error.is_retryable() || error.kind() == ErrorKind::Schema => return Err(error),
+            match Box::pin(survey.run(store, group, &self.state)).await {
+                Ok(Some((bounds, took))) => end.finding = Finding::Bounds(Arc::new(bounds), took),
+                Ok(None) => end.finding = Finding::NoNeed,
+                Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
+                Err(error) if error.is_retryable() => {}
                 Err(error) => {
                     let error = format!("{error:#}");
                     tracing::info!(%group, error, "cannot look for long transactions; takes may slow down beside one");
-                    (None, AFTER_REFUSAL, WORTH_A_SURVEY)
+                    end.finding = Finding::Refused;
                 }
-            };
-            let mut state = self.state.lock();
-            if state.bounds.is_none() && bounds.is_some() {
-                tracing::debug!(%group, "a long transaction keeps deleted messages in the table; takes skip them");
             }
-            (state.bounds, state.next_survey, state.budget) = (bounds, Instant::now() + pause, budget);
         }
         Ok(self.state.lock().bounds.clone())
     }

@@ -17,7 +17,7 @@ use crate::tx::PostgresTx;
 /// The shortest time between two searches from the start.
 const SHORTEST_REST: Duration = Duration::from_secs(2);
 
-/// Such a search is given up after this time, because takes wait for it.
+/// Each statement of such a search is given up after this time, because takes wait for it.
 const LONGEST_SEARCH: Duration = Duration::from_secs(3);
 
 /// What the earlier surveys have found.
@@ -49,11 +49,13 @@ impl Survey {
             return Ok(None);
         };
         if is_first {
+            tracing::debug!(%group, "a long transaction keeps deleted messages in the table; takes skip them");
             self.rest = Rest::after(took, SHORTEST_REST);
             return Ok(Some((bounds, Duration::ZERO)));
         }
         if self.rest.is_over() {
             let began = Instant::now();
+            // For the case that it is cancelled.
             self.rest = Rest::after(LONGEST_SEARCH, SHORTEST_REST);
             if let Err(error) = search_from_the_start(store, group, &mut bounds).await {
                 tracing::debug!(%group, %error, "cannot look for messages behind the bounds; trying again later");

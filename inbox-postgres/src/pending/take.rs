@@ -132,7 +132,10 @@ impl<P: Pool> PostgresInbox<P> {
             .unzip();
         let query = |sql| {
             let query = self.on_leases(sql, group, &leases).bind(keys).bind(positions);
-            query.bind(interrupted).bind(round.front)
+            query
+                .bind(interrupted)
+                .bind(round.front)
+                .bind(i64::from(bounds.is_some()))
         };
         let query = match bounds.and_then(|bounds| bounds.positions.as_deref()) {
             Some(lowest) => query(&self.sql.take.give_way_within_bounds).bind(lowest),

@@ -76,13 +76,14 @@ impl BoundsSql {
     pub(super) fn new(names: &Names) -> Self {
         let pending = &names.pending;
         Self {
-            // Standbys and replication slots belong to no database. A few transactions are always open.
+            // Standbys and replication slots belong to no database. A few transactions are always open. A standby
+            // itself gets no bounds, because it does not see who is writing.
             holder: format!(
                 "SELECT {timeline}, (SELECT id::text FROM (
                      SELECT unnest(ARRAY[backend_xmin, backend_xid]) AS id FROM pg_stat_activity
                      WHERE datname IS NULL OR datname = current_database()
                      UNION ALL SELECT slot.xmin FROM pg_replication_slots slot) AS needed
-                 WHERE age(id) > 100 ORDER BY age(id) DESC LIMIT 1)",
+                 WHERE age(id) > 100 AND NOT pg_is_in_recovery() ORDER BY age(id) DESC LIMIT 1)",
                 timeline = timeline_of(names),
             ),
             writers: format!(

@@ -54,7 +54,8 @@ pub(crate) struct TakeSql {
     /// Takes the group, how many waiting messages to look at, and the bounds. Returns the number of new hints.
     pub(crate) set_hints: String,
     /// Takes the group, the ids and tokens of new leases, their distinct keys, the last leased position of each key, the
-    /// ids that were running before, and the due time that `take` has returned. Returns the busy keys.
+    /// ids that were running before, the due time that `take` has returned, and whether there are bounds (0 or 1). Returns the
+    /// busy keys.
     pub(crate) give_way: String,
     /// The same, but it also takes the bounds for positions, and needs the index of running messages.
     pub(crate) give_way_within_bounds: String,
@@ -141,9 +142,7 @@ fn glance(pending: &str, lowest: &Lowest<'_>) -> String {
 }
 
 fn take(pending: &str, lowest: &Lowest<'_>) -> String {
-    // Without a first message that was waiting, only those behind waiting followers have to be brought forward.
-    const FRONT: &str =
-        "(SELECT coalesce(time, (SELECT clock_timestamp() FROM chosen WHERE state = 'waiting' LIMIT 1)) FROM front)";
+    const FRONT: &str = "(SELECT time FROM front)";
     let can_run = "ordering_key IS NULL OR (state_in_front IS NULL AND ordering_key <> ALL ($5))";
     let lock_head = lock_if(pending, can_run, "seen.place");
     let lock_follower = lock_if(
@@ -167,8 +166,6 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
              SELECT *, row_number() OVER () AS number FROM ({waiting}) AS due
          ), heads AS MATERIALIZED (
              SELECT {FACTS}, available_at, number FROM seen WHERE {lock_head} LIMIT (SELECT room FROM room)
-         ), front AS MATERIALIZED (
-             SELECT min(available_at) AS time FROM heads
          ), firsts AS MATERIALIZED (
              SELECT {FACTS} FROM interrupted UNION ALL SELECT {FACTS} FROM heads
          ), followers AS (
@@ -186,6 +183,10 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
                  SELECT *, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before
                  FROM (SELECT {FACTS} FROM firsts UNION ALL SELECT {FACTS} FROM followers) AS candidates) AS summed
              WHERE bytes_before < $6
+         ), front AS MATERIALIZED (
+             -- After interrupted messages alone, the hand-over is done, unless a bound has passed the next one in a crash.
+             SELECT coalesce(min(available_at), (
+                 SELECT clock_timestamp() FROM chosen WHERE state = 'waiting' OR NOT {is_unbounded} LIMIT 1)) AS time FROM heads
          ), cleared AS (
              -- This usually leaves `give_way` nothing to write, so that its commit does not wait for the disk.
              {clear}
@@ -202,7 +203,7 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
          SELECT taken.*, summary.* FROM summary LEFT JOIN taken ON true",
         running = due(pending, "running", "ALL", lowest),
         waiting = due(pending, "waiting", "$8", lowest),
-        front = ticks(FRONT),
+        front = ticks(FRONT), is_unbounded = lowest.is_absent(),
         same_key = queue(pending, "= p.ordering_key"),
         clear = update_unlocked(pending, &bring_forward(FRONT), &by_id(&format!("SELECT event_id FROM ({successors}) AS successors"))),
         lease = lease(pending, "$4", "SELECT place FROM chosen"),
@@ -282,13 +283,13 @@ fn running_by_key(names: &Names) -> String {
              WHERE consumer_group {POSIX} = $1 AND ordering_key {POSIX} = asked.key AND position >= {lowest}
                  AND {IS_RUNNING} AND is_behind IS NOT TRUE OFFSET 0) AS p",
         pending = names.pending,
-        lowest = position(names, 8, "asked.key"),
+        lowest = position(names, 9, "asked.key"),
     )
 }
 
 /// Undoes new leases whose key is *busy*: another of its messages has a lease that lasts, or is being settled, or the
-/// next one has the hint and is locked. Revokes the other leases of these keys, which have expired, by setting their
-/// token to 0.
+/// next one is locked, and has the hint or may be behind a bound. Revokes the other leases of these keys, which have
+/// expired, by setting their token to 0.
 fn give_way(pending: &str, running: &str) -> String {
     let rivals = by_id("SELECT event_id FROM rivals");
     let expired = format!("{rivals} AND (p.state = 'running' AND p.available_at <= now()) IS TRUE");
@@ -301,7 +302,7 @@ fn give_way(pending: &str, running: &str) -> String {
              {revoke} RETURNING p.event_id
          ), successors AS MATERIALIZED ({successors}), cleared AS ({clear} RETURNING p.event_id), busy AS MATERIALIZED (
              SELECT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
-             UNION SELECT ordering_key FROM successors WHERE is_behind AND event_id NOT IN (SELECT event_id FROM cleared)
+             UNION SELECT ordering_key FROM successors WHERE (is_behind OR $8 = 1) AND event_id NOT IN (SELECT event_id FROM cleared)
          ), undone AS (
              UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = clock_timestamp(),
                  state = CASE WHEN p.event_id = ANY ($6::uuid[]) THEN 'running' ELSE 'waiting' END

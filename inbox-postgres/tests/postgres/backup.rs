@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::{Inbox, Lease, NewMessage, Pending, PendingMessage, Purge, Take, Transactions, Upkeep};
 
 use crate::database::sqlx::{self, Postgres, raw_sql};
-use crate::database::{Database, Server, Store, eventually, id};
+use crate::database::{Database, Server, Store, eventually, id, pool};
 use crate::sql::handover;
 use crate::without_keys::HOUR;
 
@@ -288,4 +288,30 @@ async fn setup_adds_the_index_and_takes_work_without_it() {
     backup.inbox.setup().await.unwrap();
     assert!(!is_noted().await);
     backup.until_bounded(Some(KEY)).await;
+}
+
+#[tokio::test]
+async fn takes_and_purges_work_for_a_role_that_may_not_see_other_sessions() {
+    const REFUSED: &str = "SELECT last_value - 1 + is_called::int FROM refusals";
+    let backup = Backup::begin(1).await;
+    let (database, schema) = (&backup.database, &backup.database.schema);
+    // This view stands in for a revoked one, and counts how often it refuses.
+    let create = "
+        CREATE SEQUENCE refusals;
+        CREATE FUNCTION refuse() RETURNS name LANGUAGE plpgsql AS
+            'BEGIN PERFORM nextval(''refusals''); RAISE insufficient_privilege; END';
+        CREATE VIEW pg_stat_activity AS SELECT refuse() AS datname, backend_xmin, backend_xid FROM pg_catalog.pg_stat_activity";
+    database.run(create).await;
+    let options = database
+        .options()
+        .options([("search_path", format!("{schema},pg_catalog"))]);
+    let inbox = Inbox::new(Store::new(pool(options, 1).await), "billing").unwrap();
+    eventually("a survey is refused", async || {
+        backup.pass(&inbox, 100, Some(KEY)).await;
+        database.number(REFUSED).await > 0
+    })
+    .await;
+    let everything = Purge::everything().of_group(inbox.group().clone());
+    assert!(inbox.store().purge(&everything).await.unwrap().removed > 0);
+    assert_eq!(database.number(REFUSED).await, 2);
 }
