@@ -2,13 +2,11 @@ use inbox::kafka::Kafka;
 use inbox::kafka::rdkafka::ClientConfig;
 use inbox::postgres::PostgresInbox;
 use inbox::{BoxError, Consumer, Inbox};
-use sqlx::postgres::PgPoolOptions;
 
 async fn consume(database_url: &str, kafka_servers: &str) -> Result<(), BoxError> {
-    // Each running handler needs a connection. The default is 10.
-    let pool = PgPoolOptions::new().max_connections(20).connect(database_url).await?;
-    sqlx::query("CREATE TABLE IF NOT EXISTS invoices (customer text, body bytea)").execute(&pool).await?;
-    let inbox = Inbox::new(PostgresInbox::new(pool), "billing")?;
+    let store = PostgresInbox::connect(database_url).await?;
+    sqlx::query("CREATE TABLE IF NOT EXISTS invoices (customer text, body bytea)").execute(store.pool()).await?;
+    let inbox = Inbox::new(store, "billing")?;
     inbox.setup().await?;
 
     let mut config = ClientConfig::new();
