@@ -72,7 +72,8 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
             "River, no deduplication": [RIVER_GO, "plain"],
             "River for Rust, unique jobs": [RIVER_RUST, "unique"],
             "pg-boss, unique ids": boss,
-            "Awa, unique jobs": [AWA, "unique"],
+            # Its fast way for many jobs uses a transaction of its own.
+            "Awa, unique jobs": [AWA, "unique" if size == 1 else "copy-unique"],
         }
         sides = [
             contenders({name: queue.rate([*program, "enqueue", count, size]) for name, program in side.items()})

@@ -13,7 +13,7 @@ const HOUR: Duration = Duration::from_hours(1);
 const LEAVE_DELETED_ROWS: &str = "
     INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, available_at, token, message_id, error, subject,
                                origin, headers, payload)
-    WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 250)
+    WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 400)
     SELECT UNHEX(LPAD(HEX(1000 * a.n + b.n), 32, '0')), 'billing', 'waiting', 0, UTC_TIMESTAMP() - INTERVAL 1 DAY, 0, 'a', 'b',
         'c', 'd', '[]', 'e' FROM numbers a, numbers b;
     DELETE FROM inbox_pending";

@@ -236,7 +236,7 @@ async fn positions_that_begin_again_keep_their_order() {
 #[tokio::test]
 async fn purges_skip_purged_records_and_still_find_an_older_one() {
     const READ: &str = "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_events_purge'";
-    const RECORDS: i64 = 300_000;
+    const RECORDS: i64 = 600_000;
     let backup = Backup::begin(1).await;
     let (database, store, group) = (&backup.database, backup.inbox.store(), backup.inbox.group());
     let insert = |records| {
