@@ -224,8 +224,11 @@ CREATE INDEX IF NOT EXISTS {list_index} ON {pending} (consumer_group, created_at
 CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_key, position)
     WHERE ordering_key IS NOT NULL AND state IN ('waiting', 'running');
 {indexes_for_take}
+{index_running}
 {save_version}",
             indexes_for_take = indexes_for_take(names),
+            // Later, it would find the rows that `setup` has tried, and leave the statistics of a table that stays empty.
+            index_running = index_running(names).statements,
             save_version = save_version(pending),
         ),
     }

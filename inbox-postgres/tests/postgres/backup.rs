@@ -85,6 +85,16 @@ impl Backup {
     /// Leaves many deleted rows, and waits until the inbox no longer reads them.
     async fn until_bounded(&self, key: Option<&str>) {
         self.pass(&self.inbox, DELETED, key).await;
+        // Older servers need seconds to report their statistics, so each cost would include a search from the start.
+        let version = self
+            .database
+            .number("SELECT current_setting('server_version_num')::bigint");
+        if version.await < 150_000 {
+            if let Some(key) = key {
+                self.after_surveys(key).await;
+            }
+            return;
+        }
         eventually("takes skip the deleted rows", async || {
             self.cost(&self.inbox, key).await < DELETED / 3
         })
