@@ -1,5 +1,5 @@
 //! An order service on PostgreSQL and NATS JetStream. It takes orders over HTTP, asks another service for their prices,
-//! books invoices, payments and cancellations, and sends a reminder after two weeks.
+//! books invoices, payments and cancellations, and sends a reminder after two weeks unless nothing is owed.
 //!
 //! ```text
 //! nats stream add SHOP --subjects 'orders.>,invoices.>' --defaults
@@ -17,7 +17,7 @@ use axum::routing::{Router, get, post};
 use inbox::http::{Failure, IdempotencyLayer, Tx};
 use inbox::nats::{JetStream, JetStreamPublisher, async_nats};
 use inbox::postgres::{PostgresInbox as Store, PostgresTx, sqlx};
-use inbox::{BoxError, Consumer, Inbox, Json, NewMessage, Outbox, Purge, Routes, Service, Status};
+use inbox::{BoxError, Consumer, Inbox, Json, NewMessage, Outbox, Purge, Routes, Service, Status, Timer};
 
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 const TABLES: &str = "CREATE TABLE IF NOT EXISTS orders (id bigserial PRIMARY KEY, item text);
@@ -41,7 +41,6 @@ struct Cancelled {
 }
 
 struct Shop {
-    inbox: Inbox<Store>,
     outbox: Outbox<Store>,
     nats: async_nats::Client,
 }
@@ -62,32 +61,26 @@ async fn ask_price(Json(placed): Json<Placed>, shop: &Shop) -> Result<(i64, i64)
 }
 
 async fn bill(tx: &mut PostgresTx, (order, cents): (i64, i64), shop: &Shop) -> Result<(), BoxError> {
-    // It has no ordering key, because the order's later events would wait for it.
-    let due = NewMessage::json(format!("due-{order}"), &order)?.subject("orders.due");
-    shop.inbox.enqueue(tx, due.delay(2 * WEEK)).await?;
-    book(tx, order, cents, "invoice").await
+    let reminder = Timer::json(format!("remind-{order}"), &order)?.subject("invoices.overdue");
+    shop.outbox.set_timer(tx, reminder.after(2 * WEEK)).await?;
+    book(tx, shop, order, cents, "invoice").await
 }
 
-async fn pay(tx: &mut PostgresTx, Json(paid): Json<Paid>) -> Result<(), BoxError> {
-    book(tx, paid.order, -paid.cents, "payment").await
+async fn pay(tx: &mut PostgresTx, Json(paid): Json<Paid>, shop: &Shop) -> Result<(), BoxError> {
+    book(tx, shop, paid.order, -paid.cents, "payment").await
 }
 
-async fn cancel(tx: &mut PostgresTx, Json(cancelled): Json<Cancelled>) -> Result<(), BoxError> {
+async fn cancel(tx: &mut PostgresTx, Json(cancelled): Json<Cancelled>, shop: &Shop) -> Result<(), BoxError> {
     let cents = owed(tx, cancelled.order).await?;
-    book(tx, cancelled.order, -cents, "cancellation").await
+    book(tx, shop, cancelled.order, -cents, "cancellation").await
 }
 
-async fn remind(tx: &mut PostgresTx, Json(order): Json<i64>, shop: &Shop) -> Result<(), BoxError> {
-    if owed(tx, order).await? > 0 {
-        let reminder = NewMessage::json(format!("reminder-{order}"), &order)?;
-        shop.outbox.send(tx, reminder.subject("invoices.overdue")).await?;
-    }
-    Ok(())
-}
-
-async fn book(tx: &mut PostgresTx, order: i64, cents: i64, note: &str) -> Result<(), BoxError> {
+async fn book(tx: &mut PostgresTx, shop: &Shop, order: i64, cents: i64, note: &str) -> Result<(), BoxError> {
     let insert = sqlx::query("INSERT INTO bookings VALUES ($1, $2, $3)");
     insert.bind(order).bind(cents).bind(note).execute(&mut **tx).await?;
+    if owed(tx, order).await? <= 0 {
+        shop.outbox.cancel_timer(tx, &format!("remind-{order}")).await?;
+    }
     Ok(())
 }
 
@@ -101,7 +94,6 @@ fn routes(shop: Shop) -> Routes<PostgresTx, Shop> {
         .on_prepared("orders.placed", ask_price, bill)
         .on("orders.paid", pay)
         .on("orders.cancelled", cancel)
-        .on("orders.due", remind)
 }
 
 #[tokio::main]
@@ -119,7 +111,7 @@ async fn main() -> Result<(), BoxError> {
     let listener = tokio::net::TcpListener::bind(setting("LISTEN")?).await?;
 
     // The wiring. One call runs all parts, and stops them in the right order after SIGTERM or Ctrl-C.
-    let consumer = Consumer::new(events.context(jetstream.clone()), inbox.clone()).in_order_of_keys();
+    let consumer = Consumer::new(events.context(jetstream.clone()), inbox).in_order_of_keys();
     let service = Service::new().relay(outbox.relay(JetStreamPublisher::new(jetstream)).retention(WEEK));
     // An order needs only the database, so the service takes requests while the broker is down.
     let is_ready = |_: &str, status: Status| status.is_ready() || status == Status::BrokerUnavailable;
@@ -128,7 +120,7 @@ async fn main() -> Result<(), BoxError> {
         .route_layer(IdempotencyLayer::new(requests.clone()))
         .route("/ready", get(service.probes().ready_if(is_ready).readiness()));
     let service = service
-        .consumer(consumer.retention(WEEK), routes(Shop { inbox, outbox, nats }))
+        .consumer(consumer.retention(WEEK), routes(Shop { outbox, nats }))
         .task(requests.purge_every(Duration::from_secs(3600), Purge::older_than(WEEK))?)
         .server(|stop| axum::serve(listener, api).with_graceful_shutdown(stop));
     Ok(service.run().await?)
@@ -165,6 +157,7 @@ mod tests {
             let (delivered, bookings) = shop.deliver(vec![placed(), paid(250)]).await;
             assert_eq!(bookings, ["invoice 250", "payment -250"]);
             assert_eq!((delivered.failed, delivered.dead_letters.len()), (2, 0));
+            assert_eq!(delivered.sent, [], "the payment has cancelled the reminder");
         }
     }
 
@@ -255,7 +248,6 @@ mod tests {
             let inbox = Inbox::new(Store::new(self.pool.clone()), unique_name()).unwrap();
             inbox.setup().await.unwrap();
             let shop = Shop {
-                inbox: inbox.clone(),
                 outbox: Outbox::new(&inbox).unwrap(),
                 nats: self.nats.clone(),
             };

@@ -50,6 +50,7 @@
 //! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ |
 //! | `rabbitmq-tls` | `rabbitmq` with TLS |
 //! | `ui` | `ui`, a web page for operators |
+//! | `cron` | no module; `Schedule::cron`, for recurring messages with a time zone |
 //! | `json` | no module; `Json`, for the payloads of [`Routes`] |
 //! | `service` | no module; `Service`, which starts and stops the parts of a program |
 //! | `opentelemetry` | no module; the consumer continues the trace in a message's `traceparent` header |

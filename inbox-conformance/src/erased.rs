@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key,
     KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
@@ -353,6 +353,19 @@ impl<F: Fixture> Pending for Erased<F> {
         delay: Duration,
     ) -> Result<Vec<bool>> {
         self.inner()?.postpone_batch(group, leases, reason, delay).await
+    }
+
+    fn can_replace(&self) -> bool {
+        self.inner().is_ok_and(Pending::can_replace)
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        self.inner()?.replace(tx.get::<F>(), key, new).await
     }
 
     fn can_block_keys(&self) -> bool {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::{Delay, Error, ErrorKind, RetryPolicy};
+use tokio::time::Instant;
 
 use crate::conflicts;
 use crate::job::{Job, Parking, Progress, Task};
@@ -80,6 +81,8 @@ pub(crate) enum Decision {
     Retry(Error, Duration),
     /// The handler wants the message after this time, and this was no attempt.
     Postpone(Error, Duration),
+    /// It waits for its rate limit in the store, for this long. That is no attempt.
+    Defer(Duration),
     /// The attempt failed, and the message becomes a dead letter.
     Dead(Error),
     /// Another consumer is processing it. The broker redelivers it after this time.
@@ -110,6 +113,8 @@ pub(crate) enum Again {
     Aside(Duration),
     AfterInterruption,
     After(Duration),
+    /// At this time, when the rate limit of its route may allow it. Other messages pass it meanwhile.
+    InLine(Instant),
     /// After a pause, and in a batch of at most this many messages, in case only one of them is refused.
     AfterRefusal(Duration, usize),
 }
@@ -186,7 +191,7 @@ fn fail<T>(job: &Job<T>, error: &Error, retry: RetryPolicy) -> Decision {
             Decision::NotStored(error)
         }
         _ if error.kind() == ErrorKind::Poison || error.may_have_effects() => Decision::Dead(error),
-        Some(Delay::Postpone(delay)) => Decision::Postpone(error, delay),
+        Some(Delay::Postpone(delay) | Delay::HoldBack(delay)) => Decision::Postpone(error, delay),
         _ if attempt >= retry.attempts() => Decision::Dead(error),
         Some(Delay::Retry(delay)) => Decision::Retry(error, delay),
         _ => Decision::Retry(error, retry.pause_after(attempt)),
@@ -228,10 +233,10 @@ mod tests {
             Decision::Again(Again::AfterConflict(size)) => format!("conflict-{size}"),
             Decision::Again(Again::Aside(_)) => "aside".into(),
             Decision::Again(Again::AfterInterruption) => "interrupted".into(),
-            Decision::Again(Again::After(_)) => "later".into(),
+            Decision::Again(Again::After(_) | Again::InLine(_)) => "later".into(),
             Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
             Decision::Retry(..) => "retry".into(),
-            Decision::Postpone(..) => "postpone".into(),
+            Decision::Postpone(..) | Decision::Defer(_) => "postpone".into(),
             Decision::Dead(_) => "dead".into(),
             Decision::Return(_) => "nack".into(),
             Decision::NotStored(_) => "not-stored".into(),

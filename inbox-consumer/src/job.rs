@@ -22,6 +22,8 @@ pub(crate) struct JobState<T> {
     /// The [size](Message::size) of the message.
     pub(crate) bytes: usize,
     pub(crate) origin: Origin,
+    /// An id under which an earlier delivery may have become a dead letter. It is claimed too.
+    pub(crate) former_id: Option<MessageId>,
     /// The position of the message's inbox among those of the consumer.
     pub(crate) shard: usize,
     /// The position in the order of arrival. The scheduler sets it.
@@ -30,6 +32,8 @@ pub(crate) struct JobState<T> {
     pub(crate) company: Company,
     /// The job, and later ones with its ordering key, wait until this time.
     pub(crate) not_before: Option<Instant>,
+    /// Whether it waits until then for the rate limit of its route.
+    pub(crate) is_in_line: bool,
     /// Kept if the transaction has to run again, because the step can be slow or have effects.
     pub(crate) prepared: Option<T>,
     pub(crate) progress: Progress,
@@ -138,11 +142,13 @@ impl<T> JobState<T> {
             bytes: pending.message.size(),
             pending,
             origin,
+            former_id: None,
             shard: 0,
             arrival: 0,
             task: Task::Handle,
             company: Company::AtMost(batch),
             not_before: None,
+            is_in_line: false,
             prepared: None,
             progress: Progress::Untouched,
             is_begun: false,

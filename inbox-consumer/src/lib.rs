@@ -22,6 +22,7 @@
 //! | --- | --- |
 //! | applications | [`Consumer`], [`ConsumerCounts`], [`Status`] |
 //! | one handler per type of message | [`Routes`], and `Json` with the feature `json` |
+//! | recurring messages | [`Schedule`] |
 //! | one start and stop for a whole program | `Service`, with the feature `service` |
 //! | handlers that run on all cores | [`handler_fn`], [`Handler`], [`BatchHandler`] |
 //! | sending messages in a transaction | [`Outbox`], [`Relay`] |
@@ -44,6 +45,7 @@ mod handler;
 mod ids;
 mod job;
 mod leases;
+mod limits;
 mod memory_broker;
 mod no_broker;
 mod options;
@@ -66,6 +68,7 @@ mod standby;
 mod start;
 mod status;
 mod test_kit;
+mod timers;
 mod worker;
 
 #[doc(no_inline)]
@@ -86,3 +89,4 @@ pub use routes::{Next, Payload, Route, RouteFn, Routes, StepFn, WrapperFn};
 pub use service::{Probes, Service, Stop};
 pub use status::{LiveStatus, Status};
 pub use test_kit::{Delivered, TestKit};
+pub use timers::{Missed, Schedule};

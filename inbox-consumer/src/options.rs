@@ -7,6 +7,8 @@ use std::time::Duration;
 use inbox_core::{Message, RetryPolicy};
 
 use crate::checkpointing::Checkpointing;
+use crate::limits::{Rate, RouteLimits};
+use crate::timers::Schedule;
 
 /// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
 pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -44,6 +46,18 @@ pub(crate) struct Options {
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
     pub(crate) shard: Option<Selector<usize>>,
     pub(crate) shard_version: Option<u32>,
+    pub(crate) schedules: Vec<Schedule>,
+    pub(crate) rate: Option<Rate>,
+    pub(crate) route_limits: Option<RouteLimits>,
+    pub(crate) clock: Clock,
+}
+
+/// What decides when timers fire and limited messages run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Clock {
+    OfTheStore,
+    /// The test kit fires the timers, and nothing is limited.
+    OfATest,
 }
 
 /// Where messages come from.
@@ -122,6 +136,10 @@ impl Default for Options {
             unknown_type: None,
             shard: None,
             shard_version: None,
+            schedules: Vec::new(),
+            rate: None,
+            route_limits: None,
+            clock: Clock::OfTheStore,
         }
     }
 }

@@ -11,10 +11,12 @@ use crate::broker::Broker;
 use crate::commits::Commits;
 use crate::counts::LiveCounts;
 use crate::leases::Leases;
+use crate::limits::Limits;
 use crate::options::Options;
 use crate::outage::{BrokerHealth, StoreHealth};
 use crate::pause::Pause;
 use crate::status::LiveStatus;
+use crate::timers::Lateness;
 use crate::worker::Throttle;
 
 pub(crate) struct Parts<B: Broker, S: Transactions> {
@@ -25,6 +27,9 @@ pub(crate) struct Parts<B: Broker, S: Transactions> {
     pub(crate) shards: Vec<Shard<S>>,
     pub(crate) commits: Commits<S::Tx>,
     pub(crate) broker_health: Arc<BrokerHealth>,
+    /// `None` if nothing is limited.
+    pub(crate) limits: Option<Limits<S>>,
+    pub(crate) lateness: Lateness,
     pub(crate) counts: LiveCounts,
     pub(crate) status: LiveStatus,
     /// Cancelled when the shutdown begins.
@@ -91,6 +96,8 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
             inbox,
         };
         Ok(Self {
+            limits: Limits::new(&inboxes[0], &options)?,
+            lateness: Lateness::default(),
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: inboxes.into_iter().map(shard).collect(),
             commits: Commits::new(),

@@ -20,15 +20,15 @@ use crate::checkpoints::Keepers;
 use crate::counts::ConsumerCounts;
 use crate::dispatch::Dispatcher;
 use crate::handler::application::{Application, Parallel, Threaded};
-use crate::options::{Sources, Step};
+use crate::options::{Clock, Sources, Step};
 use crate::parts::Parts;
 use crate::retention::Retention;
 use crate::scheduler::Batch;
 use crate::source::broker::BrokerSource;
 use crate::source::store::keep_listening;
 use crate::standby::{Election, Role};
-use crate::start;
 use crate::worker::{self, Worked};
+use crate::{start, timers};
 
 /// A consumer that is about to run.
 pub(crate) struct Run<B: Broker, S: Transactions> {
@@ -153,7 +153,7 @@ struct Background {
 }
 
 impl Background {
-    fn start<B: Broker, S: Transactions>(parts: &Parts<B, S>, retention: Option<&Retention<S>>) -> Result<Self> {
+    fn start<B: Broker, S: Transactions>(parts: &Arc<Parts<B, S>>, retention: Option<&Retention<S>>) -> Result<Self> {
         let mut this = Self {
             tasks: JoinSet::new(),
             lease_holders: Vec::new(),
@@ -168,7 +168,7 @@ impl Background {
         }
         let inboxes = parts.shards.iter().map(|shard| shard.inbox.clone());
         this.tasks.spawn(meter::keep_recording_shards(inboxes.collect()));
-        for shard in &parts.shards {
+        for (position, shard) in parts.shards.iter().enumerate() {
             if let Some(retention) = retention {
                 this.tasks.spawn(retention.purging(shard)?);
             }
@@ -177,6 +177,10 @@ impl Background {
             this.tasks.spawn(started.then(|_| looking));
             let pinging = Arc::clone(&shard.health).keep_pinging(shard.inbox.clone());
             this.until(&parts.shutdown, shard.started().then(|_| pinging));
+            if parts.options.clock == Clock::OfTheStore {
+                let firing = timers::keep_firing(Arc::clone(parts), position);
+                this.until(&parts.shutdown, shard.started().then(|_| firing));
+            }
             // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
             if parts.options.sources == Sources::Store {
                 let listening = keep_listening(shard.inbox.clone());

@@ -1,14 +1,16 @@
 //! What a consumer checks before its first message.
 
+use inbox_core::for_consumers::timers::Slot;
 use inbox_core::for_consumers::{self, Reading};
 use inbox_core::store::try_rollback;
-use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Inbox, Pending, Result, Transactions};
 
 use crate::broker::Broker;
 use crate::options::{GroupUse, Sources};
 use crate::outbox::mark;
 use crate::parts::{Parts, Shard, Start};
 use crate::retention::Retention;
+use crate::timers::{Schedule, Slots};
 
 /// Refuses settings that cannot work, and warns of doubtful ones. Keep the result while the consumer runs.
 pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<Option<Reading>> {
@@ -28,6 +30,7 @@ pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<O
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let inbox = &parts.shards[0].inbox;
+    check_schedules(inbox, &options.schedules)?;
     let connections: Option<usize> = parts.shards.iter().map(|shard| shard.inbox.store().pool_size()).sum();
     if let Some(connections) = connections.filter(|connections| *connections < options.concurrency) {
         tracing::warn!(
@@ -41,6 +44,24 @@ pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<O
         .broker
         .source()
         .map(|source| for_consumers::reading(inbox, &source)))
+}
+
+fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) -> Result<()> {
+    for (place, schedule) in schedules.iter().enumerate() {
+        Slot::group(inbox.group())?;
+        if Slots::of(inbox, schedules).is_none() {
+            let message = "this store has no schedules; ask its author to implement `Pending::replace`";
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        if schedules[..place].iter().any(|other| other.name() == schedule.name()) {
+            return Err(Error::invalid(
+                "schedule",
+                schedule.name(),
+                "it is declared twice; rename one",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Waits until the store of a shard answers, and makes it available.

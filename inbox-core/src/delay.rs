@@ -14,6 +14,8 @@ pub enum Delay {
     Retry(Duration),
     /// See [`Error::postpone`].
     Postpone(Duration),
+    /// See [`Error::hold_back`].
+    HoldBack(Duration),
 }
 
 /// Carries the delay as a source, so that it is also found behind the application's error types.
@@ -26,7 +28,7 @@ struct Delayed {
 impl Error {
     /// Creates an error for a handler to return when it knows how long the next attempt should wait. A consumer uses
     /// `delay` instead of its backoff. **The attempt counts**, so a short delay soon makes a dead letter. For a rate limit, such
-    /// as the HTTP status 429, use [`postpone`](Self::postpone).
+    /// as the HTTP status 429, use [`hold_back`](Self::hold_back).
     ///
     /// Outside a consumer, this is an ordinary error of the handler.
     pub fn retry_after(delay: Duration, cause: impl Into<BoxError>) -> Self {
@@ -40,6 +42,14 @@ impl Error {
     /// Outside a consumer, this is an ordinary error of the handler.
     pub fn postpone(delay: Duration, reason: impl Into<BoxError>) -> Self {
         Self::delayed(Delay::Postpone(delay), reason.into())
+    }
+
+    /// Like [`postpone`](Self::postpone), but also holds back all other messages under the same rate limit, in all processes
+    /// of the group. That is the limit of the message's route, or else that of its consumer. Return it for the HTTP status 429.
+    ///
+    /// Without a rate limit, only this message waits, and the consumer logs a warning.
+    pub fn hold_back(delay: Duration, reason: impl Into<BoxError>) -> Self {
+        Self::delayed(Delay::HoldBack(delay), reason.into())
     }
 
     /// Returns the delay that this error, or one of its causes, asks for.

@@ -47,7 +47,7 @@
 //! | detecting producers that reuse ids | [`Delivery`], [`Fingerprint`] |
 //! | effects outside the database | [`Inbox::process_leased`], [`Lease`] |
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
-//! | work for later | [`Inbox::enqueue`], [`NewMessage`] |
+//! | work for later | [`Inbox::enqueue`], [`NewMessage`], [`Inbox::set_timer`], [`Timer`] |
 //! | tools for operators | [`operators`], [`Inbox::repair`], [`Inbox::pause`], [`Inbox::checkpoints`], [`input`] |
 //! | unit tests | [`MemoryInbox`] |
 //! | authors of stores | [`store`] |
@@ -70,6 +70,7 @@ pub mod reading;
 mod retry;
 pub mod store;
 mod telemetry;
+mod timer;
 
 pub use async_trait::async_trait;
 pub use delay::Delay;
@@ -112,6 +113,7 @@ pub use store::{
 pub use telemetry::counts::Counts;
 #[doc(hidden)]
 pub use telemetry::meter;
+pub use timer::{Cancellation, Timer};
 /// Re-exported because [`MessageId`] uses `uuid::Uuid` in its public API.
 #[doc(no_inline)]
 pub use uuid;

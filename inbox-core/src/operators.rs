@@ -4,6 +4,7 @@
 
 pub use crate::checkpoint::{Anchor, Checkpoint, FormerFilter, Ranges, Sharding, Unsurveyed};
 pub use crate::inbox::operators::{
-    BlockedKey, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Scan, Selection, Snapshot,
+    BlockedKey, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Scan, Selection, Snapshot, TimerInfo,
 };
 pub use crate::store::pending::operators::Revision;
+pub use crate::timer::slot::TimerRequest;

@@ -3,8 +3,10 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use inbox_core::store::Due;
 use inbox_core::{
-    Claim, ClaimIn, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, ErrorKind, PendingMessage, Result, async_trait,
+    Claim, ClaimIn, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, ErrorKind, Key, PendingMessage, Result,
+    async_trait,
 };
 use mongodb::ClientSession;
 use mongodb::bson::doc;
@@ -89,14 +91,32 @@ impl EnqueueIn<ClientSession> for MongoInbox {
         };
         let guard = CommitGuard::new(self, session, &first.group);
         let answers = async { self.work_in(guard.session).await?.enqueue(messages).await }.await;
-        match answers {
+        guard.end(answers).await
+    }
+
+    async fn replace_in(
+        &self,
+        session: &mut ClientSession,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let guard = CommitGuard::new(self, session, key.group());
+        let previous = async { self.work_in(guard.session).await?.replace(key, new).await }.await;
+        guard.end(previous).await
+    }
+}
+
+impl CommitGuard<'_> {
+    /// Returns the result of the guarded call, and lets the transaction commit unless that may be half done.
+    async fn end<T>(self, result: Result<T>) -> Result<T> {
+        match result {
             // The server aborts a transaction at a conflict, but knows nothing of a command that has not reached it.
             Err(error) if is_from_the_driver(&error) && error.kind() != ErrorKind::Conflict => {
-                Err(Box::pin(guard.abort(error)).await)
+                Err(Box::pin(self.abort(error)).await)
             }
-            answers => {
-                guard.disarm();
-                answers
+            result => {
+                self.disarm();
+                result
             }
         }
     }

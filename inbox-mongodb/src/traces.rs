@@ -76,6 +76,11 @@ impl Work<'_, '_> {
         }
     }
 
+    /// Returns whether the row of a message is only a trace, because the transaction has settled it.
+    pub(crate) fn is_trace(&mut self, key: &Key) -> bool {
+        self.traces().is_some_and(|traces| traces.dead_letters.contains(key))
+    }
+
     /// Notes that messages are pending now, so that they cannot be lost. This ends the mark of whoever has left one.
     pub(crate) async fn has_parked(&mut self, group: &ConsumerGroup, mut ids: Vec<MessageId>) -> Result<()> {
         if let Some(traces) = self.traces() {

@@ -1,19 +1,20 @@
-//! Lets `Inbox::enqueue` and `Outbox::send` take the transaction of an HTTP request.
+//! Lets `Inbox::enqueue`, `Outbox::send` and timers take the transaction of an HTTP request.
 //!
 //! Rust dereferences it by itself only for stores that enqueue in one type of transaction. And it accepts this
 //! implementation only in the store's crate.
 
 use std::time::Duration;
 
-use inbox_core::{EnqueueIn, Enqueued, PendingMessage, Result, Transactions, async_trait};
+use inbox_core::store::Due;
+use inbox_core::{EnqueueIn, Enqueued, Key, PendingMessage, Result, async_trait};
 use inbox_http::Tx;
 
-use crate::MySqlInbox;
+use crate::{MySqlInbox, MySqlTx};
 
 #[async_trait]
 impl EnqueueIn<Tx<Self>> for MySqlInbox {
     async fn enqueue_in(&self, tx: &mut Tx<Self>, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        Transactions::enqueue(self, tx, message, delay).await
+        EnqueueIn::<MySqlTx>::enqueue_in(self, tx, message, delay).await
     }
 
     async fn enqueue_batch_in(
@@ -21,6 +22,15 @@ impl EnqueueIn<Tx<Self>> for MySqlInbox {
         tx: &mut Tx<Self>,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        Transactions::enqueue_batch(self, tx, messages).await
+        EnqueueIn::<MySqlTx>::enqueue_batch_in(self, tx, messages).await
+    }
+
+    async fn replace_in(
+        &self,
+        tx: &mut Tx<Self>,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        EnqueueIn::<MySqlTx>::replace_in(self, tx, key, new).await
     }
 }

@@ -9,7 +9,7 @@
 //! - A message that was taken from the store is kept as a dead letter, because no broker delivers it again.
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Lease, PendingState};
+use inbox_core::{ConsumerGroup, Key, Lease, PendingState};
 
 use crate::sql::{List, Qualified, ReadLock, witness_id};
 
@@ -60,6 +60,12 @@ impl Traces {
     pub(crate) fn add_dead_letters(&mut self, group: &ConsumerGroup, leases: &[Lease]) {
         self.dead_letters
             .extend(leases.iter().map(|lease| (group.clone(), *lease)));
+    }
+
+    /// Returns whether the row of a message is only a trace, because the transaction has settled it.
+    pub(crate) fn has_settled(&self, key: &Key) -> bool {
+        let is_it = |(group, lease): &(ConsumerGroup, Lease)| (group, lease.id) == (key.group(), key.id());
+        self.dead_letters.iter().any(is_it)
     }
 
     /// Notes that the transaction has parked a message again, so that its row must stay.

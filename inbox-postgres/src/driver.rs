@@ -186,8 +186,14 @@ pub trait Transaction: Connection {
     /// Whether the first poll of [`run`](Connection::run) queues its statements for the server, even while earlier ones
     /// are unanswered, and even if the future is then dropped. The default is `false`.
     ///
-    /// If so, the store makes the commit fail after a cancelled enqueue. Otherwise, the commit may lack the message.
+    /// If not, an enqueue takes two more round trips, to make the commit fail in case it is cancelled.
     const QUEUES_STATEMENTS: bool = false;
+
+    /// Returns whether the first poll of a prepared query with this text would send it whole. Sends nothing.
+    #[doc(hidden)]
+    fn has_prepared(&mut self, _sql: &str) -> bool {
+        false
+    }
 }
 
 /// A connection outside the pool, as [`Pool::open_spare`] returns it.

@@ -54,7 +54,7 @@ impl<P: Pool> PostgresInbox<P> {
         Ok(())
     }
 
-    fn known_statements(&self) -> Option<Arc<Statements>> {
+    pub(crate) fn known_statements(&self) -> Option<Arc<Statements>> {
         let has_schema = self.sql.names.schema.is_some();
         let known = if has_schema {
             Some(&self.sql)

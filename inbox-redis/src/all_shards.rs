@@ -12,6 +12,7 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::try_join_all;
+use inbox_core::store::Due;
 use inbox_core::store::{UnfinishedEnqueues, change_one};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
@@ -372,6 +373,20 @@ impl Pending for Shards {
         delay: Duration,
     ) -> Result<Vec<bool>> {
         self.only()?.postpone_batch(group, leases, reason, delay).await
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    /// Replaces the message in the shard of `tx`.
+    async fn replace(
+        &self,
+        tx: &mut RedisTx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        self.shard_of(tx).replace(tx, key, new).await
     }
 
     fn can_block_keys(&self) -> bool {

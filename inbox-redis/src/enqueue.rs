@@ -30,6 +30,18 @@ impl RedisInbox {
         self.shared.keys.tag() == tx.shared.keys.tag()
     }
 
+    pub(crate) fn require_slot_of(&self, tx: &RedisTx) -> Result<()> {
+        if self.shares_slot_with(tx) {
+            return Ok(());
+        }
+        let message = format!(
+            "a transaction of {} cannot enqueue a message in {}, which has another hash tag; with shards, enqueue \
+             through an inbox whose store is the `Shards`",
+            tx.shared.keys.prefix, self.shared.keys.prefix
+        );
+        Err(Error::new(ErrorKind::InvalidInput, message))
+    }
+
     /// Enqueues distinct messages of one group. After an error, the commit would write none of them.
     pub(crate) async fn enqueue_all(
         &self,
@@ -39,14 +51,7 @@ impl RedisInbox {
         let Some((PendingMessage { group, .. }, _)) = messages.first() else {
             return Ok(Vec::new());
         };
-        if !self.shares_slot_with(tx) {
-            let message = format!(
-                "a transaction of {} cannot enqueue a message in {}, which has another hash tag; with shards, enqueue \
-                 through an inbox whose store is the `Shards`",
-                tx.shared.keys.prefix, self.shared.keys.prefix
-            );
-            return Err(Error::new(ErrorKind::InvalidInput, message));
-        }
+        self.require_slot_of(tx)?;
         let mut ids: Vec<MessageId> = messages.iter().map(|(pending, _)| pending.message.id).collect();
         self.shared.finish_undos(group, &ids).await?;
         // Duplicates are not watched. Otherwise, the commit would fail if a consumer finished one of them meanwhile.

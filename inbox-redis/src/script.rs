@@ -28,6 +28,7 @@ pub(crate) static FAIL: Script = script!("lua/fail.lua");
 pub(crate) static FIND: Script = script!("lua/find.lua");
 pub(crate) static FIND_IDS: Script = script!("lua/find_ids.lua");
 pub(crate) static FIND_LEASED: Script = script!("lua/find_leased.lua");
+pub(crate) static FIND_TO_REPLACE: Script = script!("lua/find_to_replace.lua");
 pub(crate) static FORGET: Script = script!("lua/forget.lua");
 pub(crate) static IS_TAKEN: Script = script!("lua/is_taken.lua");
 pub(crate) static MAY_WAKE: Script = script!("lua/wake.lua", "lua/may_wake.lua");

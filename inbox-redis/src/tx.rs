@@ -1,13 +1,13 @@
 //! [`RedisTx`], an open transaction of the store.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
 #[cfg(doc)]
 use inbox_core::ErrorKind;
 use inbox_core::store::UnfinishedEnqueues;
-use inbox_core::{Error, Key, Result};
+use inbox_core::{Error, Key, PendingMessage, Result};
 use redis::{Arg, Cmd, FromRedisValue, Pipeline, ToRedisArgs, cmd};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -49,6 +49,8 @@ pub struct RedisTx {
     pub(crate) effects: Pipeline,
     pub(crate) records: Vec<NewRecord>,
     pub(crate) changes: Vec<Change>,
+    /// What the commit makes of the pending messages that it changes, without their payloads.
+    pub(crate) pending: HashMap<Key, Option<PendingMessage>>,
     /// The ordering keys of messages that were parked.
     pub(crate) ordering_keys: HashSet<String>,
     /// The number of new messages that were enqueued.
@@ -89,6 +91,7 @@ impl RedisTx {
             effects: Pipeline::new(),
             records: Vec::new(),
             changes: Vec::new(),
+            pending: HashMap::new(),
             ordering_keys: HashSet::new(),
             enqueued: 0,
             enqueues: UnfinishedEnqueues::default(),

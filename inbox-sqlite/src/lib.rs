@@ -61,6 +61,7 @@ mod sql;
 mod store;
 mod table;
 mod take;
+mod timers;
 mod tx;
 mod upkeep;
 

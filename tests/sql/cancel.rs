@@ -10,7 +10,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::{pool, proxy};
 use crate::database::sqlx::{AssertSqlSafe, raw_sql};
-use crate::database::{Database, Store, write_effect};
+use crate::database::{AFTER_CANCELLATION, Database, Store, write_effect};
 
 /// What the store promises for a commit after a cancellation, unless the messages are stored.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -139,12 +139,11 @@ async fn keeps_promise(
         .ok_or_else(|| format!("committed: {is_committed}, reported: {is_reported}, effects and messages: {stored:?}"))
 }
 
-/// sqlx can neither queue a statement while it waits for an answer, nor mark a transaction as failed.
 #[tokio::test]
-async fn commit_of_sqlx_after_a_cancellation_has_the_messages_or_a_warning() {
+async fn commit_of_sqlx_after_a_cancellation_keeps_the_promise_of_its_server() {
     let database = Database::new(1).await;
     let (proxy, options) = proxy(&database);
-    at_each_await(&database, &proxy, Promise::Warning, async |case| {
+    at_each_await(&database, &proxy, AFTER_CANCELLATION, async |case| {
         let pool = pool(options.clone(), 1).await;
         let inbox = Inbox::new(Store::new(pool.clone()), "billing").unwrap();
         let mut tx = pool.begin().await.unwrap();

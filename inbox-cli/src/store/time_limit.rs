@@ -7,7 +7,7 @@ use std::error::Error as StdError;
 use std::num::NonZeroUsize;
 use std::time::{Duration, SystemTime};
 
-use inbox::store::UnfinishedEnqueues;
+use inbox::store::{Due, UnfinishedEnqueues};
 use inbox::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
     Health, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
@@ -234,6 +234,7 @@ forward! {
         call park_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
         call settle(tx: &mut S::Tx, key: &Key, token: i64) -> Option<PendingState>;
         call settle_batch(tx: &mut S::Tx, group: &ConsumerGroup, leases: &[Lease]) -> Vec<Option<PendingState>>;
+        call replace(tx: &mut S::Tx, key: &Key, new: Option<(&PendingMessage, Due)>) -> Option<PendingMessage>;
         call blocked_keys(tx: &mut S::Tx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
         call find_pending(key: &Key) -> Option<PendingMessage>;
         call list_pending(
@@ -256,6 +257,10 @@ forward! {
         change repair(repaired: &PendingMessage) -> bool;
         change postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
         change block(key: &Key, token: i64, error: &str) -> bool;
+    }
+
+    fn can_replace(&self) -> bool {
+        self.store.can_replace()
     }
 
     fn can_block_keys(&self) -> bool {

@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 #[cfg(doc)]
 use inbox_core::ErrorKind;
-use inbox_core::{Error, Message, Result};
+use inbox_core::{Error, Message, MessageId, Result};
 
 pub use self::log::{Excerpt, Log, LogPosition, LogProgress};
 pub use crate::publisher::is_named_follow_up;
@@ -203,6 +203,8 @@ pub struct Fetched<R> {
     /// from 1 without a gap. Consumers pool their numbers, to know that no other client has acknowledged a message. Without
     /// numbers, they have to read the log wherever they have acknowledged nothing.
     pub number: Option<u64>,
+    /// The id that the message would have without a [fallback](crate::IdSource::or).
+    pub(crate) former_id: Option<MessageId>,
 }
 
 impl<R> Fetched<R> {
@@ -217,6 +219,7 @@ impl<R> Fetched<R> {
             is_out_of_order: false,
             position: None,
             number: None,
+            former_id: None,
         }
     }
 }

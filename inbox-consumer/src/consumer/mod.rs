@@ -16,6 +16,7 @@ use crate::checkpointing::Checkpointing;
 use crate::counts::{ConsumerCounts, LiveCounts};
 use crate::handler::application::{AnyError, BatchClosure, Batches, Parallel, Single};
 use crate::handler::{BatchHandler, Handler};
+use crate::limits::Rate;
 use crate::no_broker::NoBroker;
 use crate::options::{Options, Selector, Sources, Step, YEAR};
 use crate::parts::Parts;
@@ -23,6 +24,7 @@ use crate::retention::Retention;
 use crate::routes::Routes;
 use crate::run::Run;
 use crate::status::LiveStatus;
+use crate::timers::Schedule;
 
 /// Fetches messages from a [`Broker`], processes each in a transaction of the store, and acknowledges it after the
 /// commit.
@@ -319,6 +321,22 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     {
         self.options.retention = Some(retention);
         self.retention = Some(Retention::new(retention));
+        self
+    }
+
+    /// Begins at most `runs` steps or handlers per `period`, in all processes of the group together. It works like
+    /// [`Route::rate_limit`](crate::Route::rate_limit), but messages wait in the consumer, which fetches no more meanwhile.
+    pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
+        self.options.rate = Some(Rate { runs, period });
+        self
+    }
+
+    /// Adds a recurring message. The handler gets it with the schedule's name as its subject, and with a
+    /// [due time](Message::due_at). With routes, call [`Routes::schedule`] instead.
+    ///
+    /// This requires a store that [has timers](inbox_core::Pending::can_replace). With shards, the first one keeps the schedule.
+    pub fn schedule(mut self, schedule: Schedule) -> Self {
+        self.options.schedules.push(schedule);
         self
     }
 

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use inbox_core::Message;
 
+use crate::limits::RouteLimits;
 use crate::options::{Options, Selector, Step};
+use crate::timers::Schedule;
 
 /// What routes need of their consumer.
 #[derive(Debug, Default)]
@@ -18,6 +20,8 @@ pub struct Plan {
     pub(crate) has_keys: bool,
     /// Describes a message if it matches no route.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
+    pub(crate) schedules: Vec<Schedule>,
+    pub(crate) limits: Option<RouteLimits>,
 }
 
 /// The ordering key of a message, as its route sees it.
@@ -34,7 +38,8 @@ pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 
 impl Plan {
     pub(crate) fn apply_to(self, options: &mut Options) {
-        options.unknown_type = self.unknown_type;
+        (options.unknown_type, options.route_limits) = (self.unknown_type, self.limits);
+        options.schedules.extend(self.schedules);
         if let Some(lease) = self.lease {
             options.lease_steps(lease);
         } else if self.has_steps {

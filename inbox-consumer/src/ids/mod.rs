@@ -94,6 +94,9 @@ impl IdSource {
     /// dead letter, such as a header with several values or an incomplete CloudEvent. So does the error of a function, because
     /// it may work for the next delivery, which would then get another id. Put a function last.
     ///
+    /// Before you added the fallback, its messages became dead letters with an id from their position. So the consumer also
+    /// records that id, and skips a redelivery of such a dead letter.
+    ///
     /// ```
     /// use inbox_consumer::IdSource;
     ///
@@ -129,44 +132,71 @@ impl IdSource {
     pub fn identify<R>(&self, message: Message, receipt: R) -> Fetched<R> {
         let mut fetched = Fetched::new(message, receipt);
         let message = &mut fetched.message;
-        (message.id, message.original_id) = self.read(message).unwrap_or_else(|why| {
+        let found = self.read(message).unwrap_or_else(|why| {
             fetched.invalid = Some(why.into_error());
-            without_text(position(message))
+            without_text(position(message)).into()
         });
+        // Without a time, a position may repeat, or differ in each delivery.
+        let has_position = message.published_at.is_some() && !message.origin.is_empty();
+        let former_id = (found.is_fallback && has_position).then(|| position(message));
+        fetched.former_id = former_id.filter(|former| *former != found.id);
+        (message.id, message.original_id) = (found.id, found.text);
         fetched
     }
 
-    /// Returns the id, and its text as the producer wrote it.
-    fn read(&self, message: &Message) -> Result<(MessageId, String), NoId> {
+    fn read(&self, message: &Message) -> Result<Found, NoId> {
         match &self.0 {
             Place::Header(name) => {
                 let value = header(&message.headers, name)?;
                 let id = MessageId::from_bytes(value).map_err(NoId::Absent)?;
-                Ok((id, String::from_utf8_lossy(value).into()))
+                Ok((id, String::from_utf8_lossy(value).into_owned()).into())
             }
-            Place::CloudEvents => cloud_events::read(message),
+            Place::CloudEvents => cloud_events::read(message).map(Found::from),
             Place::Position if message.published_at.is_none() => {
                 let text = "the message has no timestamp, so its position may repeat; read the id from a header";
                 Err(NoId::Absent(invalid(text.into())))
             }
-            Place::Position => Ok(without_text(position(message))),
+            Place::Position => Ok(without_text(position(message)).into()),
             Place::Function(derive) => {
                 let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);
                 let derived = without_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
-                derived.map_err(NoId::Malformed)
+                derived.map(Found::from).map_err(NoId::Malformed)
             }
             Place::Either { sources, .. } => {
                 let first = match sources[0].read(message) {
                     Err(NoId::Absent(error)) => error,
                     read => return read,
                 };
-                sources[1].read(message).map_err(|why| match why {
-                    NoId::Absent(second) => {
-                        NoId::Absent(invalid(format!("{}; or: {}", first.details(), second.details())))
-                    }
-                    malformed @ NoId::Malformed(_) => malformed,
-                })
+                match sources[1].read(message) {
+                    Ok(found) => Ok(Found {
+                        is_fallback: true,
+                        ..found
+                    }),
+                    Err(NoId::Absent(second)) => Err(NoId::Absent(invalid(format!(
+                        "{}; or: {}",
+                        first.details(),
+                        second.details()
+                    )))),
+                    malformed => malformed,
+                }
             }
+        }
+    }
+}
+
+struct Found {
+    id: MessageId,
+    /// As the producer wrote it.
+    text: String,
+    is_fallback: bool,
+}
+
+impl From<(MessageId, String)> for Found {
+    fn from((id, text): (MessageId, String)) -> Self {
+        Self {
+            id,
+            text,
+            is_fallback: false,
         }
     }
 }

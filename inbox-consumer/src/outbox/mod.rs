@@ -12,8 +12,8 @@ use std::fmt;
 use std::time::Duration;
 
 use inbox_core::{
-    EnqueueIn, Enqueued, Error, ErrorKind, Inbox, Message, MessageId, NewMessage, PendingCounts, Result, Transactions,
-    for_consumers,
+    Cancellation, EnqueueIn, Enqueued, Error, ErrorKind, Inbox, Message, MessageId, NewMessage, PendingCounts, Result,
+    Timer, Transactions, for_consumers,
 };
 use tokio::time::{Instant, sleep};
 
@@ -205,6 +205,46 @@ impl<S: Transactions> Outbox<S> {
         self.inbox
             .enqueue_batch_checked(tx, self.all_prepared(outgoing.into())?)
             .await
+    }
+
+    /// Sets a timer whose message a relay publishes when it is due. It works like [`Inbox::set_timer`], and its names are
+    /// separate from those of the inbox. Receivers get its [due time](Message::due_at).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the timer has no subject. Otherwise, it has the same errors as
+    /// [`Inbox::set_timer`], and is as cancel safe.
+    pub async fn set_timer<T: Send>(&self, tx: &mut T, timer: Timer) -> Result<()>
+    where
+        S: EnqueueIn<T>,
+    {
+        let timer = timer.with_message(|message| self.prepared(message))?;
+        self.inbox.set_timer(tx, timer).await
+    }
+
+    /// Cancels a timer of this outbox, like [`Inbox::cancel_timer`]. A publication that has begun cannot be recalled, and the
+    /// answer is then [`Cancellation::Interrupted`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::cancel_timer`], and is as cancel safe.
+    pub async fn cancel_timer<T: Send>(&self, tx: &mut T, name: &str) -> Result<Cancellation>
+    where
+        S: EnqueueIn<T>,
+    {
+        self.inbox.cancel_timer(tx, name).await
+    }
+
+    /// Like [`cancel_timer`](Self::cancel_timer), for a message that was [sent](Self::send), usually with a delay.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::cancel`], and is as cancel safe.
+    pub async fn cancel<T: Send>(&self, tx: &mut T, id: MessageId) -> Result<Cancellation>
+    where
+        S: EnqueueIn<T>,
+    {
+        self.inbox.cancel(tx, id).await
     }
 
     fn all_prepared(&self, outgoing: Vec<NewMessage>) -> Result<Vec<NewMessage>> {

@@ -26,7 +26,9 @@ pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
 use crate::handler::Handler;
 use crate::handler::plan::{Plan, Stepped};
+use crate::limits::RouteLimits;
 use crate::options::Selector;
+use crate::timers::Schedule;
 
 /// A route without an endpoint ignores its messages.
 type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
@@ -87,6 +89,7 @@ pub struct Routes<Tx, State = ()> {
     ignores_unknown: bool,
     has_steps: bool,
     lease: Option<Duration>,
+    schedules: Vec<Schedule>,
 }
 
 impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
@@ -100,6 +103,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             ignores_unknown: false,
             has_steps: false,
             lease: None,
+            schedules: Vec::new(),
         }
     }
 
@@ -144,6 +148,33 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self.table.push((route.into(), Some(Box::new(endpoint))));
         self.has_steps = true;
         self
+    }
+
+    /// Adds a recurring message, and its handler. As its payload, the handler can take the time that its run stands for.
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use inbox_consumer::{Routes, Schedule};
+    /// # use inbox_core::{BoxError, MemoryTx};
+    /// async fn close_hour(tx: &mut MemoryTx<Vec<SystemTime>>, end: SystemTime) -> Result<(), BoxError> {
+    ///     tx.apply(move |closed| closed.push(end));
+    ///     Ok(())
+    /// }
+    ///
+    /// let routes = Routes::new(()).schedule(Schedule::every("close-hour", Duration::from_secs(3600))?, close_hour);
+    /// # Ok::<_, inbox_core::Error>(())
+    /// ```
+    ///
+    /// For a run with a [step](Self::on_prepared), pass the schedule to [`Consumer::schedule`](crate::Consumer::schedule)
+    /// instead, and add a route for its name.
+    pub fn schedule<P: Payload, Shape: 'static>(
+        mut self,
+        schedule: Schedule,
+        handler: impl for<'a> RouteFn<'a, Tx, P, State, Shape>,
+    ) -> Self {
+        let route = Route::exactly(schedule.name());
+        self.schedules.push(schedule);
+        self.on(route, handler)
     }
 
     /// Runs all routes under a lease, like [`Prepared::leased`](crate::Prepared::leased). A step then runs in one consumer at a
@@ -242,6 +273,20 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         }))
     }
 
+    /// Returns `None` if no route has a rate limit.
+    fn limits(&self) -> Option<RouteLimits> {
+        let (mut rates, mut routes) = (Vec::new(), Vec::new());
+        for (route, _) in &self.table {
+            routes.push((route.clone(), route.rate.map(|_| rates.len())));
+            rates.extend(route.rate.map(|rate| (route.to_string(), rate)));
+        }
+        let place = move |message: &Message| {
+            let candidate = Candidate::new(message);
+            routes.iter().find(|(route, _)| route.matches(&candidate))?.1
+        };
+        (!rates.is_empty()).then(|| (rates, Selector(Arc::new(place) as _)))
+    }
+
     fn mistake(&self) -> Option<String> {
         if self.table.iter().all(|(_, endpoint)| endpoint.is_none()) {
             return Some("there is no route with a handler; add one with `on`".into());
@@ -283,6 +328,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
             has_keys: keys.has_keys(),
             order: keys.into_selector(),
             unknown_type: Some(self.unknown_type()),
+            schedules: self.schedules.clone(),
+            limits: self.limits(),
         })
     }
 

@@ -1,5 +1,7 @@
 //! [`Payload`]: what the handler of a route gets of a message.
 
+use std::time::SystemTime;
+
 use inbox_core::reading::{other_format, unmarked};
 use inbox_core::{BoxError, Error, Message};
 
@@ -44,6 +46,15 @@ pub(super) fn decode<P: Payload>(message: &Message) -> Result<P, BoxError> {
 impl Payload for () {
     fn decode(_: &Message) -> Result<Self, BoxError> {
         Ok(())
+    }
+}
+
+/// The [time](Message::due_at) that the message of a schedule or a timer stands for.
+impl Payload for SystemTime {
+    fn decode(message: &Message) -> Result<Self, BoxError> {
+        Ok(message
+            .due_at()
+            .ok_or("the message has no due time, because it is not from a schedule or a timer")?)
     }
 }
 

@@ -5,12 +5,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use inbox_core::reading::CloudEvent;
 use inbox_core::{Message, Result};
 
 use super::Payload;
 use super::candidate::Candidate;
+use crate::limits::Rate;
 use crate::options::Selector;
 
 /// Reads an ordering key. Returns `None` if the payload cannot be decoded.
@@ -34,6 +36,7 @@ pub(super) fn key_fn<P: Payload, K: ToString>(key: impl Fn(P) -> K + Send + Sync
 pub struct Route {
     matcher: Matcher,
     pub(super) ordering: Ordering,
+    pub(super) rate: Option<Rate>,
     /// Whether the log has said that this route gets envelopes of CloudEvents.
     has_warned: Arc<AtomicBool>,
 }
@@ -98,10 +101,32 @@ impl Route {
         self
     }
 
+    /// Begins at most `runs` of this route's step or handler per `period`, in all processes of the group together. Retries count.
+    ///
+    /// The runs are spread evenly, so 600 per minute are ten per second. No span of time has more runs than its share, plus a
+    /// burst of what the limit allows in 0.3 seconds, plus one.
+    ///
+    /// A message that has to wait uses no attempt and no worker, and holds up only later messages with its ordering key. After
+    /// about a second, it waits in the store. A handler can stop the whole route with
+    /// [`Error::hold_back`](inbox_core::Error::hold_back).
+    ///
+    /// This requires a store with [checkpoints](inbox_core::Checkpoints). The consumer refuses to start unless the rate is from
+    /// one per year to a million per second.
+    pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
+        self.rate = Some(Rate { runs, period });
+        self
+    }
+
+    /// Matches this subject, even if it looks like a pattern.
+    pub(super) fn exactly(subject: &str) -> Self {
+        Self::new(Matcher::Subject(subject.into()))
+    }
+
     fn new(matcher: Matcher) -> Self {
         Self {
             matcher,
             ordering: Ordering::OfTheConsumer,
+            rate: None,
             has_warned: Arc::default(),
         }
     }

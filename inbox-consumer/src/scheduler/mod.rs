@@ -181,7 +181,7 @@ impl<T> Scheduler<T> {
 
     /// Returns the delayed jobs of a source that do not count as prefetched.
     fn allowance(&self, source: Source) -> Load {
-        let is_aside = |job: &Job<T>| job.conflicts.is_set_aside() && Source::of(job) == source;
+        let is_aside = |job: &Job<T>| (job.conflicts.is_set_aside() || job.is_in_line) && Source::of(job) == source;
         let loads = self.delayed.values().filter_map(|entry| match entry {
             Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
             Entry::Key(key) => {

@@ -220,7 +220,7 @@ fn job<B: Broker, S: Transactions, T, R>(
     pending.ordering_key = key.unwrap_or_default().flatten();
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
     let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
-    job.shard = shard;
+    (job.shard, job.former_id) = (shard, fetched.former_id);
 
     let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;
     match invalid {

@@ -5,7 +5,7 @@ mod timeline;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::{Error, ErrorKind, Inbox, Message, NewMessage, PendingMessage, PendingState, Result, Transactions};
@@ -13,16 +13,17 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use self::hostile::{Hostile, Runs};
-use self::timeline::{Timeline, scan};
+use self::timeline::{Horizon, Timeline, scan};
 use crate::consumer::Consumer;
 use crate::counts::ConsumerCounts;
 use crate::handler::Handler;
 use crate::handler::application::Parallel;
 use crate::memory_broker::MemoryBroker;
-use crate::options::Patience;
+use crate::options::{Clock, Patience, YEAR};
 use crate::outbox::Outbox;
 use crate::publisher::Publisher;
 use crate::status::{LiveStatus, Status};
+use crate::timers::Schedule;
 
 /// A delivery ends with an error after this many skipped delays, or runs of one message.
 const LIMIT: usize = 1_000;
@@ -62,6 +63,7 @@ pub struct TestKit<S, H> {
     handler: Arc<H>,
     configure: Box<Configure<S>>,
     is_hostile: bool,
+    timeline: tokio::sync::Mutex<Timeline>,
 }
 
 /// The result of [`TestKit::deliver`].
@@ -88,6 +90,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             handler: Arc::new(handler),
             configure: Box::new(|consumer| consumer),
             is_hostile: true,
+            timeline: tokio::sync::Mutex::default(),
         }
     }
 
@@ -107,8 +110,16 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         self
     }
 
+    /// Sets the time at which the kit's clock starts, for schedules and for timers [at a time](inbox_core::Timer::at). By
+    /// default, it starts at the present. Handlers see that clock only as their message's [due time](Message::due_at).
+    pub fn starting_at(mut self, time: SystemTime) -> Self {
+        self.timeline.get_mut().start = Some(time);
+        self
+    }
+
     /// Delivers messages in this order, and returns when each is processed or a dead letter, as is all that their handlers have
-    /// enqueued or sent. Whenever nothing else is left, time skips to the next delayed message.
+    /// enqueued or sent. Whenever nothing else is left, time skips to the next delayed message or timer. Schedules
+    /// run only when you [advance](Self::advance) the time, and no rate limit applies.
     ///
     /// A message's [ordering key](NewMessage::ordering_key()) arrives as its [key](Message::key). If you drop the future,
     /// messages may remain pending.
@@ -118,30 +129,89 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     /// Returns the errors of [`Consumer::run_parallel`]. Returns [`ErrorKind::InvalidInput`] if a message has a delay, if the
     /// group is paused, or if the work does not end: after 1,000 skipped delays, or 1,000 runs of one message.
     pub async fn deliver(&self, messages: impl IntoIterator<Item = NewMessage>) -> Result<Delivered> {
-        let messages: Vec<NewMessage> = messages.into_iter().collect();
+        self.work(messages.into_iter().collect(), None).await
+    }
+
+    /// Like [`deliver`](Self::deliver), but no time passes. Delayed messages and timers wait until you
+    /// [advance](Self::advance) it.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`deliver`](Self::deliver), and is as cancel safe.
+    pub async fn deliver_now(&self, messages: impl IntoIterator<Item = NewMessage>) -> Result<Delivered> {
+        self.work(messages.into_iter().collect(), Some(Duration::ZERO)).await
+    }
+
+    /// Lets this much time pass, at most 100 years. Delayed messages, timers and schedules run in the order of their times,
+    /// including those that they set in turn.
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use inbox_consumer::{Routes, Schedule, TestKit};
+    /// # use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx};
+    /// async fn renew(tx: &mut MemoryTx<u32>, _: SystemTime) -> Result<(), BoxError> {
+    ///     tx.apply(|renewals| *renewals += 1);
+    ///     Ok(())
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// const DAY: Duration = Duration::from_secs(24 * 3600);
+    /// let inbox = Inbox::new(MemoryInbox::with_state(0), "billing")?;
+    /// let kit = TestKit::new(&inbox, Routes::new(()).schedule(Schedule::every("renew", DAY)?, renew));
+    /// kit.starting_at(SystemTime::UNIX_EPOCH + 20_000 * DAY).advance(7 * DAY).await?;
+    /// assert_eq!(inbox.store().state(|renewals| *renewals), 7);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`deliver`](Self::deliver), and is as cancel safe. Only skips that let no time pass count
+    /// towards its limit.
+    pub async fn advance(&self, time: Duration) -> Result<Delivered> {
+        self.work(Vec::new(), Some(time.min(100 * YEAR))).await
+    }
+
+    /// Without a `time`, as much passes as the work needs.
+    async fn work(&self, messages: Vec<NewMessage>, time: Option<Duration>) -> Result<Delivered> {
         if messages.iter().any(|message| !message.delay.is_zero()) {
             return Err(invalid(
                 "a broker's message has no delay; enqueue it in the inbox, and deliver no message",
             ));
         }
         let (runs, outbox) = (Arc::new(Runs::new(self.is_hostile)), Outbox::new(&self.inbox)?);
-        let (mut delivered, mut timeline) = (Delivered::default(), Timeline::default());
-        let mut arriving = &messages[..];
+        let (mut delivered, mut timeline) = (Delivered::default(), self.timeline.lock().await);
+        let (started, schedules) = (timeline.now(), self.schedules()?);
+        let horizon = time.map_or(Horizon::Rest, |time| Horizon::Until(started + time));
+        let (mut arriving, mut skips) = (&messages[..], 0);
         loop {
             let counts = self.consume(arriving, &runs).await?;
             delivered.processed += counts.processed;
             delivered.failed += counts.failed;
             delivered.sent.extend(relay(&outbox).await?);
             arriving = &[];
-            if !timeline.skip(&[&self.inbox, outbox.inbox()]).await? {
+            let before = timeline.now();
+            if !timeline
+                .skip(&[&self.inbox, outbox.inbox()], &schedules, horizon)
+                .await?
+            {
                 break;
             }
+            skips = if time.is_some() && before < timeline.now() {
+                0
+            } else {
+                skips + 1
+            };
+            if skips > LIMIT {
+                return Err(invalid(
+                    "the work does not end after 1,000 delays; a handler keeps postponing or enqueuing messages",
+                ));
+            }
         }
-        if self.is_hostile {
+        if self.is_hostile && !messages.is_empty() {
             self.consume(&messages, &runs).await?;
         }
-        delivered.skipped = timeline.now();
-        for dead in scan(&self.inbox, PendingState::Dead).await? {
+        delivered.skipped = timeline.now().saturating_sub(started);
+        for dead in scan(&self.inbox, self.inbox.group(), PendingState::Dead).await? {
             if let Some(store) = self.inbox.store().pending() {
                 delivered
                     .dead_letters
@@ -149,6 +219,11 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             }
         }
         Ok(delivered)
+    }
+
+    fn schedules(&self) -> Result<Vec<Schedule>> {
+        let consumer = (self.configure)(Consumer::new(MemoryBroker::new(), self.inbox.clone()));
+        Ok([consumer.options.schedules, self.handler.route_plan()?.schedules].concat())
     }
 
     /// Runs a consumer until nothing is due.
@@ -168,7 +243,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let mut consumer = (self.configure)(Consumer::new(broker.clone(), self.inbox.clone()));
         consumer = consumer.batch(1).concurrency(1).backoff(Duration::ZERO, Duration::ZERO);
         consumer.options.longest_retry_delay = Duration::ZERO;
-        consumer.options.patience = Patience::None;
+        (consumer.options.patience, consumer.options.clock) = (Patience::None, Clock::OfATest);
         let (status, observed) = (consumer.status(), Arc::clone(runs));
         let is_over = move || observed.never_end() || (broker.unacknowledged() == 0 && status.is_idle());
         let until = until(consumer.status(), is_over);
@@ -199,12 +274,16 @@ impl<S, H> fmt::Debug for TestKit<S, H> {
 
 /// Runs a relay until nothing is due, and returns what it has published.
 async fn relay<S: Transactions>(outbox: &Outbox<S>) -> Result<Vec<Message>> {
-    if scan(outbox.inbox(), PendingState::Waiting).await?.is_empty() {
+    if scan(outbox.inbox(), outbox.inbox().group(), PendingState::Waiting)
+        .await?
+        .is_empty()
+    {
         return Ok(Vec::new());
     }
     let recorder = Arc::new(Recorder::default());
     // One at a time, so that the order is that of the store.
-    let relay = outbox.relay(Arc::clone(&recorder)).batch(1).concurrency(1);
+    let mut relay = outbox.relay(Arc::clone(&recorder)).batch(1).concurrency(1);
+    relay.consumer.options.clock = Clock::OfATest;
     let status = relay.status();
     let until = until(relay.status(), move || status.is_idle());
     relay.until(until).run().await?;

@@ -1,23 +1,40 @@
-//! [`Timeline`]: lets time pass on any store, by making the next delayed message due.
+//! [`Timeline`]: lets time pass on any store, by making the next delayed message due, or by firing the next timer.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{Inbox, Key, PendingState, Result, ScanPage, Scanned, Transactions};
+use inbox_core::for_consumers::timers::{Content, Slot};
+use inbox_core::{ConsumerGroup, Inbox, Key, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
 
-use super::{LIMIT, invalid};
+use crate::timers::{Schedule, Slots};
 
 const PAGE: u32 = 1_000;
 
 const TOGETHER: Duration = Duration::from_millis(500);
 
+/// How far time may pass.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Horizon {
+    /// Until nothing is left. Schedules never end, so they do not run.
+    Rest,
+    Until(Duration),
+}
+
 #[derive(Default)]
 pub(super) struct Timeline {
+    /// The time at which nothing was skipped. Without it, that is the present.
+    pub(super) start: Option<SystemTime>,
     /// The time that was skipped.
     now: Duration,
-    skips: usize,
-    /// When each waiting message is due on this timeline. Its token changes with each run.
+    /// When each waiting message is due on this timeline. Its token changes with each run, and with each setting.
     due: HashMap<(Key, i64), Duration>,
+}
+
+/// Something that waits only for its time.
+enum Waiting {
+    Message(Key),
+    /// With the position of its inbox.
+    Slot(usize, Box<PendingMessage>),
 }
 
 impl Timeline {
@@ -25,60 +42,136 @@ impl Timeline {
         self.now
     }
 
-    /// Skips to the next message that waits only for its time. Returns `false` if there is none. No consumer may be running.
-    pub(super) async fn skip<S: Transactions>(&mut self, inboxes: &[&Inbox<S>]) -> Result<bool> {
-        let mut heads = Vec::new();
-        for &inbox in inboxes {
-            let mut queued = scan(inbox, PendingState::Waiting).await?;
-            queued.extend(
-                scan(inbox, PendingState::Dead)
-                    .await?
-                    .into_iter()
-                    .filter(|dead| dead.pending.blocks_key),
-            );
-            queued.sort_by_key(|queued| (queued.position, queued.pending.created_at));
-            let mut keys = HashSet::new();
-            for Scanned { pending, .. } in queued {
-                let is_first = pending.ordering_key.clone().is_none_or(|key| keys.insert(key));
-                let Some(available_at) = pending.available_at else {
-                    continue;
-                };
-                let left = available_at.duration_since(SystemTime::now()).unwrap_or_default();
-                let due = *self
-                    .due
-                    .entry((pending.key(), pending.message.token))
-                    .or_insert(self.now + left);
-                heads.extend(is_first.then(|| (due, pending.key())));
+    /// Skips to the next message or timer. Returns `false` if there is none before the horizon. No consumer may be running.
+    /// The schedules belong to the first inbox.
+    pub(super) async fn skip<S: Transactions>(
+        &mut self,
+        inboxes: &[&Inbox<S>],
+        schedules: &[Schedule],
+        horizon: Horizon,
+    ) -> Result<bool> {
+        let of = |(position, inbox)| Slots::of(inbox, if position == 0 { schedules } else { &[] });
+        let slots: Vec<Option<Slots<S>>> = inboxes.iter().copied().enumerate().map(of).collect();
+        let mut waiting = Vec::new();
+        for (position, inbox) in inboxes.iter().enumerate() {
+            waiting.extend(self.messages(inbox).await?);
+            if let Some(slots) = &slots[position] {
+                let timers = self.timers(inbox, slots, schedules, horizon).await?.into_iter();
+                waiting.extend(timers.map(|(due, row)| (due, Waiting::Slot(position, Box::new(row)))));
             }
         }
-        let Some(next) = heads.iter().map(|(due, _)| *due).min() else {
-            return Ok(false);
+        waiting.sort_by_key(|(due, _)| *due);
+        let next = waiting.first().map(|(due, _)| *due);
+        let next = match horizon {
+            Horizon::Until(end) if next.is_none_or(|next| end < next) => {
+                self.now = self.now.max(end);
+                return Ok(false);
+            }
+            _ => next,
         };
-        (self.now, self.skips) = (self.now.max(next), self.skips + 1);
-        if self.skips > LIMIT {
-            return Err(invalid(
-                "the work does not end after 1,000 delays; a handler keeps postponing or enqueuing messages",
-            ));
-        }
-        // Messages that were enqueued together are due together.
-        for (_, key) in heads.iter().filter(|(due, _)| *due < self.now + TOGETHER) {
-            if let Some(store) = inboxes[0].store().pending() {
-                store.retry(key).await?;
+        let Some(next) = next else { return Ok(false) };
+        self.now = self.now.max(next);
+        for (due, waiting) in waiting {
+            match (waiting, inboxes[0].store().pending()) {
+                // Messages that were enqueued together are due together.
+                (Waiting::Message(key), Some(store)) if due < self.now + TOGETHER => drop(store.retry(&key).await?),
+                (Waiting::Slot(position, row), _) if due <= self.now => {
+                    if let Some(slots) = &slots[position] {
+                        self.fire(slots, *row).await?;
+                    }
+                }
+                _ => {}
             }
         }
         Ok(true)
     }
+
+    /// Returns the waiting messages that are the first of their ordering keys, and when they are due.
+    async fn messages<S: Transactions>(&mut self, inbox: &Inbox<S>) -> Result<Vec<(Duration, Waiting)>> {
+        let mut queued = scan(inbox, inbox.group(), PendingState::Waiting).await?;
+        let dead = scan(inbox, inbox.group(), PendingState::Dead).await?;
+        queued.extend(dead.into_iter().filter(|dead| dead.pending.blocks_key));
+        queued.sort_by_key(|queued| (queued.position, queued.pending.created_at));
+        let (mut heads, mut keys) = (Vec::new(), HashSet::new());
+        for Scanned { pending, .. } in queued {
+            let is_first = pending.ordering_key.clone().is_none_or(|key| keys.insert(key));
+            let Some(available_at) = pending.available_at else {
+                continue;
+            };
+            let due = self.remember(&pending, self.now + between(SystemTime::now(), available_at));
+            heads.extend(is_first.then(|| (due, Waiting::Message(pending.key()))));
+        }
+        Ok(heads)
+    }
+
+    /// Returns the slots of timers and schedules, and when they are due. Removes those that point to processed messages.
+    async fn timers<S: Transactions>(
+        &mut self,
+        inbox: &Inbox<S>,
+        slots: &Slots<'_, S>,
+        schedules: &[Schedule],
+        horizon: Horizon,
+    ) -> Result<Vec<(Duration, PendingMessage)>> {
+        slots.declare().await?;
+        let mut timers = Vec::new();
+        let Some(store) = inbox.store().pending() else {
+            return Ok(timers);
+        };
+        for listed in scan(inbox, &slots.group, PendingState::Waiting).await? {
+            let Some(row) = store.find_pending(&listed.pending.key()).await? else {
+                continue;
+            };
+            let slot = Slot::read(&row)?;
+            let is_declared = schedules.iter().any(|schedule| schedule.name() == slot.name);
+            let due = match (&slot.content, slot.content.time()) {
+                (Content::Fired { .. }, _) => {
+                    self.fire(slots, row).await?;
+                    continue;
+                }
+                (Content::Schedule { .. }, _) if !is_declared => continue,
+                _ if slot.request.is_some() => self.now,
+                (Content::Schedule { .. }, None) => self.now,
+                (Content::Schedule { .. }, _) if horizon == Horizon::Rest => continue,
+                (Content::Timer { message, .. }, None) => self.now + message.delay,
+                (_, Some(time)) => between(self.start.unwrap_or_else(SystemTime::now), time),
+            };
+            timers.push((self.remember(&row, due), row));
+        }
+        Ok(timers)
+    }
+
+    /// Fires a slot as if it had been written on this timeline.
+    async fn fire<S: Transactions>(&self, slots: &Slots<'_, S>, mut row: PendingMessage) -> Result<()> {
+        let (now, slot) = (self.start.unwrap_or_else(SystemTime::now) + self.now, Slot::read(&row)?);
+        row.created_at = match &slot.content {
+            Content::Timer { message, .. } => now - message.delay,
+            _ => now,
+        };
+        slots.fire_at(row, now).await
+    }
+
+    fn remember(&mut self, pending: &PendingMessage, due: Duration) -> Duration {
+        *self.due.entry((pending.key(), pending.message.token)).or_insert(due)
+    }
 }
 
-/// Returns the group's messages in one state, without their content.
-pub(super) async fn scan<S: Transactions>(inbox: &Inbox<S>, state: PendingState) -> Result<Vec<Scanned>> {
+fn between(start: SystemTime, end: SystemTime) -> Duration {
+    end.duration_since(start).unwrap_or_default()
+}
+
+/// Returns the messages of a group in one state, without their content.
+pub(super) async fn scan<S: Transactions>(
+    inbox: &Inbox<S>,
+    group: &ConsumerGroup,
+    state: PendingState,
+) -> Result<Vec<Scanned>> {
     let mut all = Vec::new();
     let Some(store) = inbox.store().pending() else {
         return Ok(all);
     };
     loop {
         let page = store
-            .scan_pending(inbox.group(), ScanPage::new(Some(state), all.last(), PAGE))
+            .scan_pending(group, ScanPage::new(Some(state), all.last(), PAGE))
             .await?;
         let is_last = page.len() < PAGE as usize;
         all.extend(page);

@@ -4,7 +4,7 @@ use std::mem;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self, answer};
-use inbox_core::{Error, Result, Transactions};
+use inbox_core::{Delay, Error, Result, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -14,7 +14,7 @@ use crate::broker::Broker;
 use crate::conflicts::Conflicts;
 use crate::decision::{Again, Decision, Done};
 use crate::job::{Company, Job, Origin, Parking, Task};
-use crate::options::YEAR;
+use crate::options::{Clock, YEAR};
 use crate::parts::{Parts, Shard};
 use crate::receipts::DeliveryNumber;
 use crate::scheduler::{Finished, Place, Turn};
@@ -75,6 +75,9 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
                 Box::pin(self.fail(job, &error, Some(delay))).await?;
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
+            Decision::Defer(delay) => {
+                Box::pin(self.defer(job, "it waits for the rate limit of its route".into(), delay)).await?
+            }
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
             Decision::NotStored(error) => self.not_stored(job, &error),
@@ -117,8 +120,10 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     }
 
     fn run_again(&mut self, mut job: Job<T>, again: Again) {
+        job.is_in_line = matches!(again, Again::InLine(_));
         match again {
             Again::Unchanged => {}
+            Again::InLine(time) => job.not_before = Some(time),
             Again::AtMost(size) => job.company = job.company.min(Company::AtMost(size)),
             Again::After(delay) => job.not_before = Some(Instant::now() + delay.min(YEAR)),
             Again::AfterRefusal(delay, size) => {
@@ -188,9 +193,24 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
 
     /// Ends a run that does not count as an attempt.
     async fn postpone(&mut self, mut job: Job<T>, reason: &Error, delay: Duration) -> Result<()> {
-        let inbox = &self.shard.inbox;
+        if let Some(Delay::HoldBack(_)) = reason.delay() {
+            let is_held = match &self.parts.limits {
+                Some(limits) => limits.hold(job.message(), delay).await,
+                None => self.parts.options.clock == Clock::OfATest,
+            };
+            if !is_held {
+                tracing::warn!(parent: &job.span, "only this message is held back; give its route a `rate_limit` to stop the others");
+            }
+        }
         job.pending.error = reason.stored_text();
         self.parts.counts.postponed(&job, delay);
+        self.defer(job, reason.stored_text(), delay).await
+    }
+
+    /// Lets a message wait outside the consumer, without using an attempt.
+    async fn defer(&mut self, mut job: Job<T>, reason: String, delay: Duration) -> Result<()> {
+        let inbox = &self.shard.inbox;
+        job.pending.error = reason;
         match (inbox.store().pending(), job.origin) {
             (None, _) => self.leave(job, Reply::Nack(delay)),
             (Some(_), Origin::Broker(_)) => self.park(job, Parking::Postponed(delay)),

@@ -16,7 +16,8 @@ pub(crate) use self::throttle::Throttle;
 use crate::broker::Broker;
 use crate::decision::{Context, Ending, Suspicion, decide};
 use crate::handler::application::Application;
-use crate::job::{Job, Progress};
+use crate::job::{Job, Progress, Task};
+use crate::options::Step;
 use crate::parts::{Parts, Shard};
 use crate::scheduler::{Batch, Finished, Source};
 use crate::source::store::Outlook;
@@ -38,8 +39,15 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     let started = Instant::now();
     let Batch { mut jobs, turn } = batch;
     let shard = &parts.shards[turn.shard];
+    let limited = match &parts.limits {
+        Some(limits) => Box::pin(limits.admit(&mut jobs)).await,
+        None => Vec::new(),
+    };
 
     let outcome = async {
+        if jobs.is_empty() {
+            return Err(Abort::Messages);
+        }
         steps::prepare(parts, shard, application, &mut jobs).await?;
         let pass = shard.throttle.enter().await;
         let outcome = transaction(parts, shard, application, turn.source, &mut jobs).await;
@@ -75,11 +83,22 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     let mut applied = Ok(());
     for job in jobs {
         let decision = decide(&job, &context);
+        if let Some(limits) = parts.limits.as_ref().filter(|_| has_not_used_its_run(parts, &job)) {
+            Box::pin(limits.give_back(job.message())).await;
+        }
         // Continue after an error, because later messages may have a record and need a pending message.
+        applied = applied.and(results.apply(job, decision).await);
+    }
+    for (job, decision) in limited {
         applied = applied.and(results.apply(job, decision).await);
     }
     results.report();
     applied.map(|()| results.into_worked(turn, started.elapsed()))
+}
+
+/// Returns whether a job was admitted by its rate limits, but no code of the application has run for it.
+fn has_not_used_its_run<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, job: &Job<T>) -> bool {
+    parts.options.step == Step::None && matches!(job.task, Task::Handle) && !job.progress.has_run()
 }
 
 async fn transaction<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(

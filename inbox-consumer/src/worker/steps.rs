@@ -110,12 +110,18 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
     head_start: &HeadStart<S::Tx>,
     jobs: &mut [Job<T>],
 ) -> Result<S::Tx, Abort> {
-    let deliveries: Vec<Delivery> = jobs.iter().map(|job| job.delivery(options.compares_payloads)).collect();
-    let (tx, claims) = match head_start.take().await {
+    let mut deliveries: Vec<Delivery> = jobs.iter().map(|job| job.delivery(options.compares_payloads)).collect();
+    deliveries.extend(jobs.iter().filter_map(|job| job.former_id).map(Delivery::new));
+    let (tx, mut claims) = match head_start.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
         None => for_consumers::begin(inbox, &deliveries).await?,
     };
+    let mut former_claims = claims.split_off(jobs.len()).into_iter();
     for (job, claim) in jobs.iter_mut().zip(claims) {
+        let claim = match (claim, job.former_id.and_then(|_| former_claims.next())) {
+            (Ok(Claim::New), Some(Ok(former))) => Ok(former),
+            (claim, _) => claim,
+        };
         job.progress = match claim {
             Ok(Claim::New) => Progress::Claimed,
             Ok(Claim::Duplicate(_)) => Progress::Duplicate,
@@ -135,7 +141,8 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
     }
     let lets_others_run = |job: &Job<T>| match job.progress {
         Progress::Claimed | Progress::Duplicate => true,
-        Progress::InFlight(_) => job.can_return(),
+        // The commit would store the other of its two claims.
+        Progress::InFlight(_) => job.can_return() && job.former_id.is_none(),
         _ => false,
     };
     if jobs.iter().all(lets_others_run) {

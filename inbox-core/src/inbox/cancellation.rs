@@ -2,25 +2,25 @@
 
 use std::mem;
 
-use crate::{PendingMessage, meter};
+use crate::{ConsumerGroup, MessageId, meter};
 
-/// Runs a store's `enqueue`, and warns if it is dropped before it has finished. `first` is its first message.
-pub(super) async fn reported<F: Future>(first: &PendingMessage, enqueue: F) -> F::Output {
-    let alarm = Alarm(first);
+/// Runs a store's `enqueue`, and warns if it is dropped before it has finished. `first` is the id of its first message.
+pub(super) async fn reported<F: Future>(group: &ConsumerGroup, first: MessageId, enqueue: F) -> F::Output {
+    let alarm = Alarm(group, first);
     let answer = enqueue.await;
     mem::forget(alarm);
     answer
 }
 
-struct Alarm<'m>(&'m PendingMessage);
+struct Alarm<'g>(&'g ConsumerGroup, MessageId);
 
 impl Drop for Alarm<'_> {
     fn drop(&mut self) {
-        let PendingMessage { group, message, .. } = self.0;
+        let Self(group, message_id) = *self;
         meter::cancelled_enqueue(group);
         tracing::warn!(
             %group,
-            message_id = %message.id,
+            %message_id,
             "an enqueue or a send was cancelled; roll back its transaction, because a commit either fails or may lack \
              the message"
         );

@@ -19,6 +19,15 @@ pub fn handling<F: Future>(
     HANDLED.scope((group.clone(), ids), handler)
 }
 
+/// Returns the message whose handler is running, unless that has a whole batch.
+pub(crate) fn handled_message() -> Option<(ConsumerGroup, MessageId)> {
+    let only = |(group, ids): &(ConsumerGroup, Vec<MessageId>)| match ids[..] {
+        [id] => Some((group.clone(), id)),
+        _ => None,
+    };
+    HANDLED.try_with(only).ok().flatten()
+}
+
 /// What happens if a different message has the id of a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnConflict {

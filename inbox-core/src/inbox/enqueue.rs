@@ -41,7 +41,7 @@ impl<S: InboxStore> Inbox<S> {
     /// message is in it. The call then logs a warning, and counts the metric `inbox.cancelled_enqueues`.
     ///
     /// If you commit anyway, the transactions of the included stores fail. So do those of most drivers, but one that you
-    /// began with sqlx or SeaORM can succeed without the message. It stores no record without its message.
+    /// began with sqlx on MySQL can succeed without the message. It stores no record without its message.
     ///
     /// # Errors
     ///
@@ -129,7 +129,7 @@ impl<S: InboxStore> Inbox<S> {
     {
         let new = Enqueuing::new(message, self.group.clone(), on_conflict);
         let stored = self.store.enqueue_in(tx, &new.pending, new.delay);
-        let enqueued = new.finish(reported(&new.pending, stored).await)?;
+        let enqueued = new.finish(reported(&self.group, new.pending.message.id, stored).await)?;
         tracing::debug!(group = %self.group, message_id = %new.pending.message.id, ?enqueued, "enqueued");
         if enqueued == Enqueued::New && new.delay.is_zero() {
             self.wakeups.send(&self.group, Wakeup::Enqueued);
@@ -154,7 +154,12 @@ impl<S: InboxStore> Inbox<S> {
         for places in places_of_distinct_ids(&batch) {
             let row = |&place: &usize| (&batch[place].pending, batch[place].delay);
             let rows: Vec<_> = places.iter().map(row).collect();
-            let stored = reported(rows[0].0, self.store.enqueue_batch_in(tx, &rows)).await?;
+            let stored = reported(
+                &self.group,
+                rows[0].0.message.id,
+                self.store.enqueue_batch_in(tx, &rows),
+            )
+            .await?;
             if stored.len() != rows.len() {
                 let text = format!(
                     "the store gave {} answers for {} messages; it has a bug",

@@ -20,6 +20,14 @@ pub use crate::early_end::{HandlerProgress, Remains, is_early_end};
 pub use crate::telemetry::meter;
 use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};
 
+/// How timers and schedules are stored. Only for the crates of this project.
+#[doc(hidden)]
+pub mod timers {
+    pub use crate::timer::change::{Rest, TimerChange};
+    pub use crate::timer::check_timer_name;
+    pub use crate::timer::slot::{Content, Slot, TICK, whole};
+}
+
 /// Begins a transaction, and claims messages in it. Returns one answer per delivery, in the same order.
 ///
 /// A delivery [with a lease](Delivery::with_lease) is [settled](crate::Pending::settle). Its answer is

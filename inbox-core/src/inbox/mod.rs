@@ -4,7 +4,7 @@ pub(crate) mod answer;
 mod cancellation;
 mod checkpoints;
 mod claim;
-mod conflicts;
+pub(crate) mod conflicts;
 mod enqueue;
 pub mod for_consumers;
 mod lease;
@@ -15,6 +15,7 @@ pub(crate) mod process;
 mod purge;
 mod purging;
 mod relatives;
+mod timers;
 mod upkeep;
 mod wakeups;
 

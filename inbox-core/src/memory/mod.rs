@@ -63,6 +63,8 @@ struct State<W> {
     last_token: i64,
     last_position: u64,
     in_flight: HashMap<Key, TxNumber>,
+    /// The open transactions that replace pending messages, which need not exist yet.
+    replacing: HashMap<Key, TxNumber>,
     /// Maps each waiting transaction to the one that it waits for. A cycle is a deadlock.
     waiting: HashMap<TxNumber, TxNumber>,
     last_tx: TxNumber,
@@ -105,6 +107,7 @@ impl<W: Send + 'static> MemoryInbox<W> {
                     last_token: 0,
                     last_position: 0,
                     in_flight: HashMap::new(),
+                    replacing: HashMap::new(),
                     waiting: HashMap::new(),
                     last_tx: 0,
                     created: (SystemTime::now(), Instant::now()),
@@ -144,7 +147,7 @@ impl<W: Send + 'static> MemoryInbox<W> {
         W: Clone,
     {
         let mut state = self.shared.lock().clone();
-        (state.in_flight, state.waiting) = Default::default();
+        (state.in_flight, state.replacing, state.waiting) = Default::default();
         state.pending.values_mut().for_each(|row| row.locked_by = None);
         let (state, ended) = (Mutex::new(state), Notify::new());
         Self {
@@ -292,6 +295,7 @@ impl<W> Drop for MemoryTx<W> {
                 row.locked_by = None;
             }
         }
+        state.replacing.retain(|_, holder| *holder != self.number);
         drop(state);
         self.shared.ended.notify_waiters();
     }

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use serde::Serialize;
 
 use super::UnfinishedEnqueues;
+use super::pending::due::{Due, cannot_replace};
 use crate::telemetry::trace::is_trace_header;
 use crate::{
     Claim, ConsumerGroup, Error, ErrorKind, Fingerprint, InboxStore, Key, Message, MessageId, PendingMessage,
@@ -93,7 +94,7 @@ impl NewMessage {
     }
 
     /// Makes the message due this long after it is enqueued, by the store's clock. Later messages with the same ordering
-    /// key wait for it.
+    /// key wait for it. To move it later, use a [`Timer`](crate::Timer) instead.
     pub const fn delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self
@@ -222,6 +223,22 @@ pub trait EnqueueIn<T: Send>: InboxStore {
     ) -> Result<Vec<Result<Enqueued>>> {
         one_by_one(self, tx, messages).await
     }
+
+    /// Like [`Pending::replace`](crate::Pending::replace), but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Pending::replace`](crate::Pending::replace). The default implementation
+    /// returns [`ErrorKind::Unsupported`].
+    async fn replace_in(
+        &self,
+        tx: &mut T,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let _ = (tx, key, new);
+        Err(cannot_replace("EnqueueIn::replace_in"))
+    }
 }
 
 pub(super) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
@@ -258,6 +275,19 @@ impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
         let answers = self.enqueue_batch(tx, messages).await;
         note(self, tx, UnfinishedEnqueues::finish);
         answers
+    }
+
+    async fn replace_in(
+        &self,
+        tx: &mut S::Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let pending = self.pending().ok_or_else(|| cannot_replace("Pending::replace"))?;
+        note(self, tx, UnfinishedEnqueues::begin);
+        let previous = pending.replace(tx, key, new).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        previous
     }
 }
 

@@ -10,7 +10,8 @@
 //! | stored answers | [`write_answer`](InboxStore::write_answer), [`find_answer`](InboxStore::find_answer) |
 //! | retries, dead letters, leases, order and the outbox | [`Pending`], returned by [`Transactions::pending`] |
 //! | dead letters that block their key | [`can_block_keys`](Pending::can_block_keys), [`block`](Pending::block) |
-//! | restores, replays and pauses | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |
+//! | timers, schedules and cancels | [`can_replace`](Pending::can_replace), [`replace`](Pending::replace) |
+//! | restores, replays, pauses and rate limits | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |
 //! | records that expire | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) |
 //! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
 //! | **operators** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
@@ -40,6 +41,7 @@ pub use self::enqueue::EnqueueIn;
 pub use self::health::try_tables;
 pub use self::ordering_key::stored_ordering_key;
 pub use self::pending::blocker::Blocker;
+pub use self::pending::due::Due;
 pub use self::pending::operators::{KeyQueue, PendingChange, ScanPage, Scanned, change_one};
 pub use self::pending::{Acquired, Pending, Take};
 pub use self::rollback::try_rollback;

@@ -38,6 +38,7 @@ mod on {
     const OUTAGES: &str = "inbox.outages";
     const RELAYS: &str = "inbox.relays";
     const PAUSED: &str = "inbox.paused";
+    const LATENESS: &str = "inbox.timers.lateness";
     const POSTPONED: &str = "inbox.postponed";
     const PURGED: &str = "inbox.purged_records";
     const OLDEST_RECORD: &str = "inbox.oldest_record.age";
@@ -130,6 +131,11 @@ mod on {
         );
         describe_gauge!(PAUSED, Unit::Count, "Consumers and relays that an operator has paused");
         describe_counter!(POSTPONED, Unit::Count, "Times that a handler has postponed a message");
+        describe_gauge!(
+            LATENESS,
+            Unit::Seconds,
+            "How long a timer or a run of a schedule has been due without being processed"
+        );
         describe_gauge!(RELAYS, Unit::Count, "Relays that are running for an outbox");
         describe_gauge!(
             OLDEST_RECORD,
@@ -163,6 +169,7 @@ mod on {
             outages(group, server).increment(0);
         }
         gauge!(PAUSED, GROUP => name(group)).increment(0);
+        gauge!(LATENESS, GROUP => name(group)).increment(0);
         for outcome in ["processed", "duplicate", "in_flight"] {
             messages(group, outcome).increment(0);
         }
@@ -315,6 +322,11 @@ mod on {
     /// Counts a message that its handler has postponed.
     pub fn postponed(group: &ConsumerGroup) {
         counter!(POSTPONED, GROUP => name(group)).increment(1);
+    }
+
+    /// Reports how late the latest timer or run is that this process knows of.
+    pub fn lateness(group: &ConsumerGroup, lateness: Duration) {
+        gauge!(LATENESS, GROUP => name(group)).set(lateness);
     }
 
     /// Reports that a relay runs, until the result is dropped.
@@ -477,6 +489,7 @@ mod off {
     }
 
     pub fn postponed(_: &ConsumerGroup) {}
+    pub fn lateness(_: &ConsumerGroup, _: Duration) {}
 
     pub fn paused(_: &ConsumerGroup) -> impl Send + use<> {
         Outage

@@ -8,13 +8,14 @@ mod lease;
 mod operators;
 mod park;
 mod queue;
+mod replace;
 pub(crate) mod row;
 mod take;
 
 use std::slice;
 use std::time::Duration;
 
-use inbox_core::store::change_one;
+use inbox_core::store::{Due, change_one};
 use inbox_core::{
     Acquired, ConsumerGroup, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
     PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait,
@@ -141,6 +142,20 @@ impl Pending for MongoInbox {
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
         let ending = retry_after.map_or(Ending::Dead { error }, |delay| Ending::Failed { error, delay });
         only(self.end_leases(key.group(), &[lease_of(key, token)], ending).await?)
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut MongoTx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        tx.run(self, |mut work| Box::pin(async move { work.replace(key, new).await }))
+            .await
     }
 
     fn can_block_keys(&self) -> bool {

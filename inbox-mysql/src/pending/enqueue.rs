@@ -9,10 +9,10 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    Claim, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, Transactions,
+    Claim, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, Key, PendingMessage, Processed, Result, Transactions,
     async_trait,
 };
 use sqlx::{MySql, MySqlConnection, Transaction};
@@ -57,6 +57,16 @@ impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
     ) -> Result<Vec<Result<Enqueued>>> {
         let mut enqueues = UnfinishedEnqueues::default();
         all_or_nothing(tx, async |conn| self.enqueue_on(conn, &mut enqueues, messages).await).await
+    }
+
+    async fn replace_in(
+        &self,
+        tx: &mut Transaction<'c, MySql>,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let mut enqueues = UnfinishedEnqueues::default();
+        all_or_nothing(tx, async |conn| self.replace_on(conn, &mut enqueues, key, new).await).await
     }
 }
 
@@ -167,7 +177,7 @@ impl MySqlInbox {
 
     /// Needs another connection only if the store has had no transaction yet, and `conn` is not in the URL's database. The
     /// `USE` may then be the application's, or that of a hook of the pool.
-    async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&Qualified> {
+    pub(super) async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&Qualified> {
         if self.sessions.qualified().is_err()
             && let Some(expected) = self.pool.connect_options().get_database()
         {

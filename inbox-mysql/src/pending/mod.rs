@@ -6,6 +6,7 @@ mod lease;
 mod operators;
 mod ordering;
 mod park;
+mod replace;
 mod rivals;
 mod savepoint;
 mod search;
@@ -14,7 +15,7 @@ mod take;
 use std::borrow::Cow;
 use std::time::Duration;
 
-use inbox_core::store::Blocker;
+use inbox_core::store::{Blocker, Due};
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Acquired, ConsumerGroup, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
@@ -101,6 +102,24 @@ impl Pending for MySqlInbox {
         delay: Duration,
     ) -> Result<Vec<bool>> {
         repeat_after_conflict(|| lease::release(self, group, leases, Some(reason), delay)).await
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut MySqlTx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        if tx.traces.as_ref().is_some_and(|traces| traces.has_settled(key)) {
+            return Ok(None);
+        }
+        tx.session.restores_database = true;
+        let previous = self.replace_on(&mut tx.conn, &mut tx.enqueues, key, new).await;
+        tx.close_if_broken(previous)
     }
 
     fn can_block_keys(&self) -> bool {

@@ -6,7 +6,7 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Lease, PendingState, duration_to_micros};
 use sqlx::SqlStr;
 
-use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, STATE, are_messages, is_message, literal, shared};
+use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, STATE, are_messages, is_group, is_message, literal, shared};
 
 const IS_LEASED: &str = "state IN ('running', 'leased')";
 
@@ -152,6 +152,47 @@ impl Pending {
     pub(crate) fn make_room(&self, group: &ConsumerGroup, id: Uuid, token: i64) -> String {
         let delete = self.delete(group, id);
         format!("{delete} AND (state IN ('waiting', 'dead') OR token = {token} OR available_at <= {NOW})")
+    }
+
+    /// Locks a message, or a placeholder that is leased, and deletes it unless it is a real lease. Selects it whole, with its
+    /// position and the time.
+    pub(crate) fn remove(&self, group: &ConsumerGroup, id: Uuid) -> Vec<String> {
+        let Self {
+            table, row, columns, ..
+        } = self;
+        vec![
+            format!(
+                "INSERT INTO {table} (event_id, consumer_group, state, attempts, token) VALUES ({}, {}, 'leased', -1, 0) \
+                 ON DUPLICATE KEY UPDATE token = token",
+                literal(id),
+                literal(group.as_str())
+            ),
+            format!(
+                "SELECT {columns}, headers, payload, position, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, {NOW}) FROM {row} \
+                 WHERE {} FOR UPDATE",
+                is_message(group, id)
+            ),
+            format!("{} AND (state <> 'leased' OR attempts = -1)", self.delete(group, id)),
+        ]
+    }
+
+    /// Selects the id of the first waiting message of an ordering key after a position, without a lock.
+    pub(crate) fn next_waiting(&self, group: &ConsumerGroup, key: &[u8], after: i64) -> String {
+        format!(
+            "SELECT event_id FROM {} FORCE INDEX (by_ordering_key) WHERE {} AND blocked_key = {} AND position > {after} \
+             AND state = 'waiting' ORDER BY position LIMIT 1",
+            self.table,
+            is_group(group),
+            literal(key)
+        )
+    }
+
+    pub(crate) fn unmark(&self, group: &ConsumerGroup, id: Uuid) -> String {
+        format!(
+            "UPDATE {} SET is_behind = FALSE WHERE {}",
+            self.row,
+            is_message(group, id)
+        )
     }
 
     fn delete(&self, group: &ConsumerGroup, id: Uuid) -> String {

@@ -14,6 +14,8 @@ use tokio::sync::{Mutex, MutexGuard};
 
 pub(crate) use crate::sql::{id, ids, pool, process, proxy};
 
+use crate::sql::cancel::Promise;
+
 pub(crate) static WITHOUT_BINARY_LOG: LazyLock<Server> = LazyLock::new(Server::start_without_binary_log);
 
 pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 4;
@@ -133,3 +135,6 @@ pub(crate) async fn write_effect(tx: &mut MySqlTx, name: &str) -> sqlx::Result<(
 pub(crate) fn assert_nothing_to_fix(health: &Health) {
     assert!(health.findings().is_empty(), "{health}");
 }
+
+/// Neither the server nor sqlx can mark a transaction as failed.
+pub(crate) const AFTER_CANCELLATION: Promise = Promise::Warning;

@@ -1,12 +1,16 @@
 //! The driver sqlx.
 
 use std::error::Error as StdError;
+use std::sync::LazyLock;
+use std::task::{Context, Poll, Waker};
 
 use inbox_core::{BoxError, ErrorKind, async_trait};
 use sqlx::error::DatabaseError;
 use sqlx::pool::PoolConnection;
-use sqlx::postgres::{PgArguments, PgColumn, PgListener, PgRow};
-use sqlx::{AssertSqlSafe, Column, Connection as _, Error, PgConnection, PgPool, Postgres, Row as _, TypeInfo};
+use sqlx::postgres::{PgArguments, PgColumn, PgListener, PgRow, PgTypeInfo};
+use sqlx::{
+    AssertSqlSafe, Column, Connection as _, Error, PgConnection, PgPool, Postgres, Row as _, SqlSafeStr, Type, TypeInfo,
+};
 
 use super::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Transaction, Value};
 
@@ -110,7 +114,19 @@ forward! {
     sqlx::Transaction<'_, Postgres>: |tx| &mut **tx,
 }
 
-impl Transaction for sqlx::Transaction<'_, Postgres> {}
+impl Transaction for sqlx::Transaction<'_, Postgres> {
+    /// sqlx has no method for this. But it looks a statement up by its text alone, and if it has none, it cannot ask the server
+    /// to prepare one with more parameters than the protocol allows.
+    fn has_prepared(&mut self, sql: &str) -> bool {
+        static TOO_MANY: LazyLock<Vec<PgTypeInfo>> =
+            LazyLock::new(|| vec![<i64 as Type<Postgres>>::type_info(); 1 << 16]);
+        let mut prepare = sqlx::Executor::prepare_with(&mut **self, AssertSqlSafe(sql).into_sql_str(), &TOO_MANY);
+        matches!(
+            prepare.as_mut().poll(&mut Context::from_waker(Waker::noop())),
+            Poll::Ready(Ok(_))
+        )
+    }
+}
 
 fn prepare(query: Query<'_>) -> sqlx::query::Query<'static, Postgres, PgArguments> {
     let mut statement = sqlx::query(AssertSqlSafe(query.sql)).persistent(query.prepared);

@@ -1,4 +1,4 @@
-//! Makes the commit of the caller's transaction fail after a cancelled enqueue, which may not have sent its messages.
+//! Makes the commit of the caller's transaction fail after a cancelled call, which may not have sent its messages.
 //!
 //! A failed statement would not do: the server then answers `COMMIT` with a rollback, which drivers report as a success.
 //! But at a commit, it runs the query of each open cursor `WITH HOLD`, and reports its error. A rollback closes the cursor,
@@ -7,39 +7,76 @@
 use std::pin::pin;
 use std::task::{Context, Waker};
 
+use inbox_core::Result;
 use inbox_core::uuid::Uuid;
 
 use crate::driver::Transaction;
+use crate::error;
 
 /// Plain SQL has no better way to raise an error with a text.
 const FAIL: &str = "SELECT current_setting('inbox: an enqueue was cancelled, so this transaction must not commit')";
 
+/// The server names it in its error for the next call after a cancellation.
+const CURSOR: &str = "inbox_enqueue_was_cancelled";
+
+/// How a call reaches the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sending {
+    /// Its first poll sends all that it writes, so a cancellation comes too late to lose anything.
+    AtOnce,
+    InSteps,
+}
+
+/// What makes the commit fail.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cursor {
+    /// It is declared at the cancellation.
+    OnDrop,
+    /// It is declared before the call, and closed after it. That takes two round trips.
+    InAdvance,
+    NotNeeded,
+}
+
 /// Prevents the commit of a transaction if it is dropped before [`finish`](Self::finish).
 pub(super) struct Unfinished<'t, T: Transaction> {
     pub(super) tx: &'t mut T,
-    has_finished: bool,
+    cursor: Cursor,
 }
 
 impl<'t, T: Transaction> Unfinished<'t, T> {
-    pub(super) const fn new(tx: &'t mut T) -> Self {
-        Self {
-            tx,
-            has_finished: false,
+    pub(super) async fn begin(tx: &'t mut T, sending: Sending) -> Result<Self> {
+        let cursor = match sending {
+            _ if T::QUEUES_STATEMENTS => Cursor::OnDrop,
+            Sending::AtOnce => Cursor::NotNeeded,
+            Sending::InSteps => Cursor::InAdvance,
+        };
+        if cursor == Cursor::InAdvance {
+            tx.run(&declare(CURSOR)).await.map_err(error::of_statement::<T>)?;
         }
+        Ok(Self { tx, cursor })
     }
 
-    pub(super) fn finish(mut self) {
-        self.has_finished = true;
+    /// Returns the call's `result`, unless the transaction cannot commit.
+    pub(super) async fn finish<R>(mut self, result: Result<R>) -> Result<R> {
+        if std::mem::replace(&mut self.cursor, Cursor::NotNeeded) != Cursor::InAdvance {
+            return result;
+        }
+        let closed = self.tx.run(&format!("CLOSE {CURSOR}")).await;
+        let answer = result?;
+        closed.map(|()| answer).map_err(error::of_statement::<T>)
     }
 }
 
 impl<T: Transaction> Drop for Unfinished<'_, T> {
     fn drop(&mut self) {
-        if T::QUEUES_STATEMENTS && !self.has_finished {
-            // A name that is taken would be a failed statement.
-            let name = Uuid::new_v4().simple();
-            let declare = format!("DECLARE inbox_{name} NO SCROLL CURSOR WITH HOLD FOR {FAIL}");
+        if self.cursor == Cursor::OnDrop {
+            // A name that is taken would be a failed statement, which nobody sees.
+            let declare = declare(&format!("inbox_{}", Uuid::new_v4().simple()));
             let _ = pin!(self.tx.run(&declare)).poll(&mut Context::from_waker(Waker::noop()));
         }
     }
+}
+
+fn declare(cursor: &str) -> String {
+    format!("DECLARE {cursor} NO SCROLL CURSOR WITH HOLD FOR {FAIL}")
 }

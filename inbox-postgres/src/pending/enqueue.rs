@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use foldhash::{HashMap, HashMapExt, HashSet};
+use inbox_core::store::Due;
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    ConsumerGroup, EnqueueIn, Enqueued, Error, PendingMessage, Processed, Result, async_trait, duration_to_micros,
+    ConsumerGroup, EnqueueIn, Enqueued, Error, Key, PendingMessage, Processed, Result, async_trait, duration_to_micros,
 };
 
-use super::cancellation::Unfinished;
+use super::cancellation::{Sending, Unfinished};
 use super::park::{Delayed, bind_all, portions};
 use super::row::{stored_key, text, ticks};
 use crate::claim::ATTEMPTS;
@@ -23,7 +24,7 @@ use crate::store::PostgresInbox;
 /// pool uses, whatever the transaction's `search_path` is.
 ///
 /// A call that fails or is cancelled leaves no record without its message, or makes PostgreSQL reject the whole transaction.
-/// After a cancellation, the commit fails if the driver [queues statements](Transaction::QUEUES_STATEMENTS).
+/// A commit after a cancellation stores the messages, or fails.
 #[async_trait]
 impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
     async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
@@ -37,6 +38,17 @@ impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
     ) -> Result<Vec<Result<Enqueued>>> {
         self.enqueue_for_caller(tx, messages).await
     }
+
+    async fn replace_in(
+        &self,
+        tx: &mut T,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let unfinished = Unfinished::begin(tx, Sending::InSteps).await?;
+        let previous = self.replace_on(&mut *unfinished.tx, key, new).await;
+        unfinished.finish(previous).await
+    }
 }
 
 impl<P: Pool> PostgresInbox<P> {
@@ -45,10 +57,18 @@ impl<P: Pool> PostgresInbox<P> {
         tx: &mut T,
         messages: &[Delayed<'_>],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let unfinished = Unfinished::new(tx);
+        let sending = self.sending(tx, messages).unwrap_or(Sending::InSteps);
+        let unfinished = Unfinished::begin(tx, sending).await?;
         let answers = self.enqueue_on(&mut *unfinished.tx, &mut None, messages).await;
-        unfinished.finish();
-        answers
+        unfinished.finish(answers).await
+    }
+
+    /// Returns `None` if the first statement of an enqueue is not known yet.
+    fn sending<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Sending> {
+        let statements = self.known_statements().filter(|_| !T::QUEUES_STATEMENTS)?;
+        let sql = statements.enqueue.fitting()?.for_count(messages.len());
+        let is_at_once = portions(messages).ok()?.count() == 1 && tx.has_prepared(&self.shared.pending_size.mark(sql));
+        Some(if is_at_once { Sending::AtOnce } else { Sending::InSteps })
     }
 
     pub(crate) async fn enqueue_on<C: Connection>(
@@ -115,10 +135,10 @@ impl<P: Pool> PostgresInbox<P> {
     /// deadlock, and parks the messages in the given order.
     fn enqueue_query<'q>(&self, sql: &Enqueues, group: &'q ConsumerGroup, messages: &[Delayed<'q>]) -> Query<'q> {
         let fingerprint = |pending: &PendingMessage| fingerprint(pending.delivery()).unwrap_or_default();
+        let query = self.on_pending(sql.for_count(messages.len()), group);
         if let [(pending, delay)] = *messages {
             let message = &pending.message;
-            return self
-                .on_pending(&sql.one, group)
+            return query
                 .bind(text(&message.original_id))
                 .bind(text(&message.subject))
                 .bind(text(&message.origin))
@@ -136,12 +156,10 @@ impl<P: Pool> PostgresInbox<P> {
             .collect();
         claims.sort_unstable();
         let (ids, fingerprints): (Vec<Uuid>, Vec<Uuid>) = claims.into_iter().unzip();
-        bind_all(self.on_pending(&sql.batch, group), messages)
-            .bind(ids)
-            .bind(fingerprints)
+        bind_all(query, messages).bind(ids).bind(fingerprints)
     }
 
-    async fn with_qualified_names<C: Connection>(&self, conn: &mut C) -> Result<Self> {
+    pub(super) async fn with_qualified_names<C: Connection>(&self, conn: &mut C) -> Result<Self> {
         let mut store = self.clone();
         store.sql = self.qualified_statements(conn).await?;
         Ok(store)
@@ -150,15 +168,12 @@ impl<P: Pool> PostgresInbox<P> {
     /// Returns the statements that fit the table of records. Only the first call asks the server.
     async fn enqueue_sql<C: Connection>(&self, conn: &mut C) -> Result<&Enqueues> {
         let sql = &self.sql.enqueue;
-        if sql.has_fingerprints.get().is_none() {
-            let mut found = rows(conn, Query::unprepared(&sql.count_fingerprints)).await?;
-            let columns: i64 = found.pop().ok_or_else(|| self.tables_missing())?.take(0)?;
-            sql.has_fingerprints.get_or_init(|| columns > 0);
+        if let Some(known) = sql.fitting() {
+            return Ok(known);
         }
-        Ok(match sql.has_fingerprints.get() {
-            Some(true) => &sql.with_fingerprint,
-            _ => &sql.plain,
-        })
+        let mut found = rows(conn, Query::unprepared(&sql.count_fingerprints)).await?;
+        let columns: i64 = found.pop().ok_or_else(|| self.tables_missing())?.take(0)?;
+        Ok(sql.choose(columns > 0))
     }
 }
 

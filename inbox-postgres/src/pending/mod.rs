@@ -6,6 +6,7 @@ mod enqueue;
 mod operators;
 mod park;
 mod renew;
+mod replace;
 pub(crate) mod row;
 mod settle;
 mod take;
@@ -13,8 +14,7 @@ mod take;
 use std::collections::HashSet;
 use std::time::Duration;
 
-use inbox_core::store::Blocker;
-use inbox_core::store::change_one;
+use inbox_core::store::{Blocker, Due, change_one};
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
@@ -113,6 +113,21 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         let fail = self.on_message(&self.sql.pending.fail, key).bind(token);
         self.change(fail.bind(text(error)).bind(retry_after.map(duration_to_micros)))
             .await
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    /// Takes one round trip, and one more for a message with an ordering key.
+    async fn replace(
+        &self,
+        tx: &mut PostgresTx<P>,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let previous = self.replace_on(tx.conn(), key, new).await;
+        tx.close_if_broken(previous)
     }
 
     fn can_block_keys(&self) -> bool {

@@ -102,7 +102,7 @@ pub(super) fn bind_all<'q>(query: Query<'q>, messages: &[Delayed<'_>]) -> Query<
     query
 }
 
-fn check_size(message: &Message) -> Result<()> {
+pub(super) fn check_size(message: &Message) -> Result<()> {
     if message.payload.len() <= MAX_PAYLOAD_BYTES {
         return Ok(());
     }

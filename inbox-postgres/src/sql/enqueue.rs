@@ -6,7 +6,7 @@
 use std::sync::OnceLock;
 
 use super::names::{Names, regclass};
-use super::pending::{PARKED_TEXTS, REPLACE_UNLESS_LEASED, insert_messages};
+use super::pending::{PARKED_TEXTS, REPLACE, UNLESS_LEASED, insert_messages};
 use crate::identity::IDENTITY;
 use crate::wakeup::HOLD_LOCK;
 
@@ -20,9 +20,9 @@ pub(crate) struct EnqueueSql {
     /// Returns the number of columns `fingerprint`, or no row if the table is missing. That of nats-outbox has none.
     pub(crate) count_fingerprints: String,
     /// The result of that statement.
-    pub(crate) has_fingerprints: OnceLock<bool>,
-    pub(crate) plain: Enqueues,
-    pub(crate) with_fingerprint: Enqueues,
+    has_fingerprints: OnceLock<bool>,
+    plain: Enqueues,
+    with_fingerprint: Enqueues,
 }
 
 /// These take the group first. Their last arguments are the *claims*: the ids in ascending order, their fingerprints (the nil
@@ -32,9 +32,9 @@ pub(crate) struct EnqueueSql {
 /// the table.
 pub(crate) struct Enqueues {
     /// Takes one message, and no arrays.
-    pub(crate) one: String,
+    one: String,
     /// Takes the arguments of `park`.
-    pub(crate) batch: String,
+    batch: String,
 }
 
 impl EnqueueSql {
@@ -54,9 +54,28 @@ impl EnqueueSql {
             ),
         }
     }
+
+    /// Returns the statements that fit the table of records, if that is known.
+    pub(crate) fn fitting(&self) -> Option<&Enqueues> {
+        self.has_fingerprints.get().map(|known| self.choose(*known))
+    }
+
+    /// Remembers whether the records have fingerprints, and returns the statements that fit.
+    pub(crate) fn choose(&self, has_fingerprints: bool) -> &Enqueues {
+        if *self.has_fingerprints.get_or_init(|| has_fingerprints) {
+            &self.with_fingerprint
+        } else {
+            &self.plain
+        }
+    }
 }
 
 impl Enqueues {
+    /// Returns the statement for this many messages.
+    pub(crate) fn for_count(&self, messages: usize) -> &str {
+        if messages == 1 { &self.one } else { &self.batch }
+    }
+
     /// `column` and `value` complete the record.
     fn new(Names { table, pending, .. }: &Names, column: &str, value: &str) -> Self {
         let statement = |ids: &str, claims: &str, skips_pending: &str, parked: &str| {
@@ -85,7 +104,7 @@ impl Enqueues {
                  SELECT $1, event_id, 'waiting', 0, 0, $2, $3, $4, $5, $6,
                      clock_timestamp() + $7 * interval '1 microsecond',
                      timestamptz 'epoch' + $8 * interval '1 microsecond', $9
-                 FROM claimed {REPLACE_UNLESS_LEASED} RETURNING p.event_id
+                 FROM claimed {REPLACE} {UNLESS_LEASED} RETURNING p.event_id
              )"
         );
 
@@ -105,7 +124,7 @@ impl Enqueues {
             looks(&skips_pending)
         );
         let batch = format!(
-            "inserted AS ({} RETURNING p.event_id), replaced AS ({} {REPLACE_UNLESS_LEASED} RETURNING p.event_id),
+            "inserted AS ({} RETURNING p.event_id), replaced AS ({} {REPLACE} {UNLESS_LEASED} RETURNING p.event_id),
              parked AS (SELECT event_id FROM inserted UNION ALL SELECT event_id FROM replaced)",
             insert_if(&replaces_nothing),
             insert_if(&format!("NOT {replaces_nothing}")),

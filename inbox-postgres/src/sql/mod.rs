@@ -11,6 +11,7 @@ mod operators;
 mod pending;
 mod positions;
 mod purge;
+mod replace;
 mod schema;
 mod settle;
 mod take;
@@ -42,6 +43,7 @@ pub(crate) struct Statements {
     pub(crate) operators: operators::OperatorsSql,
     pub(crate) positions: positions::PositionsSql,
     pub(crate) purge: purge::PurgeSql,
+    pub(crate) replace: replace::ReplaceSql,
     pub(crate) settle: settle::SettleSql,
     pub(crate) take: take::TakeSql,
     pub(crate) schema: schema::SchemaSql,
@@ -60,6 +62,7 @@ impl Statements {
             operators: operators::OperatorsSql::new(&names),
             positions: positions::PositionsSql::new(&names),
             purge: purge::PurgeSql::new(&names),
+            replace: replace::ReplaceSql::new(&names),
             settle: settle::SettleSql::new(&names),
             take: take::TakeSql::new(&names),
             schema: schema::SchemaSql::new(&names, partitions),

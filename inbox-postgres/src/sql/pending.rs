@@ -20,15 +20,18 @@ pub(super) const HAS_LEASE: &str = "(p.token = lease.token AND p.state IN ('runn
 /// The lease with the id `$2` and the token `$3`.
 pub(super) const LEASE: &str = "(SELECT $2, $3) AS lease (event_id, token)";
 
-/// Lets a new pending message replace the row `p`, unless someone else holds a lease on it.
-pub(super) const REPLACE_UNLESS_LEASED: &str = "\
+/// Lets a new pending message replace the row `p`. A condition can follow.
+pub(super) const REPLACE: &str = "\
 ON CONFLICT (event_id, consumer_group) DO UPDATE SET
     state = excluded.state, attempts = excluded.attempts, available_at = excluded.available_at,
     token = excluded.token, message_id = excluded.message_id, error = excluded.error,
     published_at = excluded.published_at, subject = excluded.subject, origin = excluded.origin,
     ordering_key = excluded.ordering_key, headers = excluded.headers, payload = excluded.payload,
-    created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind
-WHERE p.state IN ('waiting', 'dead') OR p.token = excluded.token OR p.available_at <= clock_timestamp()";
+    created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind";
+
+/// The condition that nobody else holds a lease on that row.
+pub(super) const UNLESS_LEASED: &str =
+    "WHERE p.state IN ('waiting', 'dead') OR p.token = excluded.token OR p.available_at <= clock_timestamp()";
 
 pub(crate) struct PendingSql {
     /// Returns the transaction's identity, the bytes of all stored ids, and the size of the table.
@@ -72,7 +75,7 @@ impl PendingSql {
         };
         Self {
             park: format!(
-                "WITH parked AS ({} {REPLACE_UNLESS_LEASED} RETURNING p.event_id)
+                "WITH parked AS ({} {REPLACE} {UNLESS_LEASED} RETURNING p.event_id)
                  SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), pg_relation_size({}) FROM parked",
                 insert_messages(pending, "true", "true"),
                 regclass(pending),

@@ -18,10 +18,10 @@ async fn connect<D: Driver>(database: &Database, port: u16) -> Inbox<PostgresInb
     Inbox::new(PostgresInbox::builder(pool).wakeups(false).build().unwrap(), "billing").unwrap()
 }
 
-async fn with_driver<D: Driver>(promise: Promise, transaction: impl AsyncFn(&Inbox<PostgresInbox<D>>, &Case) -> bool) {
+async fn with_driver<D: Driver>(transaction: impl AsyncFn(&Inbox<PostgresInbox<D>>, &Case) -> bool) {
     let database = Database::new(1).await;
     let (proxy, _) = proxy(&database);
-    at_each_await(&database, &proxy, promise, async |case| {
+    at_each_await(&database, &proxy, Promise::CommitFails, async |case| {
         transaction(&connect(&database, proxy.port()).await, case).await
     })
     .await;
@@ -29,7 +29,7 @@ async fn with_driver<D: Driver>(promise: Promise, transaction: impl AsyncFn(&Inb
 
 #[tokio::test]
 async fn commit_of_deadpool_after_a_cancellation_has_the_messages_or_fails() {
-    with_driver::<TokioPostgres>(Promise::CommitFails, async |inbox, case| {
+    with_driver::<TokioPostgres>(async |inbox, case| {
         let mut client = inbox.store().pool().get().await.unwrap();
         let mut tx = client.transaction().await.unwrap();
         tx.batch_execute(&case.effect()).await.unwrap();
@@ -41,7 +41,7 @@ async fn commit_of_deadpool_after_a_cancellation_has_the_messages_or_fails() {
 
 #[tokio::test]
 async fn commit_of_tokio_postgres_after_a_cancellation_has_the_messages_or_fails() {
-    with_driver::<TokioPostgres>(Promise::CommitFails, async |inbox, case| {
+    with_driver::<TokioPostgres>(async |inbox, case| {
         let mut client = inbox.store().pool().get().await.unwrap();
         let client: &mut tokio_postgres::Client = &mut client;
         let mut tx = client.transaction().await.unwrap();
@@ -54,7 +54,7 @@ async fn commit_of_tokio_postgres_after_a_cancellation_has_the_messages_or_fails
 
 #[tokio::test]
 async fn commit_of_diesel_after_a_cancellation_has_the_messages_or_fails() {
-    with_driver::<DieselAsync>(Promise::CommitFails, async |inbox, case| {
+    with_driver::<DieselAsync>(async |inbox, case| {
         let mut conn = inbox.store().pool().get().await.unwrap();
         let conn: &mut AsyncPgConnection = &mut conn;
         AnsiTransactionManager::begin_transaction(conn).await.unwrap();
@@ -65,10 +65,9 @@ async fn commit_of_diesel_after_a_cancellation_has_the_messages_or_fails() {
     .await;
 }
 
-/// SeaORM uses sqlx.
 #[tokio::test]
-async fn commit_of_sea_orm_after_a_cancellation_has_the_messages_or_a_warning() {
-    with_driver::<SeaOrm>(Promise::Warning, async |inbox, case| {
+async fn commit_of_sea_orm_after_a_cancellation_has_the_messages_or_fails() {
+    with_driver::<SeaOrm>(async |inbox, case| {
         let mut tx = inbox.store().pool().begin().await.unwrap();
         tx.execute_unprepared(&case.effect()).await.unwrap();
         case.cancel(inbox, &mut tx).await;

@@ -9,6 +9,8 @@ use inbox_test_servers::{postgres_url, unique_name};
 pub(crate) use crate::sql::{eventually, id, ids, pool, process, proxy};
 use crate::support::fixture::url_of;
 
+use crate::sql::cancel::Promise;
+
 pub(crate) type Store = inbox_postgres::PostgresInbox;
 
 pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 1;
@@ -108,3 +110,6 @@ pub(crate) async fn write_effect(tx: &mut PostgresTx, name: &str) -> sqlx::Resul
     let insert = sqlx::query("INSERT INTO effects VALUES ($1)").bind(name.to_owned());
     insert.execute(&mut **tx).await.map(drop)
 }
+
+/// A cursor makes the commit fail.
+pub(crate) const AFTER_CANCELLATION: Promise = Promise::CommitFails;

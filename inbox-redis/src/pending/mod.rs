@@ -25,14 +25,15 @@
 //! lease's end.
 
 pub(crate) mod operators;
+mod replace;
 
 use std::slice;
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_core::store::change_one;
+use inbox_core::store::{Due, change_one};
 use inbox_core::{
-    Acquired, ConsumerGroup, Error, ErrorKind, InFlight, Key, Lease, MessageId, Pending, PendingChange, PendingCounts,
-    PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait, from_ticks,
+    Acquired, ConsumerGroup, Error, ErrorKind, InFlight, Key, Lease, Message, MessageId, Pending, PendingChange,
+    PendingCounts, PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait, from_ticks,
 };
 use redis::{FromRedisValue, cmd};
 
@@ -126,6 +127,7 @@ impl Pending for RedisInbox {
             let pending = message::read(group, &fields)?;
             states.push(pending.as_ref().map(|pending| pending.state));
             let Some(pending) = pending else { continue };
+            tx.pending.insert(pending.key(), None);
             let mut new_record = String::new();
             // A running message has a record since it was parked. A leased one needs no undo: the broker still has it,
             // and its redelivery is new without the record.
@@ -163,6 +165,19 @@ impl Pending for RedisInbox {
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
         let next = retry_after.map_or_else(|| PendingState::Dead.as_str().into(), |delay| micros(delay).to_string());
         self.end_attempt(key, token, error, &next).await
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut RedisTx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        self.replace_at_commit(tx, key, new).await
     }
 
     fn can_block_keys(&self) -> bool {
@@ -273,6 +288,7 @@ impl RedisInbox {
         let mut park = self.shared.script(&script::PARK, &first.group);
         for &(pending, delay) in messages {
             park = message::write(park, pending, delay, None);
+            tx.pending.insert(pending.key(), Some(without_payload(pending)));
             if pending.state != PendingState::Dead || pending.blocks_key {
                 tx.ordering_keys.extend(pending.ordering_key.clone());
             }
@@ -377,6 +393,14 @@ impl RedisInbox {
 /// Returns a lease for the batch methods, which ignore the attempt.
 const fn lease_of(id: MessageId, token: i64) -> Lease {
     Lease { id, token, attempt: 0 }
+}
+
+/// Copies what the answer of a later `replace` needs.
+fn without_payload(pending: &PendingMessage) -> PendingMessage {
+    let (stored, mut message) = (&pending.message, Message::new(pending.message.id, []));
+    message.headers = stored.headers.clone();
+    (message.attempt, message.token) = (stored.attempt, stored.token);
+    PendingMessage::new(pending.group.clone(), message, pending.state)
 }
 
 /// Returns the size of the payload, or that of the headers if they contain a larger original payload.

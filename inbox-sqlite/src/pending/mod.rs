@@ -5,8 +5,7 @@ mod operators;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::store::Blocker;
-use inbox_core::store::change_one;
+use inbox_core::store::{Blocker, Due, change_one};
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
     PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, async_trait, from_ticks, to_ticks,
@@ -108,6 +107,19 @@ impl Pending for SqliteInbox {
         let params = (id, group, token, error.to_owned(), retry_after.map(millis));
         self.change("record that the message failed", |sql| &sql.pending.fail, params)
             .await
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut SqliteTx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        self.table.replace(tx, key, new)
     }
 
     fn can_block_keys(&self) -> bool {

@@ -17,6 +17,8 @@ pub(crate) struct Pending {
     pub(crate) acquire: String,
     pub(crate) remaining: String,
     pub(crate) settle: String,
+    /// Deletes a message unless it is leased, and returns it.
+    pub(crate) remove: String,
     pub(crate) set_time: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
@@ -63,6 +65,9 @@ impl Pending {
                 "DELETE FROM {pending}
                  WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')
                  RETURNING state"
+            ),
+            remove: format!(
+                "DELETE FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2 AND state <> 'leased' RETURNING *"
             ),
             set_time: format!("UPDATE {table} SET processed_at = {NOW} WHERE event_id = ?1 AND consumer_group = ?2"),
             renew: format!(

@@ -27,6 +27,7 @@ use crate::options::Sources;
 use crate::parts::Parts;
 use crate::scheduler::{Batch, Draining, Finished, Place, Scheduler, Source};
 use crate::shard::shard_of;
+use crate::timers::is_run;
 use crate::worker::Worked;
 
 /// One take gets at most this share of the bytes, so that the next can run while its messages do.
@@ -224,7 +225,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
 
 fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, mut pending: PendingMessage) -> Job<T> {
     let options = &parts.options;
-    pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
+    pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
     let mut job = JobState::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
     if let Some(task) = unknown_type::task(options, &job.pending) {
@@ -245,8 +246,9 @@ fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, mut pen
         );
         job.task = Task::Fail(Error::new(ErrorKind::Handler, text));
     }
-    // An enqueued message belongs to the shard of its transaction.
-    if options.sources == Sources::Store {
+    // An enqueued message belongs to the shard of its transaction, and so does that of a timer.
+    let is_of_timer = || job.message().origin.is_empty() && job.message().due_at().is_some();
+    if options.sources == Sources::Store || is_of_timer() {
         return job;
     }
     // In the wrong shard, a redelivery would not find the message's record.

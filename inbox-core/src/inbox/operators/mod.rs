@@ -13,6 +13,7 @@ mod repair;
 mod search;
 mod selection;
 mod stats;
+mod timers;
 
 pub use blocked::BlockedKey;
 pub use error_groups::{ErrorCount, ErrorGroups};
@@ -21,6 +22,7 @@ pub use outcome::RetryOutcome;
 pub use search::Scan;
 pub use selection::{Selection, Snapshot};
 pub use stats::GroupStats;
+pub use timers::TimerInfo;
 
 use crate::{
     Error, ErrorKind, Inbox, MessageId, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Result,

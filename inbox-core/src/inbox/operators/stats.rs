@@ -47,7 +47,7 @@ impl<S: Upkeep + Pending> Inbox<S> {
     /// Returns the errors of [`Upkeep::groups`], [`Upkeep::count_records`] and [`Pending::count_pending`].
     pub async fn stats(&self) -> Result<Vec<GroupStats>> {
         let mut stats = Vec::new();
-        for group in self.store.groups().await? {
+        for group in self.groups().await? {
             stats.push(self.for_group(group)?.group_stats(0).await?);
         }
         Ok(stats)

@@ -1,6 +1,7 @@
 //! The implementation of [`Pending`] for [`MemoryInbox`].
 
 mod operators;
+mod replace;
 mod take;
 
 use std::time::{Duration, SystemTime};
@@ -8,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 
 use super::{MemoryInbox, NO_TX, State, TxNumber};
+use crate::store::Due;
 use crate::{
     Acquired, ConsumerGroup, InFlight, Key, Lease, Message, Pending, PendingChange, PendingCounts, PendingMessage,
     PendingState, Processed, Result, Revision, ScanPage, Scanned, Take,
@@ -206,6 +208,20 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             );
         }
         Ok(postponed)
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut Self::Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        self.own(tx)?;
+        self.wait_for(tx.number, |state| state.replace(tx, key, new)).await
     }
 
     fn can_block_keys(&self) -> bool {

@@ -2,6 +2,7 @@
 
 pub(crate) mod blocker;
 mod defaults;
+pub(crate) mod due;
 pub(crate) mod message;
 pub(crate) mod operators;
 
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use self::due::{Due, cannot_replace};
 use crate::{
     ConsumerGroup, Error, ErrorKind, InFlight, InboxStore, Key, KeyQueue, Lease, PendingChange, PendingCounts,
     PendingMessage, PendingState, Processed, Result, Revision, ScanPage, Scanned,
@@ -72,7 +74,8 @@ pub trait Pending: InboxStore {
     /// A message is due if it is [`Waiting`](PendingState::Waiting) and its delay has passed, or if it is
     /// [`Running`](PendingState::Running) and its lease has expired. A message with an expired lease may have crashed
     /// its process, so it is returned **alone**, and before the others. The returned messages have their previous
-    /// state, so that the caller can distinguish the two cases.
+    /// state, so that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is the
+    /// end of the new lease.
     ///
     /// Of the messages with the same ordering key, only the one that was parked first can be returned. Discarded
     /// messages do not block their key, and dead letters only after [`block`](Self::block).
@@ -324,6 +327,38 @@ pub trait Pending: InboxStore {
             ErrorKind::Unsupported,
             "the dead letters of this store cannot block their key",
         ))
+    }
+
+    /// Returns whether the store implements [`replace`](Self::replace). The default is `false`.
+    fn can_replace(&self) -> bool {
+        false
+    }
+
+    /// Deletes a pending message in `tx`, and stores `new` in its place if there is one. Returns the previous message, as `tx`
+    /// sees it. It may leave out the payload. Timers, schedules and cancels are made of this.
+    ///
+    /// 1. **Calls take turns**, also if there is no message yet. Each sees what the one before it has committed, or its
+    ///    transaction fails. So do a call and an open [`settle`](Self::settle). Only a call that changes nothing, because it has
+    ///    found nothing to delete, may miss the message of an overlapping transaction.
+    /// 2. **The lease of the previous message is lost** when `tx` commits. The next message with its ordering key can run.
+    /// 3. **Records stay as they are.** `new` has none, and no ordering key. It is waiting, and has no attempts.
+    /// 4. A [`Leased`](PendingState::Leased) message belongs to its broker. It stays, and counts as none. So does a message that
+    ///    `tx` has settled.
+    ///
+    /// Handlers call this method between their own statements, like [`enqueue`](crate::Transactions::enqueue).
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`park`](Self::park). The default implementation returns
+    /// [`ErrorKind::Unsupported`].
+    async fn replace(
+        &self,
+        tx: &mut Self::Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let _ = (tx, key, new);
+        Err(cannot_replace("Pending::replace"))
     }
 
     /// Calls `wake` soon after another process has committed a due message for `group`, until the future is dropped.

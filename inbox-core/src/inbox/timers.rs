@@ -1,0 +1,104 @@
+//! Sets and cancels timers, and cancels enqueued messages.
+
+use super::cancellation::reported;
+use super::wakeups::Wakeup;
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::store::Due;
+use crate::timer::change::{Rest, TimerChange};
+use crate::{Cancellation, EnqueueIn, Inbox, InboxStore, Key, MessageId, PendingMessage, Result, Timer};
+
+impl<S: InboxStore> Inbox<S> {
+    /// Sets a timer of this inbox's group, or moves it if its name is set already. If `tx` commits, a consumer of the group
+    /// processes the timer's message once it is due.
+    ///
+    /// `tx` is a handler's transaction, or one that you began with your database driver. On SQLite, set timers in your own
+    /// transactions with `SqliteTable`. The earlier setting is [cancelled](Self::cancel_timer). Of two transactions that set one
+    /// name at the same time, the later commit wins, or one of them fails with a retryable error.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use inbox_core::{Cancellation, Inbox, MemoryInbox, Timer, Transactions};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// let billing = Inbox::new(MemoryInbox::new(), "billing")?;
+    /// let reminder = Timer::new("remind-17", "17")?.id("first-reminder-17").subject("invoices.remind");
+    /// let mut tx = billing.store().begin().await?;
+    /// billing.set_timer(&mut tx, reminder.after(Duration::from_secs(3600))).await?;
+    /// billing.store().commit(tx).await?;
+    ///
+    /// let mut tx = billing.store().begin().await?;
+    /// assert_eq!(billing.cancel_timer(&mut tx, "remind-17").await?, Cancellation::Cancelled);
+    /// billing.store().commit(tx).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the timer needs an [id](Timer::id), and the errors of
+    /// [`Pending::replace`](crate::Pending::replace). After an error, roll back `tx`. This method is as cancel safe as
+    /// [`enqueue`](Self::enqueue).
+    pub async fn set_timer<T: Send>(&self, tx: &mut T, timer: Timer) -> Result<()>
+    where
+        S: EnqueueIn<T>,
+    {
+        let change = TimerChange::set(&self.group, timer)?;
+        self.change_timer(tx, &change).await?;
+        self.wakeups.send(change.slot.group(), Wakeup::Committed);
+        Ok(())
+    }
+
+    /// Cancels a [timer](Self::set_timer) if `tx` commits. Nothing of it is left.
+    ///
+    /// This also works after the timer has fired, until its message is processed: while that waits for a worker or a retry, or
+    /// is a dead letter. If its handler's transaction is open, this waits for it, or one of the two fails with a retryable
+    /// error.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if no timer can have this name. Otherwise, it has the same errors as
+    /// [`set_timer`](Self::set_timer), and is as cancel safe.
+    pub async fn cancel_timer<T: Send>(&self, tx: &mut T, name: &str) -> Result<Cancellation>
+    where
+        S: EnqueueIn<T>,
+    {
+        self.change_timer(tx, &TimerChange::cancel(&self.group, name)?).await
+    }
+
+    /// Like [`cancel_timer`](Self::cancel_timer), for a message that was [enqueued](Self::enqueue), with or without a delay. Its
+    /// record stays, so its id cannot be enqueued again.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`set_timer`](Self::set_timer), and is as cancel safe.
+    pub async fn cancel<T: Send>(&self, tx: &mut T, id: MessageId) -> Result<Cancellation>
+    where
+        S: EnqueueIn<T>,
+    {
+        let deleted = self.replace(tx, &self.key(id), None).await?;
+        Ok(Cancellation::of(deleted.as_ref()))
+    }
+
+    async fn change_timer<T: Send>(&self, tx: &mut T, change: &TimerChange) -> Result<Cancellation>
+    where
+        S: EnqueueIn<T>,
+    {
+        let previous = self.replace(tx, &change.slot, change.replacement()).await?;
+        match change.next(previous.as_ref())? {
+            Rest::Nothing(answer) => Ok(answer),
+            Rest::Delete(key) => self.cancel(tx, key.id()).await,
+        }
+    }
+
+    async fn replace<T: Send>(
+        &self,
+        tx: &mut T,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>>
+    where
+        S: EnqueueIn<T>,
+    {
+        reported(&self.group, key.id(), self.store.replace_in(tx, key, new)).await
+    }
+}

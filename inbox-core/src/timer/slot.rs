@@ -1,0 +1,291 @@
+//! [`Slot`]: the pending message in which a timer or a schedule waits. All of this is part of the stored format.
+//!
+//! | field of the pending message | holds |
+//! | --- | --- |
+//! | group | that of the timer, and [`SUFFIX`] |
+//! | id | a hash of the name. It has no record |
+//! | original id, origin | the name, and the [kind](Content::kind), so that a list without headers has them |
+//! | time of publication | the due time, unless it follows from a delay |
+//! | subject, payload, headers | those of the timer's message |
+//! | last header | the rest, as JSON |
+//! | token | the time of the write, so that a changed slot has another one |
+
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use super::check_timer_name;
+use crate::store::Due;
+use crate::{
+    ConsumerGroup, Error, ErrorKind, Key, Message, MessageId, NewMessage, PendingMessage, PendingState, Result,
+    duration_to_ticks, from_ticks, to_ticks,
+};
+
+const SUFFIX: &str = "/inbox-timers";
+const HEADER: &str = "Inbox-Timer";
+
+pub(crate) const SCHEDULE: &str = "schedule";
+pub(crate) const FIRED: &str = "fired";
+
+/// Every store keeps times at least this exactly.
+pub const TICK: Duration = Duration::from_millis(1);
+
+/// The end of the year 9999.
+const LAST_TICK: i64 = 253_402_300_799_999;
+
+/// A timer or a schedule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Slot {
+    /// The name.
+    pub name: String,
+    /// What happens when it is due.
+    pub content: Content,
+    /// What an operator has asked for. A consumer carries it out.
+    pub request: Option<TimerRequest>,
+}
+
+/// What is in a [`Slot`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Content {
+    /// A timer that has not fired.
+    Timer {
+        /// Its message.
+        message: Box<NewMessage>,
+        /// Without a time, it is due after the delay of its message.
+        at: Option<SystemTime>,
+    },
+    /// A message that was enqueued, and may not be processed yet.
+    Fired {
+        /// Its id.
+        id: MessageId,
+        /// When it was due.
+        due: SystemTime,
+    },
+    /// A schedule.
+    Schedule {
+        /// The description of its times.
+        rule: String,
+        /// The first run that is neither enqueued nor skipped. `None` until a consumer has read the store's clock.
+        next: Option<SystemTime>,
+    },
+}
+
+/// What an operator can do with a timer or a schedule. See [`Inbox::request_timer`](crate::Inbox::request_timer).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum TimerRequest {
+    /// Fires a timer now. A schedule gets an additional run.
+    Run,
+    /// Deletes a timer. A schedule skips its next run, because only a deployment can remove it.
+    Cancel,
+}
+
+impl TimerRequest {
+    /// Returns `run` or `cancel`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Run => "run",
+            Self::Cancel => "cancel",
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Header {
+    #[serde(flatten)]
+    details: Details,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    request: Option<TimerRequest>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+enum Details {
+    Timer {
+        id: String,
+        ordering_key: Option<String>,
+        delay_millis: u64,
+    },
+    Fired {
+        id: String,
+    },
+    Schedule {
+        rule: String,
+    },
+}
+
+impl Content {
+    const fn kind(&self) -> &'static str {
+        match self {
+            Self::Timer { .. } => "timer",
+            Self::Fired { .. } => FIRED,
+            Self::Schedule { .. } => SCHEDULE,
+        }
+    }
+
+    /// Returns the time at which it is or was due, unless that follows from a delay.
+    pub const fn time(&self) -> Option<SystemTime> {
+        match self {
+            Self::Timer { at: time, .. } | Self::Schedule { next: time, .. } => *time,
+            Self::Fired { due, .. } => Some(*due),
+        }
+    }
+
+    /// Returns when it is due.
+    pub fn due(&self) -> Due {
+        match (self.time(), self) {
+            (Some(time), _) => Due::At(whole(time)),
+            (None, Self::Timer { message, .. }) => Due::After(message.delay),
+            (None, _) => Due::After(Duration::ZERO),
+        }
+    }
+}
+
+impl Slot {
+    /// Creates a slot without a request.
+    pub const fn new(name: String, content: Content) -> Self {
+        Self {
+            name,
+            content,
+            request: None,
+        }
+    }
+
+    /// Returns the group that has the slots of `group`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if its name would be too long.
+    pub fn group(group: &ConsumerGroup) -> Result<ConsumerGroup> {
+        ConsumerGroup::new(format!("{group}{SUFFIX}"))
+    }
+
+    /// The reverse of [`group`](Self::group). Returns `None` for a group of messages.
+    pub fn owner(group: &ConsumerGroup) -> Option<ConsumerGroup> {
+        ConsumerGroup::new(group.as_str().strip_suffix(SUFFIX)?).ok()
+    }
+
+    /// Returns where a timer of `group` is.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the name is invalid.
+    pub fn of_timer(group: &ConsumerGroup, name: &str) -> Result<Key> {
+        key(group, "Inbox-Timer", name)
+    }
+
+    /// Like [`of_timer`](Self::of_timer), for a schedule.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`of_timer`](Self::of_timer).
+    pub fn of_schedule(group: &ConsumerGroup, name: &str) -> Result<Key> {
+        key(group, "Inbox-Schedule", name)
+    }
+
+    /// Like [`of_timer`](Self::of_timer), for the pointer to one run of a schedule.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`of_timer`](Self::of_timer).
+    pub fn of_run(group: &ConsumerGroup, id: MessageId) -> Result<Key> {
+        key(group, "Inbox-Run", &id.to_string())
+    }
+
+    /// Returns the slot as the store keeps it.
+    pub fn into_row(self, key: &Key) -> PendingMessage {
+        let mut row = Message::new(key.id(), []);
+        (row.original_id, row.origin) = (self.name, self.content.kind().into());
+        row.published_at = self.content.time().map(whole);
+        row.token = to_ticks(SystemTime::now(), Duration::from_micros(1));
+        let details = match self.content {
+            Content::Timer { message, .. } => {
+                let (delay, ordering_key, message) = (message.delay, message.ordering_key, message.message);
+                (row.subject, row.headers, row.payload) = (message.subject, message.headers, message.payload);
+                Details::Timer {
+                    id: message.original_id,
+                    ordering_key,
+                    delay_millis: duration_to_ticks(delay, TICK).unsigned_abs(),
+                }
+            }
+            Content::Fired { id, .. } => Details::Fired { id: id.to_string() },
+            Content::Schedule { rule, .. } => Details::Schedule { rule },
+        };
+        let request = self.request;
+        let header = serde_json::to_vec(&Header { details, request });
+        row.headers.remove(HEADER);
+        row.headers
+            .push(HEADER, header.unwrap_or_else(|_| unreachable!("all its keys are text")));
+        PendingMessage::new(key.group().clone(), row, PendingState::Waiting)
+    }
+
+    /// The reverse of [`into_row`](Self::into_row).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Store`] if the row is no slot that this version knows.
+    pub fn read(pending: &PendingMessage) -> Result<Self> {
+        let row = &pending.message;
+        let header = serde_json::from_slice(row.headers.get_bytes(HEADER).unwrap_or_default());
+        let Header { details, request } = header.map_err(|error| {
+            let text = format!(
+                "cannot read the timer {:?}; a newer version of the inbox, or another program, has written it",
+                row.original_id
+            );
+            Error::new(ErrorKind::Store, text).with_source(error)
+        })?;
+        let content = match details {
+            Details::Timer {
+                id,
+                ordering_key,
+                delay_millis,
+            } => {
+                let mut message = NewMessage::new(id, row.payload.clone())?.subject(&row.subject);
+                (message.delay, message.ordering_key) = (Duration::from_millis(delay_millis), ordering_key);
+                message.message.headers = row.headers.clone();
+                message.message.headers.remove(HEADER);
+                Content::Timer {
+                    message: Box::new(message),
+                    at: row.published_at,
+                }
+            }
+            Details::Fired { id } => Content::Fired {
+                id: MessageId::new(id)?,
+                due: row.published_at.unwrap_or(pending.created_at),
+            },
+            Details::Schedule { rule } => Content::Schedule {
+                rule,
+                next: row.published_at,
+            },
+        };
+        Ok(Self {
+            name: row.original_id.clone(),
+            content,
+            request,
+        })
+    }
+}
+
+fn key(group: &ConsumerGroup, namespace: &str, name: &str) -> Result<Key> {
+    check_timer_name(name)?;
+    Ok(Key::new(Slot::group(group)?, MessageId::from_parts([namespace, name])?))
+}
+
+/// Rounds a time up to a whole [`TICK`], so that nothing is early, and limits it to the years 1970 to 9999.
+pub fn whole(time: SystemTime) -> SystemTime {
+    let later = time.checked_add(TICK.saturating_sub(Duration::from_nanos(1)));
+    let ticks = to_ticks(later.unwrap_or(time), TICK).clamp(0, LAST_TICK);
+    from_ticks(ticks, TICK).unwrap_or(time)
+}
+
+impl Message {
+    /// The reserved header that holds the [due time](Self::due_at), as in RFC 3339.
+    pub const DUE_HEADER: &'static str = "Inbox-Due";
+
+    /// Returns the time that this message stands for, if it is from a [`Timer`](crate::Timer) or a schedule. It is the same
+    /// in each attempt, however late that is.
+    pub fn due_at(&self) -> Option<SystemTime> {
+        humantime::parse_rfc3339(self.headers.get(Self::DUE_HEADER)?).ok()
+    }
+}

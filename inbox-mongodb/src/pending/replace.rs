@@ -1,0 +1,42 @@
+//! Replaces and deletes pending messages.
+
+use inbox_core::store::Due;
+use inbox_core::{Key, PendingMessage, PendingState, Result};
+use mongodb::bson::doc;
+
+use super::READ;
+use super::row::Row;
+use crate::error::During;
+use crate::record;
+use crate::schema::by_id;
+use crate::work::Work;
+
+impl Work<'_, '_> {
+    pub(crate) async fn replace(
+        &mut self,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let (group, id) = (key.group(), key.id());
+        let new = new
+            .map(|(message, due)| Row::new(message).map(|row| (row, due)))
+            .transpose()?;
+        let before = self.look(group, &[id]).await?;
+        let is_replaced = |state| state != PendingState::Leased;
+        let found = before.rows.get(&id).filter(|row| is_replaced(row.state.state()));
+        let found = found.filter(|_| !self.is_trace(key));
+        let mut previous: Vec<Row> = Vec::new();
+        if found.is_some() {
+            let find = vec![doc! { "$match": record::one(key) }];
+            previous = self.read(&self.store.0.pending, by_id(), find).await.during(READ)?;
+        }
+        if let Some((row, due)) = new {
+            self.insert(group, vec![(row, due.delay(before.now.into()))], &before)
+                .await?;
+        } else if let Some(found) = found {
+            self.delete_rows(group, &[id]).await?;
+            self.hand_over(group, &[found]).await?;
+        }
+        previous.pop().map(|row| row.into_message(group)).transpose()
+    }
+}

@@ -1,0 +1,65 @@
+//! Replaces and deletes pending messages, between the application's statements.
+
+use std::time::Duration;
+
+use inbox_core::store::Due;
+use inbox_core::{Error, ErrorKind, Key, PendingMessage, Result, duration_to_micros};
+
+use super::park::check_size;
+use super::row::{read, text, ticks};
+use crate::connection::{one, rows};
+use crate::driver::{Connection, Pool, Query};
+use crate::store::PostgresInbox;
+
+/// Each further attempt follows the commit of another transaction.
+const ATTEMPTS: usize = 20;
+
+impl<P: Pool> PostgresInbox<P> {
+    pub(crate) async fn replace_on<C: Connection>(
+        &self,
+        conn: &mut C,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        new.map_or(Ok(()), |(pending, _)| check_size(&pending.message))?;
+        let store = self.with_qualified_names(conn).await?;
+        for _ in 0..ATTEMPTS {
+            let mut row = one(rows(conn, store.replace_query(key, new)).await?)?;
+            self.shared.pending_size.set(row.take(16)?);
+            if row.take::<i64>(15)? == 0 {
+                continue;
+            }
+            let Some(position) = row.take::<Option<i64>>(14)? else {
+                return Ok(None);
+            };
+            let previous = read(row, key.group())?;
+            if let Some(ordering_key) = &previous.ordering_key {
+                let hand_over = store.on_pending(&store.sql.replace.hand_over, key.group());
+                rows(conn, hand_over.bind(ordering_key.as_str()).bind(position)).await?;
+            }
+            return Ok(Some(previous));
+        }
+        let text = format!("other transactions keep changing {key}; run the transaction again");
+        Err(Error::new(ErrorKind::Conflict, text))
+    }
+
+    fn replace_query<'q>(&self, key: &'q Key, new: Option<(&'q PendingMessage, Due)>) -> Query<'q> {
+        let Some((PendingMessage { message, .. }, due)) = new else {
+            return self.on_message(&self.sql.replace.delete, key);
+        };
+        let (delay, time) = match due {
+            Due::After(delay) => (delay, None),
+            Due::At(time) => (Duration::ZERO, Some(ticks(time))),
+        };
+        self.on_message(&self.sql.replace.store, key)
+            .bind(message.token)
+            .bind(text(&message.original_id))
+            .bind(text(&message.subject))
+            .bind(text(&message.origin))
+            .bind(message.headers.to_json())
+            .bind(&message.payload[..])
+            .bind(message.published_at.map(ticks))
+            .bind(duration_to_micros(delay))
+            .bind(time)
+    }
+}
