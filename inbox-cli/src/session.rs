@@ -43,7 +43,7 @@ impl<S: Store> Session<S> {
     /// Returns all groups with messages, and the chosen one if it has only checkpoints or a pause. No store can list such
     /// groups.
     pub(crate) async fn groups(&self) -> inbox::Result<Vec<ConsumerGroup>> {
-        let mut groups = self.inbox.store().groups().await?;
+        let mut groups = self.inbox.groups().await?;
         if let Some(group) = self.group.as_ref().filter(|group| !groups.contains(group)) {
             let inbox = self.inbox.for_group(group.clone())?;
             // A standby lists the groups, but refuses to read checkpoints.
@@ -143,7 +143,7 @@ impl<S: Store> Session<S> {
 
     /// Returns the failure for an id that no group knows.
     pub(crate) async fn unknown(&self, id: &Id) -> Result<Failure> {
-        let (name, groups) = (echo(&id.text), self.inbox.store().groups().await?);
+        let (name, groups) = (echo(&id.text), self.inbox.groups().await?);
         Ok(Failure::not_found(
             if let Some(group) = groups.iter().find(|group| group.as_str() == id.text) {
                 format!(

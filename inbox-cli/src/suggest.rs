@@ -8,7 +8,6 @@ use url::form_urlencoded;
 use crate::args::Global;
 use crate::change_log::STDERR;
 use crate::shell::{flag, word};
-use crate::store::Location;
 
 /// Stands for the password of a URL.
 const PASSWORD: &str = r#""$INBOX_PASSWORD""#;
@@ -26,10 +25,10 @@ pub(crate) struct Suggester {
 }
 
 impl Suggester {
-    pub(crate) fn new(global: &Global, location: &Location) -> Self {
-        let store = global.store.as_deref().map(|url| match location {
-            Location::Sqlite(path) => flag("store", &format!("sqlite:{}", absolute(path))),
-            _ => format!("--store {}", without_passwords(url.trim())),
+    pub(crate) fn new(global: &Global, file: Option<&Path>) -> Self {
+        let store = global.store.as_deref().map(|url| match file {
+            Some(path) => flag("store", &format!("sqlite:{}", absolute(path))),
+            None => format!("--store {}", without_passwords(url.trim())),
         });
         let table = global.table.as_deref().map(|table| flag("table", table));
         let log = global.log.as_deref().map(|path| match path.to_str() {

@@ -24,6 +24,7 @@ impl Context {
     pub(crate) async fn consumer(&self, group: &str) -> Check<Consumer> {
         let consumer = self.consumer_of(self.fixture().connect().await?, group);
         consumer.store.setup().await?;
+        self.add_bystander(&consumer.store).await;
         Ok(consumer)
     }
 

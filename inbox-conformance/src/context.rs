@@ -7,10 +7,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, Error, ErrorKind, MessageId};
+use tokio::sync::OnceCell;
 use tokio::task::{JoinError, JoinSet};
 
 use crate::Law;
-use crate::erased::AnyFixture;
+use crate::bystander::Bystander;
+use crate::erased::{AnyFixture, Store};
 use crate::pending::LONG;
 
 /// The result of a law, or of a part of a law.
@@ -57,7 +59,15 @@ impl<T> Because for Check<T> {
 /// Lets laws use `?` for calls that must succeed.
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
-        Self::new("no error", describe(&error))
+        let problem = Self::new("no error", describe(&error));
+        // The cause of a case explains a wrong answer. Of errors, only these kinds are known to follow from it.
+        match error.kind() {
+            ErrorKind::TransactionEnded
+            | ErrorKind::InvalidInput
+            | ErrorKind::PayloadMismatch
+            | ErrorKind::Conflict => problem,
+            _ => problem.because("not known; the last step has failed, and its error says why"),
+        }
     }
 }
 
@@ -102,6 +112,8 @@ struct Shared {
     heavy: bool,
     log: Mutex<Log>,
     last_id: AtomicU64,
+    /// The first consumer of a law creates it, because some laws begin without setup.
+    bystander: OnceCell<Option<Bystander>>,
 }
 
 impl Context {
@@ -111,11 +123,26 @@ impl Context {
             heavy,
             log: Mutex::default(),
             last_id: AtomicU64::new(0),
+            bystander: OnceCell::new(),
         }))
     }
 
     pub(crate) fn fixture(&self) -> &dyn AnyFixture {
         &*self.0.fixture
+    }
+
+    /// For work that is no law.
+    pub(crate) fn without_bystander(self) -> Self {
+        let _ = self.0.bystander.set(None);
+        self
+    }
+
+    pub(crate) async fn add_bystander(&self, store: &Store) {
+        self.0.bystander.get_or_init(|| Bystander::create(store)).await;
+    }
+
+    pub(crate) fn bystander(&self) -> Option<&Bystander> {
+        self.0.bystander.get()?.as_ref()
     }
 
     pub(crate) fn log(&self) -> MutexGuard<'_, Log> {
@@ -183,8 +210,7 @@ impl Context {
 
     /// Returns an id that no message had before. The ids are the same in every run.
     pub(crate) fn new_id(&self) -> MessageId {
-        let number = self.0.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        id_of(u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835) | 1)
+        nth_id(self.0.last_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     /// Returns new ids in ascending order, as stores receive them in a batch.
@@ -222,6 +248,10 @@ impl Context {
             found,
         )
     }
+}
+
+pub(crate) fn nth_id(number: u64) -> MessageId {
+    id_of(u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835) | 1)
 }
 
 pub(crate) fn effect_of(id: MessageId) -> String {

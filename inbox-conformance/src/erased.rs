@@ -19,8 +19,9 @@ use inbox_core::{
     RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, Take, Transactions,
     Upkeep,
 };
+use inbox_key_value::KeyValueInbox;
 
-use crate::{Fixture, Law};
+use crate::{AnyDatabase, Fixture, Law};
 
 /// A type-erased [`Fixture`].
 #[async_trait]
@@ -29,6 +30,7 @@ pub(crate) trait AnyFixture: Send + Sync {
     async fn connect_named(&self, name: &str) -> Option<Result<Store>>;
     async fn count_effects(&self, name: &str) -> Result<u64>;
     async fn make_older(&self) -> Result<Option<Key>>;
+    async fn key_value(&self) -> Option<Result<KeyValueInbox<AnyDatabase>>>;
     fn isolation_levels(&self) -> Vec<String>;
     fn reports_conflicts_as_deadlocks(&self) -> bool;
     fn cannot(&self, law: Law) -> Option<String>;
@@ -94,6 +96,10 @@ impl<F: Fixture> AnyFixture for ErasedFixture<F> {
 
     async fn make_older(&self) -> Result<Option<Key>> {
         self.0.make_older().await
+    }
+
+    async fn key_value(&self) -> Option<Result<KeyValueInbox<AnyDatabase>>> {
+        self.0.key_value().await
     }
 
     fn isolation_levels(&self) -> Vec<String> {

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{Error, ErrorKind, InboxStore, Key, Result, Transactions, Upkeep};
+use inbox_key_value::KeyValueInbox;
 
-use crate::Law;
+use crate::{AnyDatabase, Law};
 
 /// The maximum time that the default [`Fixture::advance_clock`] waits.
 const MAX_WAIT: Duration = Duration::from_secs(30);
@@ -50,7 +51,8 @@ pub trait Fixture: Send + Sync + 'static {
     }
 
     /// Returns `true` if the store has the [capability](crate::Capability) that `law` tests. The law then fails if the
-    /// store lacks it. By default, the law is reported as not applying.
+    /// store lacks it. By default, the law is reported as not applying. A store promises timers with
+    /// [`can_replace`](inbox_core::Pending::can_replace) instead.
     fn promises(&self, law: Law) -> bool {
         let _ = law;
         false
@@ -118,6 +120,12 @@ pub trait Fixture: Send + Sync + 'static {
     /// The suite passes invalid and malicious names. It expects an error, or a store that works.
     async fn connect_named(&self, name: &str) -> Option<Result<Self::Store>> {
         let _ = name;
+        None
+    }
+
+    /// Opens the database of a [`KeyValueFixture`](crate::KeyValueFixture), for the law that tests it without the inbox.
+    #[doc(hidden)]
+    async fn key_value(&self) -> Option<Result<KeyValueInbox<AnyDatabase>>> {
         None
     }
 }

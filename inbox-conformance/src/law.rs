@@ -73,6 +73,14 @@ macro_rules! __each_law {
             CountOld count_old "A store counts the records that a purge would delete, and deletes none.";
             EnqueueFailed enqueue_failed "A commit after a failed enqueue should fail, or store no record without \
                                           its message.";
+            Replace replace "A replace deletes or overwrites a pending message with its transaction, and keeps its \
+                             record.";
+            Timers timers "Whatever races with a cancel or a move, a timer fires once, or not at all after a \
+                           committed cancel.";
+            Limits limits "Long keys, similar ids, long texts and long queues work like short ones.";
+            Races races "Two operations that overlap on one message have the result of one after the other.";
+            Model model "Random sequences of all operations give the same answers, and store the same, as a model.";
+            KeyValue key_value "A database for the small trait orders its keys as bytes, and its locks take turns.";
         }
     };
 }

@@ -1,6 +1,7 @@
 //! The **conformance suite for stores of the inbox pattern**. Run it on a store that you write for your own database.
 //!
-//! You implement [`InboxStore`](inbox_core::InboxStore) for your database, and a [`Fixture`] for the tests. The suite
+//! For a store on the small trait of `inbox-key-value`, [`KeyValueFixture`] is all that you need. Otherwise,
+//! you implement [`InboxStore`](inbox_core::InboxStore) for your database, and a [`Fixture`] for the tests. The suite
 //! runs concurrent consumers, rollbacks, lost connections and cancelled calls. For each [`Law`] that your store breaks,
 //! it reports what happened and the likely cause.
 //!
@@ -50,7 +51,7 @@
 //! The [`Report`] also lists each optional [`Capability`] as passed, failed or absent, with what users lose without it,
 //! and the store's [time per message](Timing) with a small and a large backlog.
 //!
-//! To create one test per law instead, use [`laws!`].
+//! To create one test per law instead, use [`laws!`]. [`kill_test`] kills processes that use your store.
 //!
 //! The laws accept different designs. For example, a store may let a claim wait for another transaction or return
 //! `InFlight`, allow only one writer, or reject one of two conflicting commits. If a law does not apply to your store,
@@ -63,14 +64,18 @@
 
 #[cfg(feature = "brokers")]
 pub mod broker;
+mod bystander;
 mod capability;
 mod consumer;
 mod context;
 mod deprecated;
 mod erased;
 mod fixture;
+mod key_value;
+mod kills;
 mod law;
 mod laws;
+mod operation;
 mod options;
 mod pending;
 mod report;
@@ -81,6 +86,10 @@ pub use capability::{Capability, Support};
 pub use fixture::Fixture;
 /// Re-exported because implementations of [`Fixture`] need it.
 pub use inbox_core::async_trait;
+#[doc(hidden)]
+pub use key_value::AnyDatabase;
+pub use key_value::KeyValueFixture;
+pub use kills::kill_test;
 pub use law::Law;
 pub use options::Options;
 pub use report::{Failure, LawReport, Outcome, Report};

@@ -65,7 +65,7 @@ pub async fn run_law<F: Fixture>(law: Law, options: &Options, fixture: impl Asyn
     run_on(law, options, erase(fixture().await)).await
 }
 
-fn erase<F: Fixture>(fixture: F) -> Box<dyn AnyFixture> {
+pub(crate) fn erase<F: Fixture>(fixture: F) -> Box<dyn AnyFixture> {
     Box::new(ErasedFixture(Arc::new(fixture)))
 }
 
@@ -74,7 +74,7 @@ async fn measure(
     options: &Options,
     fixture: Box<dyn AnyFixture>,
 ) -> Result<Vec<Timing>, String> {
-    let cx = Context::new(fixture, options.heavy);
+    let cx = Context::new(fixture, options.heavy).without_bystander();
     let measured = within(options.time_limit, &cx, |cx| async move {
         timing::measure(&cx, small, large).await
     });
@@ -123,7 +123,9 @@ async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Ou
     });
     let problem = match checked.await {
         Ok(outcome) => return outcome,
-        Err(Problem { lack: Some(reason), .. }) if !cx.fixture().promises(law) => return Outcome::DoesNotApply(reason),
+        Err(Problem { lack: Some(reason), .. }) if !laws::is_promised(law, &cx) => {
+            return Outcome::DoesNotApply(reason);
+        }
         Err(problem) => problem,
     };
     let log = std::mem::take(&mut *cx.log());

@@ -15,7 +15,7 @@ use crate::guard::{self, Guard};
 use crate::pending::CountStarts;
 use crate::places::Places;
 use crate::spares::Spares;
-use crate::sql::{Names, PLAN_WITH_INDEXES, Statements};
+use crate::sql::{Names, PLAN_WITH_INDEXES, Statements, install_functions};
 use crate::store::{PostgresInbox, Shared};
 use crate::table_size::TableSize;
 
@@ -42,6 +42,7 @@ impl<P: Pool> PostgresInbox<P> {
             partitions: 1,
             has_wakeups: true,
             is_optimistic: true,
+            has_functions: false,
         }
     }
 }
@@ -49,6 +50,7 @@ impl<P: Pool> PostgresInbox<P> {
 /// Builds a [`PostgresInbox`]. Call [`PostgresInbox::builder`] to get one.
 #[derive(Debug, Clone)]
 #[must_use]
+#[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sqlx"))] P> {
     pool: P,
     pub(crate) spares: Arc<Spares>,
@@ -61,6 +63,7 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     partitions: u16,
     has_wakeups: bool,
     is_optimistic: bool,
+    has_functions: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -168,6 +171,16 @@ impl<P> Builder<P> {
         self
     }
 
+    /// Sets whether `setup` and [`setup_sql`](PostgresInbox::setup_sql) install the functions `inbox_enqueue`, `inbox_send` and
+    /// `inbox_message_id`. The default is `false`, which leaves installed ones as they are.
+    ///
+    /// With them, a trigger or a service in another language can use the queue and the outbox. Ids that are no UUIDs need the
+    /// extension `pgcrypto`. With another [table](Self::table), the names begin like that of its pending messages.
+    pub const fn sql_functions(mut self, has_functions: bool) -> Self {
+        self.has_functions = has_functions;
+        self
+    }
+
     /// Creates the store, without connecting to the database.
     ///
     /// # Errors
@@ -197,6 +210,7 @@ impl<P> Builder<P> {
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
         };
+        let functions = self.has_functions.then(|| install_functions(&names));
         Ok(PostgresInbox {
             guard,
             sql: Arc::new(Statements::new(names, self.partitions)),
@@ -204,6 +218,7 @@ impl<P> Builder<P> {
                 with_indexes: format!("{read_committed}; {PLAN_WITH_INDEXES}"),
                 read_committed,
                 setup,
+                functions,
                 session: OnceLock::new(),
                 qualified: OnceLock::new(),
                 spares: self.spares,

@@ -35,7 +35,8 @@ impl<P: Pool> PostgresInbox<P> {
     /// Use it if the application's role may not create or change tables: run it as a privileged role, then grant the
     /// application's role SELECT, INSERT, UPDATE and DELETE on the new tables.
     pub fn setup_sql(&self) -> String {
-        self.sql.schema.script.clone()
+        let functions = self.shared.functions.as_ref().map(Step::for_script);
+        self.sql.schema.script.clone() + &functions.unwrap_or_default()
     }
 
     pub(crate) async fn version(&self, tx: &mut PostgresTx<P>) -> Result<Option<SchemaVersion>> {
@@ -151,7 +152,7 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     async fn advance(&self, mut tx: PostgresTx<P>, step: &Step) -> Result<Advance> {
-        let failed = |error| error::of_setup::<P::Connection>(error, &self.sql.schema.script);
+        let failed = |error| error::of_setup::<P::Connection>(error, &self.setup_sql());
         if let Some(portion) = &step.portion {
             let rows = tx.conn().query(Query::unprepared(portion)).await.map_err(failed)?;
             if let count @ 1.. = one(rows)?.take::<i64>(0)? {

@@ -28,7 +28,7 @@ use crate::interrupt::Interrupter;
 use crate::pending::CountStarts;
 use crate::places::Places;
 use crate::spares::Spares;
-use crate::sql::Statements;
+use crate::sql::{Statements, Step};
 use crate::table_size::TableSize;
 use crate::tx::PostgresTx;
 
@@ -91,6 +91,8 @@ pub(crate) struct Shared {
     pub(crate) read_committed: String,
     /// The same for a task that changes pending messages.
     pub(crate) with_indexes: String,
+    /// Installs the SQL functions, if the application has asked for them.
+    pub(crate) functions: Option<Step>,
     /// A statement that repeats the settings of the pool's connections.
     pub(crate) session: OnceLock<String>,
     /// The statements with the schemas in which the pool's connections find the tables.

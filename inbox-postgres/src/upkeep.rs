@@ -81,6 +81,9 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         if !has_running_index {
             self.index_running().await;
         }
+        if let Some(functions) = &self.shared.functions {
+            self.complete(functions, progress).await?;
+        }
         Ok(())
     }
 

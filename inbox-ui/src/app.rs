@@ -141,7 +141,7 @@ impl<S: Upkeep + Pending> App<S> {
 
     /// Returns the names of all groups. Unlike [`groups`](Self::groups), this does not count anything.
     pub(crate) async fn names(&self) -> Result<Vec<ConsumerGroup>> {
-        let mut groups = self.in_time(self.inbox.store().groups()).await?;
+        let mut groups = self.in_time(self.inbox.groups()).await?;
         groups.retain(|group| self.shows(group));
         Ok(groups)
     }

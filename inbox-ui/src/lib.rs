@@ -53,6 +53,7 @@ mod reveal;
 mod routes;
 mod search;
 mod tab;
+mod timers;
 
 use std::io;
 

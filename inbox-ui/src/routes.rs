@@ -13,7 +13,7 @@ use inbox_core::{Pending, Upkeep};
 use crate::app::App;
 use crate::options::Mode;
 use crate::problem::Problem;
-use crate::{change, download, group, groups, guard, message, pause, problem, repair, search};
+use crate::{change, download, group, groups, guard, message, pause, problem, repair, search, timers};
 
 pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
     let file = |format, text| get(async move || ([(CONTENT_TYPE, format)], text));
@@ -22,6 +22,7 @@ pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
         .route("/groups", get(groups::groups))
         .route("/group", get(group::group))
         .route("/message", get(message::message))
+        .route("/timers", get(timers::timers))
         .route("/payload", get(download::payload))
         .route("/search", get(search::search))
         .route("/original", get(download::original))
@@ -44,6 +45,7 @@ fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
     let repair = get(repair::form).post(repair::repair);
     let routes = change::routes()
         .route("/repair", repair.layer(DefaultBodyLimit::max(repair::MAX_FORM)))
+        .route("/request-timer", post(timers::request))
         .route("/pause", post(pause::pause))
         .route("/resume", post(pause::resume));
     match mode {

@@ -14,3 +14,4 @@ mod interface;
 mod program;
 mod rollback;
 mod side_by_side;
+mod timers;

@@ -286,3 +286,20 @@ tests:
       - expr: *firing
         eval_time: 65m
         exp_samples: []
+
+  - name: a run is retried for half an hour
+    interval: 1m
+    input_series:
+      - series: inbox_timers_lateness_seconds{messaging_consumer_group_name="billing"}
+        values: 0+60x30 0+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="InboxTimerLate"}', value: 1 }
+      - expr: *firing
+        eval_time: 40m
+        exp_samples: []

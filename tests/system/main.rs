@@ -40,6 +40,7 @@ mod signatures;
 mod single_files;
 #[cfg(all(feature = "nats", feature = "postgres", feature = "rabbitmq"))]
 mod status;
+mod timers;
 
 #[cfg(all(
     feature = "kafka",

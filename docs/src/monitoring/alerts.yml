@@ -221,3 +221,13 @@ groups:
           description: >-
             No effect is repeated. First, find out who has rewound the subscription, or why the broker has lost its position.
             If the messages should be processed again, see "On call" in the guide.
+
+      - alert: InboxTimerLate
+        expr: max by (messaging_consumer_group_name) (inbox_timers_lateness_seconds) > 600
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }}: a timer or a scheduled run is late"
+          description: >-
+            It was not processed {{ $value | humanizeDuration }} after its time. After an outage, this ends by itself.
+            Otherwise, first see why its message waits: inbox pending list --group '{{ $labels.messaging_consumer_group_name }}'.

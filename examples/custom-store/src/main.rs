@@ -8,11 +8,11 @@
 
 use std::error::Error;
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use custom_store::RedbInbox;
+use custom_store::Redb;
 use inbox_core::{Inbox, MessageId, Outcome};
-use redb::{Database, ReadableTableMetadata, TableDefinition};
+use inbox_key_value::KeyValueInbox;
+use redb::{ReadableTableMetadata, TableDefinition};
 
 const INVOICES: TableDefinition<&str, &str> = TableDefinition::new("invoices");
 
@@ -20,8 +20,7 @@ const INVOICES: TableDefinition<&str, &str> = TableDefinition::new("invoices");
 async fn main() -> Result<(), Box<dyn Error>> {
     let path = std::env::args_os().nth(1).map(PathBuf::from);
     let path = path.unwrap_or_else(|| std::env::temp_dir().join("custom-store.redb"));
-    let db = Arc::new(Database::create(&path)?);
-    let inbox = Inbox::new(RedbInbox::new(Arc::clone(&db)), "billing")?;
+    let inbox = Inbox::new(KeyValueInbox::new(Redb::open(&path)?), "billing")?;
     inbox.setup().await?;
 
     for order in ["order-1", "order-2", "order-1", "order-3", "order-2"] {
@@ -39,7 +38,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     }
 
-    let invoices = db.begin_read()?.open_table(INVOICES)?;
+    let invoices = inbox.store().database().db.begin_read()?.open_table(INVOICES)?;
     println!("{} invoices in {}", invoices.len()?, path.display());
     Ok(())
 }

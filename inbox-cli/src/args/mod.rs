@@ -3,6 +3,7 @@
 #![allow(clippy::doc_markdown, reason = "the comments are the help, which is plain text")]
 
 mod pending;
+mod timers;
 mod values;
 
 use std::env;
@@ -16,6 +17,7 @@ use clap_complete::Shell;
 use inbox::ConsumerGroup;
 
 pub(crate) use self::pending::{Choice, Discard, Export, Filter, List, Pending, Repair, Restore, Retry};
+pub(crate) use self::timers::{TimerCommand, Timers};
 pub(crate) use self::values::Id;
 use self::values::{address, age, seconds};
 use crate::failure::{Failure, Result};
@@ -98,7 +100,7 @@ Exit codes:
   0    Done
   1    Failed, for example because the database does not answer, or a retried message failed again
   2    Wrong usage
-  3    There is no such message or group
+  3    There is no such message, timer or group
   4    `inbox check` has found a fault
   130  Interrupted with Ctrl-C (143: with SIGTERM)
   `inbox exec` has others; see `inbox exec --help`";
@@ -187,6 +189,10 @@ pub(crate) enum Command {
     Retry(Retry),
     #[command(hide = true)]
     Discard(Discard),
+
+    /// List, run or cancel timers and schedules
+    #[command(after_help = timers::HELP, alias = "schedules")]
+    Timers(Timers),
 
     /// Pause the consumers or relays of one group, in all processes
     #[command(after_help = PAUSE)]
@@ -441,6 +447,10 @@ pub(crate) struct Setup {
     /// Print the SQL instead, including the migration, for an administrator to run. On MongoDB, print a script for mongosh
     #[arg(long)]
     pub(crate) print_sql: bool,
+
+    /// On PostgreSQL, add functions with which triggers and other languages can enqueue and send
+    #[arg(long)]
+    pub(crate) sql_functions: bool,
 }
 
 #[derive(Args)]

@@ -8,5 +8,6 @@ pub(crate) mod pending;
 pub(crate) mod setup;
 pub(crate) mod show;
 pub(crate) mod stats;
+pub(crate) mod timers;
 pub(crate) mod ui;
 pub(crate) mod upkeep;

@@ -91,7 +91,7 @@ async fn health<S: Store>(session: &Session<S>) -> inbox::Result<Health> {
         inbox.check().await?
     };
     if session.group.is_none() && health.is_healthy() {
-        let groups = match inbox.store().groups().await {
+        let groups = match inbox.groups().await {
             // Consumers do not need this privilege, so the store is healthy without it.
             Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
             groups => groups?,

@@ -1,7 +1,7 @@
 //! Opens the store that a URL names. Errors contain neither the URL nor its password.
 
 mod location;
-mod time_limit;
+mod run;
 
 use std::fmt::Display;
 use std::path::Path;
@@ -20,7 +20,7 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlPool, MySqlPoolOpti
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions};
 
 pub(crate) use self::location::Location;
-pub(crate) use self::time_limit::TimeLimited;
+pub(crate) use self::run::run_on_included;
 use crate::failure::{Failure, Result, code};
 use crate::text::{echo, echo_path};
 
@@ -57,10 +57,10 @@ impl Patience {
 
 impl Location {
     /// Returns the SQL that creates the tables, or a script for `mongosh`. Does not connect.
-    pub(crate) async fn setup_sql(&self, table: Option<&str>) -> Result<String> {
+    pub(crate) async fn setup_sql(&self, table: Option<&str>, has_functions: bool) -> Result<String> {
         Ok(match self {
             Self::Postgres(options) => {
-                postgres_table(PgPool::connect_lazy_with((**options).clone()), table)?.setup_sql()
+                postgres_table(PgPool::connect_lazy_with((**options).clone()), table, has_functions)?.setup_sql()
             }
             Self::MySql(options) => mysql_table(MySqlPool::connect_lazy_with((**options).clone()), table)?.setup_sql(),
             Self::Sqlite(_) => SqliteTable::new(table.unwrap_or("inbox_events"))?.setup_sql(),
@@ -73,6 +73,7 @@ impl Location {
 pub(crate) async fn open_postgres(
     options: PgConnectOptions,
     table: Option<&str>,
+    has_functions: bool,
     patience: Patience,
 ) -> Result<PostgresInbox> {
     let address = match options.get_socket() {
@@ -83,7 +84,7 @@ pub(crate) async fn open_postgres(
     let pool = PgPoolOptions::new()
         .max_connections(4)
         .acquire_timeout(patience.request);
-    Ok(postgres_table(pool.connect_lazy_with(options), table)?)
+    Ok(postgres_table(pool.connect_lazy_with(options), table, has_functions)?)
 }
 
 /// Waits until the server answers. The pool would only report that no connection was available in time, and a pooler
@@ -98,7 +99,7 @@ async fn answers<C: Connection>(what: &str, address: &str, options: &C::Options,
     answered.map_err(|error| unreachable(what, address, &error))
 }
 
-fn postgres_table(pool: PgPool, table: Option<&str>) -> inbox::Result<PostgresInbox> {
+fn postgres_table(pool: PgPool, table: Option<&str>, has_functions: bool) -> inbox::Result<PostgresInbox> {
     // Some poolers do not support prepared statements.
     let mut store = PostgresInbox::builder(pool).prepared_statements(false);
     if let Some(table) = table {
@@ -107,7 +108,7 @@ fn postgres_table(pool: PgPool, table: Option<&str>) -> inbox::Result<PostgresIn
             None => store.table(table),
         };
     }
-    store.build()
+    store.sql_functions(has_functions).build()
 }
 
 pub(crate) async fn open_mysql(

@@ -18,6 +18,7 @@ mod search;
 mod store;
 mod suggestions;
 mod terminal;
+mod timers;
 mod upgrade;
 
 /// Makes each function a test that runs on a store of each kind. The stores take turns with waiting, so they run at the

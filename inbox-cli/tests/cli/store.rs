@@ -10,8 +10,8 @@ use inbox::postgres::{PostgresInbox, sqlx::PgPool};
 use inbox::redis::RedisInbox;
 use inbox::sqlite::SqliteInbox;
 use inbox::{
-    Checkpoints, ConsumerGroup, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState, Transactions,
-    Upkeep,
+    Checkpoints, ConsumerGroup, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState, Timer,
+    Transactions, Upkeep,
 };
 use inbox_test_servers::{mysql_url, postgres_url, redis_url, unique_name};
 use serde_json::Value;
@@ -131,6 +131,25 @@ impl Store {
     pub(crate) fn park(&self, group: &str, messages: Vec<PendingMessage>) {
         let messages = messages.into_iter().map(|message| (message.message.id, Some(message)));
         self.write(group, messages.collect());
+    }
+
+    pub(crate) fn set_timers(&self, group: &str, timers: Vec<Timer>) {
+        async fn set(store: impl Transactions, group: &str, timers: Vec<Timer>) {
+            let inbox = inbox::Inbox::new(store, group).unwrap();
+            let mut tx = inbox.store().begin().await.unwrap();
+            for timer in timers {
+                inbox.set_timer(&mut tx, timer).await.unwrap();
+            }
+            inbox.store().commit(tx).await.unwrap();
+        }
+        block_on(async {
+            match self.open().await {
+                Opened::Sqlite(store) => set(store, group, timers).await,
+                Opened::Redis(store) => set(store, group, timers).await,
+                Opened::MySql(store) => set(store, group, timers).await,
+                Opened::Postgres(store) => set(store, group, timers).await,
+            }
+        });
     }
 
     /// Runs `work` with the store's checkpoints.

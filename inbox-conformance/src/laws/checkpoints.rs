@@ -235,7 +235,13 @@ async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
             format!("{stored:?}"),
         )?;
     }
-    Ok(())
+    cx.step("gave the record a time in a day, and purged those that are older than now");
+    one.redate(id, third, third + 24 * HOUR).await?;
+    one.try_advance_clock(HOUR).await?;
+    let mut purge = Purge::everything().of_group(one.group.clone());
+    while one.purge_step(&mut purge).await?.more {}
+    let checked = one.expect_records(&[id], 1).await;
+    checked.because("`redate_record` leaves the old time in an index, so a purge deletes the seal")
 }
 
 async fn recorded_ids(cx: &Context, one: &Consumer, other: &Consumer) -> Check {

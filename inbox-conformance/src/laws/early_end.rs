@@ -26,7 +26,11 @@ async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: boo
     consumer.write_effect(&mut tx, id).await?;
     cx.step("ended the transaction with a statement");
     if !consumer.store.end_in_handler(&mut tx).await? {
-        return consumer.rollback(tx).await;
+        consumer.rollback(tx).await?;
+        return cx.needs(
+            false,
+            "`Fixture::end_in_handler` returns `false`, so no handler has ended its transaction",
+        );
     }
     let mut written = 1;
     if writes_afterwards {

@@ -24,18 +24,23 @@ mod first;
 mod groups;
 mod handover;
 mod isolation;
+mod key_value;
 mod leases;
+mod limits;
 mod listen;
 mod long_purge;
+mod model;
 mod once;
 mod ordering_keys;
 mod park;
 mod pending_batches;
 mod postpone;
 mod purge;
+mod races;
 mod random_takes;
 mod record_ages;
 mod repair;
+mod replace;
 mod restore;
 mod retention;
 mod rollback;
@@ -48,11 +53,20 @@ mod take;
 mod take_batch;
 mod take_bytes;
 mod take_together;
+mod timers;
 mod together;
 mod upgrade;
 mod usable;
 
 pub(crate) async fn check(law: Law, cx: &Context) -> Check {
+    run(law, cx).await?;
+    match cx.bystander() {
+        Some(bystander) => bystander.check(cx).await,
+        None => Ok(()),
+    }
+}
+
+async fn run(law: Law, cx: &Context) -> Check {
     if law == Law::Checkpoints {
         let has_checkpoints = cx.fixture().connect().await?.checkpoints().is_some();
         cx.needs(has_checkpoints, "`InboxStore::checkpoints` returns `None`")?;
@@ -110,6 +124,12 @@ pub(crate) async fn check(law: Law, cx: &Context) -> Check {
         Law::Restore => restore::law(cx).await,
         Law::CountOld => count_old::law(cx).await,
         Law::EnqueueFailed => enqueue_failed::law(cx).await,
+        Law::Replace => replace::law(cx).await,
+        Law::Timers => timers::law(cx).await,
+        Law::Limits => limits::law(cx).await,
+        Law::Races => races::law(cx).await,
+        Law::Model => model::law(cx).await,
+        Law::KeyValue => key_value::law(cx).await,
     }
 }
 
@@ -119,6 +139,15 @@ pub(crate) fn excuse(law: Law, cx: &Context) -> Option<String> {
     cx.fixture()
         .cannot(law)
         .or_else(|| bases.find_map(|&base| excuse(base, cx)))
+}
+
+/// Returns whether the store must have what the law tests. A fixture that promises all laws but some cannot mean those that
+/// were added after it, or that need a method of the fixture.
+pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
+    !matches!(
+        law,
+        Law::Replace | Law::Timers | Law::KeyValue | Law::Upgrade | Law::EarlyEnd
+    ) && cx.fixture().promises(law)
 }
 
 /// The laws for the required methods of `Pending`.
@@ -164,8 +193,12 @@ const fn builds_on(law: Law) -> &'static [Law] {
         | Law::EnqueueRunning
         | Law::EnqueueLocks
         | Law::EnqueueFailed
+        | Law::Replace
+        | Law::Limits
         | Law::Listen => &[Law::TakeBatch, Law::Enqueue, Law::BusyKeys],
         Law::Restore => &[Law::Changes],
+        Law::Races | Law::Model => &[Law::TakeBatch, Law::BusyKeys, Law::Retention],
+        Law::Timers => &[Law::Replace],
         Law::CountOld => &[Law::Purge],
         _ => &[],
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, Error, ErrorKind, RecordCounts};
 
+use crate::bystander;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect, group_named};
 use crate::erased::Store;
@@ -28,7 +29,11 @@ pub(super) async fn law(cx: &Context) -> Check {
     }
     cx.step("listed the groups");
     let groups = cx.retry(|| consumer.store.groups()).await?;
-    let groups: Vec<&str> = groups.iter().map(ConsumerGroup::as_str).collect();
+    let groups: Vec<&str> = groups
+        .iter()
+        .map(ConsumerGroup::as_str)
+        .filter(|name| *name != bystander::GROUP)
+        .collect();
     expect(groups == expected, format!("{expected:?}"), format!("{groups:?}"))?;
 
     cx.case(

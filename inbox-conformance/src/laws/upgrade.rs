@@ -4,7 +4,10 @@ use crate::context::{Check, Context, expect};
 
 pub(super) async fn law(cx: &Context) -> Check {
     let Some(key) = cx.fixture().make_older().await? else {
-        return Ok(());
+        return cx.needs(
+            false,
+            "`Fixture::make_older` returns `None`, so there is no older table to try",
+        );
     };
     cx.case(
         format!("a table of an older version, with a record of {key}"),

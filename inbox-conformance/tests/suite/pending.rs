@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use inbox_conformance::async_trait;
+use inbox_core::store::Due;
 use inbox_core::{
     Acquired, ConsumerGroup, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
     Transactions, Upkeep,
@@ -43,6 +44,7 @@ impl Pending for Store {
                 message.message.payload = text.into_bytes();
             }
             Mistake::OrderIsIgnored => message.ordering_key = None,
+            Mistake::KeysAreCut => message.ordering_key.iter_mut().for_each(|key| key.truncate(255)),
             _ => {}
         }
         self.memory.park(tx.open()?, &message, delay).await
@@ -53,6 +55,9 @@ impl Pending for Store {
             Mistake::TakeDoesNotLease => Duration::ZERO,
             _ => lease,
         };
+        if self.mistake == Mistake::TakeLooksAtFewRows && self.memory.count_pending(group).await?.waiting > 100 {
+            return Ok(Vec::new());
+        }
         let mut taken = self.memory.take(group, limit, lease).await?;
         if self.mistake == Mistake::InterruptedRunsWithOthers && taken.len() == 1 {
             taken.extend(self.memory.take(group, limit - 1, lease).await?);
@@ -78,7 +83,61 @@ impl Pending for Store {
             let settled = self.memory.settle(&mut own, key, token).await?;
             return self.memory.commit(own).await.map(|()| settled);
         }
+        if self.mistake == Mistake::SettleIgnoresGroup {
+            for other in self
+                .memory
+                .groups()
+                .await?
+                .into_iter()
+                .filter(|other| other != key.group())
+            {
+                self.memory
+                    .replace(tx.open()?, &Key::new(other, key.id()), None)
+                    .await?;
+            }
+        }
         self.memory.settle(tx.open()?, key, token).await
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut Tx,
+        key: &Key,
+        mut new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        if let (Some((_, due)), Mistake::ReplaceIgnoresDue) = (&mut new, self.mistake) {
+            *due = Due::After(Duration::ZERO);
+        }
+        self.memory.replace(tx.open()?, key, new).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let mut postponed = Vec::new();
+        for &(mut lease) in leases {
+            let key = Key::new(group.clone(), lease.id);
+            if self.mistake == Mistake::PostponeIgnoresToken {
+                lease.token = self
+                    .memory
+                    .find_pending(&key)
+                    .await?
+                    .map_or(0, |current| current.message.token);
+                postponed.extend(self.memory.postpone_batch(group, &[lease], reason, delay).await?);
+            } else {
+                // Like the default implementation.
+                postponed.push(self.fail(&key, lease.token, reason, Some(delay)).await?);
+            }
+        }
+        Ok(postponed)
     }
 
     async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
@@ -90,7 +149,20 @@ impl Pending for Store {
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        // The default `postpone_batch` calls this method.
+        if self.mistake == Mistake::FailLooksFirst {
+            let seen = self
+                .memory
+                .find_pending(key)
+                .await?
+                .filter(|seen| seen.message.token == token);
+            let has_failed = self.memory.fail(key, token, error, retry_after).await?;
+            let Some(seen) = seen.filter(|_| !has_failed) else {
+                return Ok(has_failed);
+            };
+            let mut own = self.memory.begin().await?;
+            self.memory.park(&mut own, &seen, Duration::ZERO).await?;
+            return self.memory.commit(own).await.map(|()| true);
+        }
         let retry_after = match self.mistake {
             Mistake::PostponeIgnoresDelay => Some(Duration::ZERO),
             _ => retry_after,

@@ -58,9 +58,9 @@ async fn store_with_only_the_required_methods_conforms_and_lacks_every_capabilit
         assert_prints(&report, &line);
     }
     assert_eq!(backlogs(&report), [(Work::ClaimAndCommit, 10, 20)]);
-    // So every law that a store may skip belongs to a capability.
+    // So every law that a store may skip belongs to a capability, or needs another fixture.
     let skipped = report.laws().iter().filter(|law| law.outcome != Outcome::Passed);
-    for law in skipped.map(|law| law.law) {
+    for law in skipped.map(|law| law.law).filter(|law| *law != Law::KeyValue) {
         assert!(!required_laws().contains(&law), "{law}");
     }
 }

@@ -84,6 +84,12 @@ pub(crate) enum Mistake {
     BlockingCountsAsWaiting,
     PostponeIgnoresDelay,
     DropsWhatDoesNotFit,
+    ReplaceIgnoresDue,
+    SettleIgnoresGroup,
+    FailLooksFirst,
+    PostponeIgnoresToken,
+    TakeLooksAtFewRows,
+    KeysAreCut,
     /// Promises what the laws recommend, but has only the default methods.
     BreaksPromises,
     /// Promises every law, but has neither checkpoints nor ages.

@@ -16,6 +16,9 @@ pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// A dead letter waits for an operator, which takes longer.
 const PAUSE_WHILE_DEAD: Duration = Duration::from_secs(60 * 60);
 
+/// A timer that is taken earlier than this waits again. "Retry all" of an older program makes all slots due.
+const EARLIEST: Duration = Duration::from_secs(1);
+
 /// The ordering key of a schedule's runs begins with this. It is part of the stored format.
 const RUNS_KEY: &str = "Inbox-Schedule ";
 
@@ -59,6 +62,17 @@ impl Firing {
             Some(_) => now,
             None => at.unwrap_or(seen.created_at + message.delay),
         };
+        if now + EARLIEST < due {
+            let content = Content::Timer {
+                message: Box::new(message),
+                at: Some(due),
+            };
+            let slot = Slot::new(seen.message.original_id.clone(), content);
+            return Self {
+                next: Some((slot, Due::At(due))),
+                ..Self::delete(seen)
+            };
+        }
         // A timer for the past is not late before it is set.
         let lateness = since(due.max(seen.created_at), now);
         let pointer = pointer(&seen.message.original_id, message.message.id, due);

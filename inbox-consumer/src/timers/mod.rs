@@ -104,7 +104,9 @@ async fn fire_due<S: Transactions>(slots: &Slots<'_, S>, lateness: &Lateness) ->
             Err(error) => fail(slots, &row, &error).await?,
         }
     }
-    firings.iter().for_each(|firing| lateness.note(firing.lateness));
+    for firing in &firings {
+        lateness.note(firing.lateness);
+    }
     while !firings.is_empty() {
         match slots.commit(&firings).await {
             Ok(Committed::All) => break,

@@ -76,7 +76,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
             Decision::Defer(delay) => {
-                Box::pin(self.defer(job, "it waits for the rate limit of its route".into(), delay)).await?
+                Box::pin(self.defer(job, "it waits for the rate limit of its route".into(), delay)).await?;
             }
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,

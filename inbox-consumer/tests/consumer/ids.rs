@@ -2,8 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_consumer::IdSource;
-use inbox_core::{Message, MessageId};
+use inbox_consumer::{Broker, Consumer, Fetched, IdSource};
+use inbox_core::{Inbox, Message, MessageId, PendingState, async_trait};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::store::{Setup, handle};
+use crate::timers::MINUTE;
 
 fn message(headers: &[(&str, &str)], payload: &str) -> Message {
     let mut message = IdSource::unidentified(payload);
@@ -130,4 +135,59 @@ fn failed_function_has_no_fallback_because_it_may_work_for_the_next_delivery() {
     let source = IdSource::from_fn(|_| Err("the registry is down")).or(IdSource::header("b"));
     let error = id(&source, message(&[("b", "2")], "")).unwrap_err();
     assert!(error.contains("the registry is down"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn fallback_that_is_added_later_does_not_repeat_a_dead_letter() {
+    for sources in [[false, true], [true, false]] {
+        let setup = Setup::new();
+        for has_fallback in sources {
+            let mut source = IdSource::header("a");
+            if has_fallback {
+                source = source.or(IdSource::header("b"));
+            }
+            let mut delivery = message(&[("b", "17")], "order 17");
+            delivery.published_at = Some(SystemTime::UNIX_EPOCH);
+            let broker = Once(Mutex::new(Some(source.identify(delivery, ()))));
+            let consumer = Consumer::new(broker, setup.inbox.clone());
+            consumer.until(sleep(MINUTE)).run(handle).await.unwrap();
+        }
+        let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+        for dead in operator.list_pending(PendingState::Dead, None, 9).await.unwrap() {
+            assert!(operator.retry_checked(dead.message.id).await.unwrap());
+        }
+        setup.consumer().run(handle).await.unwrap();
+        assert_eq!(setup.store().effects(), ["order 17"]);
+    }
+}
+
+/// Delivers one message.
+struct Once(Mutex<Option<Fetched<()>>>);
+
+#[async_trait]
+impl Broker for Once {
+    type Receipt = ();
+
+    async fn fetch(&self, _: usize) -> inbox_core::Result<Vec<Fetched<()>>> {
+        let Some(delivery) = self.0.lock().take() else {
+            return std::future::pending().await;
+        };
+        Ok(vec![delivery])
+    }
+
+    async fn ack(&self, _: inbox_consumer::Committed<()>) -> inbox_core::Result<()> {
+        Ok(())
+    }
+
+    async fn nack(&self, (): &(), _: Duration) -> inbox_core::Result<()> {
+        panic!("the delivery is refused")
+    }
+
+    async fn extend(&self, (): &()) -> inbox_core::Result<()> {
+        Ok(())
+    }
+
+    fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
 }

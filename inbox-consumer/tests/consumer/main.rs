@@ -28,10 +28,12 @@ mod outbox;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;
+mod rate_limits;
 mod retention;
 mod reused_ids;
 #[cfg(feature = "json")]
 mod routes;
+mod schedules;
 #[cfg(feature = "service")]
 mod service;
 mod shards;
@@ -43,6 +45,7 @@ mod status;
 mod store;
 mod takes;
 mod test_kit;
+mod timers;
 mod troubles;
 mod unknown_types;
 mod workers;

@@ -198,3 +198,30 @@ fn outbox_reports_its_messages_its_conflicts_and_its_relays() {
         relay.abort();
     });
 }
+
+#[test]
+fn lateness_shows_a_timer_that_is_due_and_not_processed() {
+    let lateness = |seconds: u64| {
+        let ((), text) = record(async {
+            let inbox = crate::timers::billing();
+            let mut tx = inbox.store().begin().await.unwrap();
+            let timer = inbox_core::Timer::new("a", "").unwrap().id("a");
+            inbox.set_timer(&mut tx, timer).await.unwrap();
+            inbox.store().commit(tx).await.unwrap();
+            let end = tokio::time::Instant::now() + Duration::from_secs(1_000);
+            let consumer = crate::timers::process(&inbox, &MemoryBroker::new());
+            let handler = async |_: &mut Tx, _: &Message| match end.elapsed() {
+                Duration::ZERO => Err(inbox_core::Error::postpone(Duration::from_secs(10), "not yet")),
+                _ => Ok(()),
+            };
+            let stop = tokio::time::sleep(Duration::from_secs(seconds));
+            consumer.until(stop).run(handler).await.unwrap();
+        });
+        let line = text
+            .lines()
+            .find(|line| line.starts_with("inbox_timers_lateness_seconds{"));
+        line.unwrap().rsplit(' ').next().unwrap().parse::<f64>().unwrap()
+    };
+    assert!((600.0..=990.0).contains(&lateness(990)));
+    assert!(lateness(2_000) < 1.0);
+}

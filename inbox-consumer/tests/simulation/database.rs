@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::store::Due;
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind,
     InboxStore, Key, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingCounts, PendingMessage, PendingState,
@@ -293,6 +294,19 @@ impl Pending for Database {
 
     async fn settle(&self, tx: &mut Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
         self.of(tx)?.settle(&mut tx.memory, key, token).await
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        self.of(tx)?.replace(&mut tx.memory, key, new).await
     }
 
     async fn blocked_keys(&self, tx: &mut Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {

@@ -9,6 +9,7 @@ mod logs;
 mod network;
 mod process;
 mod setting;
+mod timers;
 mod truth;
 mod world;
 
@@ -35,10 +36,14 @@ fn seeds() -> Range<u64> {
 }
 
 fn run(seed: u64) -> Verdict {
+    simulate(seed, async { World::new(seed).await.run().await })
+}
+
+fn simulate<T>(seed: u64, history: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
     fastrand::seed(seed);
-    runtime.block_on(async { World::new(seed).await.run().await })
+    runtime.block_on(history)
 }
 
 #[test]
@@ -80,6 +85,14 @@ fn no_history_breaks_a_law() {
             tally.skipped > 2 * tally.excused_repeats,
         );
         assert!(repaired && skipped, "{tally:?}");
+    }
+}
+
+#[test]
+fn no_history_repeats_or_loses_a_timer_or_a_run() {
+    for seed in seeds().take(number("INBOX_TEST_SEEDS").map_or(12, |_| usize::MAX)) {
+        let checked = std::panic::catch_unwind(|| simulate(seed, timers::check(seed)));
+        assert!(checked.is_ok(), "INBOX_TEST_SEED={seed} fails");
     }
 }
 

@@ -26,7 +26,7 @@ const PORTION_BYTES: usize = 16 << 20;
 const ROW_BYTES: usize = 512;
 
 /// A larger payload could not be backed up: a value has at most 1 GB, and a dump writes two digits per byte.
-const MAX_PAYLOAD_BYTES: usize = 500_000_000;
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 500_000_000;
 
 impl<P: Pool> PostgresInbox<P> {
     /// Returns the ids of the messages that were stored.

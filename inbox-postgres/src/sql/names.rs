@@ -32,9 +32,14 @@ impl Names {
         })
     }
 
-    /// Returns the name of the table of checkpoints without a schema.
-    pub(super) fn bare_checkpoints(&self) -> String {
-        quoted(&sibling(&self.base, "checkpoints"))
+    /// Returns the name of the table of records without a schema.
+    pub(super) fn bare_table(&self) -> String {
+        quoted(&self.base)
+    }
+
+    /// Returns the name of another table or a function without a schema.
+    pub(super) fn bare_sibling(&self, suffix: &str) -> String {
+        quoted(&sibling(&self.base, suffix))
     }
 
     pub(super) fn index(&self, suffix: &str) -> String {

@@ -75,7 +75,7 @@ impl SchemaSql {
 }
 
 impl Step {
-    fn for_script(&self) -> String {
+    pub(crate) fn for_script(&self) -> String {
         let Self {
             name,
             is_needed,
@@ -93,7 +93,7 @@ impl Step {
 }
 
 /// Wraps statements in a block, between quotes that no name in them contains.
-fn block(statements: &str) -> String {
+pub(super) fn block(statements: &str) -> String {
     let mut tag = String::from("$inbox");
     while statements.contains(&tag) {
         tag.push('_');
@@ -244,7 +244,7 @@ pub(super) fn has_checkpoints(names: &Names) -> String {
     )
 }
 
-fn schema_of(table: &str) -> String {
+pub(super) fn schema_of(table: &str) -> String {
     format!(
         "(SELECT relnamespace::regnamespace FROM pg_class WHERE oid = {})",
         regclass(table)
@@ -261,7 +261,7 @@ fn create_checkpoints(names: &Names) -> Step {
     value          text COLLATE \"C\" NOT NULL,
     PRIMARY KEY (consumer_group, name)
 )",
-        names.bare_checkpoints()
+        names.bare_sibling("checkpoints")
     );
     Step {
         name: "creating the table of checkpoints",

@@ -13,6 +13,7 @@ mod consumer;
 mod database;
 mod drivers;
 mod enqueue;
+mod functions;
 mod gateway;
 mod handlers;
 mod migration;

@@ -24,7 +24,7 @@ use crate::options::Mode;
 use crate::patience::patiently;
 use crate::problem::Problem;
 use crate::tab::Tab;
-use crate::{blocked, pause};
+use crate::{blocked, pause, timers};
 
 #[derive(Deserialize)]
 pub(crate) struct Options {
@@ -74,7 +74,7 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     let content = html! {
         (history(&group, can_pause))
         @if let Ok(Some(since)) = pause { (pause::banner(&view.group, since, view.mode)) }
-        (tabs(&group, &view)) (view.filter.form(&view.group)) (results)
+        (tabs(&group, &view, inbox.store().can_replace())) (view.filter.form(&view.group)) (results)
         (checkpoints::section(checkpoints))
     };
     let notice = notice.text(&app, &inbox, &view.link()).await?;
@@ -131,7 +131,7 @@ async fn matching_errors<S: Pending>(
     }
 }
 
-fn tabs(group: &Group, view: &View) -> Markup {
+fn tabs(group: &Group, view: &View, has_timers: bool) -> Markup {
     let filter = Filter {
         error: None,
         ..view.filter.clone()
@@ -147,6 +147,7 @@ fn tabs(group: &Group, view: &View) -> Markup {
                     }
                 }
             }
+            @if has_timers { (timers::link_to(&view.group)) }
         }
     }
 }

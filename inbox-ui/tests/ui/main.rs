@@ -16,6 +16,7 @@ mod pages;
 mod pause;
 mod repair;
 mod scheduled;
+mod timers;
 
 use std::time::Duration;
 

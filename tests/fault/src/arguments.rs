@@ -130,6 +130,8 @@ pub(crate) enum Store {
     MariadbAsync,
     /// Redis with an asynchronous replica.
     RedisAsync,
+    /// The example store in one plain table of PostgreSQL.
+    SqlTable,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

@@ -11,11 +11,11 @@ use tracing::Instrument;
 use crate::arguments::{Arguments, Role, Store};
 use crate::broker::{self, Client, Subscription};
 use crate::handler::{Handler, key_of};
-use crate::journal;
 use crate::ledger::{Ledger, Settings, inboxes, outboxes};
 use crate::process::CRASH;
 use crate::wait::insist;
-use crate::workload::{BATCHES, PROCESSES};
+use crate::workload::{BATCHES, Group, PROCESSES};
+use crate::{journal, timers};
 
 /// Shorter than the longest freeze, so that two relays publish the same message.
 const RELAY_LEASE: Duration = Duration::from_secs(3);
@@ -53,8 +53,16 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
                 shutdown: shutdown.clone(),
             };
             let span = tracing::info_span!("consumer", process, group = group.name());
-            members.push(member.run(&*client).instrument(span));
+            members.push(member.run(&*client).instrument(span).boxed_local());
         }
+    }
+    if Group::Timers.service() == process / PROCESSES {
+        let span = tracing::info_span!("consumer", process, group = Group::Timers.name());
+        members.push(
+            timers::consume(shards[0].clone(), shutdown)
+                .instrument(span)
+                .boxed_local(),
+        );
     }
     let ended = try_join_all(members).await.map(drop);
     tracing::info!("process {process} ended: {ended:?}");

@@ -17,6 +17,7 @@ mod losses;
 mod mongodb;
 mod process;
 mod run;
+mod timers;
 mod topology;
 mod traffic;
 mod wait;
@@ -38,6 +39,7 @@ async fn main() -> Result<ExitCode, BoxError> {
         Store::Postgres | Store::PostgresStandby | Store::PostgresAsync | Store::PostgresPooler => {
             start::<inbox::postgres::PostgresInbox>(&arguments).await
         }
+        Store::SqlTable => start::<inbox_key_value::KeyValueInbox<custom_store::SqlTable>>(&arguments).await,
         Store::Mysql | Store::Galera | Store::MariadbAsync => start::<inbox::mysql::MySqlInbox>(&arguments).await,
         Store::Redis | Store::RedisSentinel | Store::RedisCluster | Store::RedisAsync => {
             start::<inbox::redis::RedisInbox>(&arguments).await

@@ -20,7 +20,7 @@ use crate::topology::Topology;
 use crate::traffic::Traffic;
 use crate::wait::insist;
 use crate::workload::{Group, PROCESSES, id_of};
-use crate::{broker, journal};
+use crate::{broker, journal, timers};
 
 /// The number of violations per group whose history is printed.
 const EXPLAINED: usize = 3;
@@ -115,7 +115,11 @@ async fn start<S: Ledger>(
 
 fn pausing<S: Ledger>(groups: [Group; 2], databases: Vec<Vec<S>>) -> SetPaused {
     Box::new(move |service, is_paused| {
-        for group in groups.into_iter().filter(|group| group.service() == service) {
+        for group in groups
+            .into_iter()
+            .chain([Group::Timers])
+            .filter(|group| group.service() == service)
+        {
             for inbox in inboxes(&databases[service], group)? {
                 let set = async || {
                     if is_paused {
@@ -177,6 +181,12 @@ async fn test<S: Ledger>(
             println!("the broker's log is {}", path.display());
         }
     }
+    let of_timers = timers::check(&traffic.shards(Group::Timers)[0]).await?;
+    for violation in of_timers.iter().take(EXPLAINED) {
+        println!("{violation}");
+        print_history(journal, violation.split(' ').next().unwrap_or_default())?;
+    }
+    violations += of_timers.len();
     for (number, process) in system.processes.iter_mut().enumerate() {
         if let Some(status) = process.unexpected_end()? {
             println!("process {number} ended by itself ({status})");

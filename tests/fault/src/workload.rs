@@ -47,6 +47,8 @@ pub(crate) enum Group {
     Billing,
     /// Like `Ordered`, but it processes the invoices, in a second service.
     Shipping,
+    /// Has no subscription, but schedules and timers.
+    Timers,
 }
 
 impl Group {
@@ -56,7 +58,7 @@ impl Group {
     }
 
     pub(crate) fn is_ordered(self) -> bool {
-        !matches!(self, Self::Racing | Self::Unordered)
+        !matches!(self, Self::Racing | Self::Unordered | Self::Timers)
     }
 
     /// Returns whether its handlers may end the transaction. That leaves dead letters, which would block a key for good.
@@ -78,6 +80,7 @@ impl Group {
             Self::Unordered => "unordered",
             Self::Billing => "billing",
             Self::Shipping => "shipping",
+            Self::Timers => "timers",
         }
     }
 
@@ -88,6 +91,7 @@ impl Group {
             Self::Unordered => &["unordered"],
             Self::Billing => &["billing"],
             Self::Shipping => &["shipping"],
+            Self::Timers => &[],
         }
     }
 }

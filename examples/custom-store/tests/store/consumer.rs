@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
-use custom_store::{RedbInbox, RedbTx};
+use custom_store::{Redb, RedbTx};
 use inbox_consumer::{Consumer, MemoryBroker, Outbox};
 use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message, MessageId, PendingState};
+use inbox_key_value::{KeyValueInbox, KeyValueTx};
+use redb::{ReadableTable, TableDefinition};
 
-use crate::TestDatabase;
+/// How many times each effect was written.
+const EFFECTS: TableDefinition<&str, u64> = TableDefinition::new("effects");
 
 const MOMENT: Duration = Duration::from_millis(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consumer_retries_and_sends_each_event_once() -> Result<(), BoxError> {
-    let database = TestDatabase::new()?;
-    let inbox = Inbox::new(database.store.clone(), "billing")?;
+    let folder = tempfile::tempdir()?;
+    let inbox = Inbox::new(KeyValueInbox::new(Redb::open(folder.path().join("inbox"))?), "billing")?;
     inbox.setup().await?;
     let outbox = Outbox::new(&inbox)?;
     let (orders, events) = (MemoryBroker::new(), MemoryBroker::new());
@@ -22,9 +25,9 @@ async fn consumer_retries_and_sends_each_event_once() -> Result<(), BoxError> {
     }
 
     // Each attempt writes its effect and sends its event before it fails, so both must be rolled back.
-    let handler = async |tx: &mut RedbTx, order: &Message| -> Result<(), BoxError> {
+    let handler = async |tx: &mut KeyValueTx<RedbTx>, order: &Message| -> Result<(), BoxError> {
         let name = order.original_id.as_str();
-        crate::write_effect(tx, name)?;
+        write_effect(tx, name)?;
         // Each attempt has another id, so that an event of a failed one would not be hidden as a duplicate.
         let text = format!("{name}, attempt {}", order.attempt);
         let event = outbox.follow_up_as(order, &text, text.clone());
@@ -41,8 +44,9 @@ async fn consumer_retries_and_sends_each_event_once() -> Result<(), BoxError> {
         .until(finished(orders, inbox.clone()));
     consumer.run(handler).await?;
 
+    let written = inbox.store().database().db.begin_read()?.open_table(EFFECTS)?;
     for (order, effects) in [("flaky", 1), ("broken", 0), ("fine", 1)] {
-        assert_eq!(database.effects(order)?, effects, "{order}");
+        assert_eq!(written.get(order)?.map_or(0, |count| count.value()), effects, "{order}");
     }
     let dead = inbox.find_pending(MessageId::new("broken")?).await?;
     let dead = dead.ok_or("no dead letter")?;
@@ -54,8 +58,15 @@ async fn consumer_retries_and_sends_each_event_once() -> Result<(), BoxError> {
     Ok(())
 }
 
+fn write_effect(tx: &RedbTx, name: &str) -> Result<(), redb::Error> {
+    let mut effects = tx.open_table(EFFECTS)?;
+    let count = effects.get(name)?.map_or(0, |count| count.value());
+    effects.insert(name, count + 1)?;
+    Ok(())
+}
+
 /// Waits until neither the broker nor the store has work left.
-async fn finished(orders: MemoryBroker, inbox: Inbox<RedbInbox>) {
+async fn finished(orders: MemoryBroker, inbox: Inbox<KeyValueInbox<Redb>>) {
     orders.drained().await;
     while inbox
         .count_pending()

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use custom_store::SqlTable;
 use inbox::mysql::{MySqlInbox, MySqlTx};
 use inbox::postgres::{PostgresInbox, PostgresTx};
 use inbox::sqlite::{SqliteInbox, SqliteTx};
 use inbox::{BoxError, Transactions};
+use inbox_key_value::KeyValueInbox;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, MySqlPool, PgPool, query_as, raw_sql};
 use tokio::time::sleep;
@@ -36,9 +38,10 @@ fn append(
         number, key, invoice, ..
     }: Event,
 ) -> String {
-    let turn = match group {
-        Group::Racing | Group::Unordered => "0".into(),
-        _ => format!("(SELECT turn FROM counters WHERE id = {key})"),
+    let turn = if group.is_ordered() {
+        format!("(SELECT turn FROM counters WHERE id = {key})")
+    } else {
+        "0".into()
     };
     // Galera needs a primary key. It is random, so that it does not reject a repeated effect.
     let id = fastrand::i64(0..);
@@ -148,6 +151,51 @@ impl Ledger for PostgresInbox {
         let statements = format!("{SET_ROLE}; {}", statement.sql());
         raw_sql(AssertSqlSafe(statements)).execute(&mut **tx).await?;
         Ok(())
+    }
+}
+
+impl Ledger for KeyValueInbox<SqlTable> {
+    /// The test cannot make its records older. The group of timers purges them all the same.
+    const PURGES: bool = false;
+
+    async fn open_shards(url: &str, _: Option<Settings>) -> Result<Vec<Self>, BoxError> {
+        let options = url.parse::<PgConnectOptions>()?.options([("deadlock_timeout", "50ms")]);
+        Ok(vec![Self::new(SqlTable::new(options, 14))])
+    }
+
+    async fn create_tables(&self) -> Result<(), BoxError> {
+        raw_sql(AssertSqlSafe(create_tables()))
+            .execute(&self.database().pool)
+            .await?;
+        Ok(())
+    }
+
+    async fn increment(tx: &mut Self::Tx, counter: u16) -> Result<(), BoxError> {
+        raw_sql(AssertSqlSafe(increment(counter))).execute(&mut ***tx).await?;
+        Ok(())
+    }
+
+    async fn append(tx: &mut Self::Tx, group: Group, event: Event) -> Result<(), BoxError> {
+        raw_sql(AssertSqlSafe(append(group, event))).execute(&mut ***tx).await?;
+        Ok(())
+    }
+
+    async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
+        Ok(query_as(AssertSqlSafe(effects(group)))
+            .fetch_all(&self.database().pool)
+            .await?)
+    }
+
+    async fn age_records(&self, _: Group) -> Result<(), BoxError> {
+        Err("their times are part of their keys".into())
+    }
+
+    fn tolerance(_: Settings) -> Option<Tolerance> {
+        None
+    }
+
+    async fn end_early(_: &mut Self::Tx, _: Statement) -> Result<(), BoxError> {
+        Err("its handlers do not end their transactions".into())
     }
 }
 

@@ -1,0 +1,66 @@
+//! Runs the conformance suite and the kill test on the plain SQL table.
+
+#![cfg(feature = "postgres")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+use custom_store::SqlTable;
+use inbox_conformance::{KeyValueFixture, kill_test};
+use inbox_core::{Inbox, MessageId};
+use inbox_key_value::{KeyValueInbox, Result};
+use inbox_test_servers::{postgres_url, unique_name};
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{AssertSqlSafe, raw_sql};
+
+/// The processes of a kill test use the server of the test's own.
+const URL: &str = "INBOX_KILL_TEST_URL";
+
+async fn open(schema: String) -> Result<SqlTable> {
+    let options: PgConnectOptions = std::env::var(URL).unwrap_or_else(|_| postgres_url()).parse().unwrap();
+    let table = SqlTable::new(options.options([("search_path", &schema)]), 4);
+    let create = format!("SELECT pg_advisory_xact_lock(2); CREATE SCHEMA IF NOT EXISTS {schema}");
+    raw_sql(AssertSqlSafe(create)).execute(&table.pool).await.unwrap();
+    Ok(table)
+}
+
+fn fixture(schema: String) -> KeyValueFixture {
+    KeyValueFixture::new(move || open(schema.clone()))
+}
+
+mod laws {
+    inbox_conformance::laws!(super::fixture(super::unique_name()));
+}
+
+#[test]
+fn kills() {
+    if std::env::var(URL).is_ok() {
+        return kill_test(3, async |name| fixture(name.into()));
+    }
+    let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+    assert!(
+        test.args(["kills", "--exact"])
+            .env(URL, postgres_url())
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+#[tokio::test]
+async fn handler_cannot_commit_without_its_record_unnoticed() {
+    let table = open(unique_name()).await.unwrap();
+    let inbox = Inbox::new(KeyValueInbox::new(table), "billing").unwrap();
+    inbox.setup().await.unwrap();
+    for (statement, may_have_effects) in [("COMMIT", true), ("ROLLBACK", true), ("SELECT 1 / 0", false)] {
+        let id = MessageId::new(statement).unwrap();
+        let outcome = inbox.process(id, async |tx| {
+            let _ = raw_sql(statement).execute(&mut ***tx).await;
+            Result::<()>::Ok(())
+        });
+        assert_eq!(
+            outcome.await.unwrap_err().may_have_effects(),
+            may_have_effects,
+            "{statement}"
+        );
+        assert!(inbox.find(id).await.unwrap().is_none());
+    }
+}

@@ -1,0 +1,88 @@
+//! The stored format. If one of these tests fails, a change needs a new version and a migration.
+
+use std::fmt::Write as _;
+use std::time::{Duration, SystemTime};
+
+use custom_store::{Redb, RedbTx};
+use inbox_core::{BoxError, ErrorKind, Inbox, MessageId, NewMessage, Pending, Transactions, Upkeep};
+use inbox_key_value::{Clock, Entry, KeyValue, KeyValueInbox, Result, Scan, Write, async_trait};
+
+/// A database whose clock stands still.
+struct Frozen(Redb);
+
+#[async_trait]
+impl KeyValue for Frozen {
+    type Tx = RedbTx;
+
+    async fn begin(&self) -> Result<RedbTx> {
+        self.0.begin().await
+    }
+
+    async fn lock(&self, tx: &mut RedbTx, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        self.0.lock(tx, key).await
+    }
+
+    async fn write(&self, tx: &mut RedbTx, writes: Vec<Write>) -> Result<()> {
+        self.0.write(tx, writes).await
+    }
+
+    async fn commit(&self, tx: RedbTx) -> Result<()> {
+        self.0.commit(tx).await
+    }
+
+    async fn scan(&self, scan: Scan) -> Result<Vec<Entry>> {
+        self.0.scan(scan).await
+    }
+
+    async fn clock(&self, _: Option<&mut RedbTx>) -> Result<Clock> {
+        Ok(Clock::new(
+            SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000),
+            String::new(),
+        ))
+    }
+}
+
+#[tokio::test]
+async fn keys_and_values_are_those_of_version_1_and_a_newer_one_is_refused() -> Result<(), BoxError> {
+    let folder = tempfile::tempdir()?;
+    let inbox = Inbox::new(
+        KeyValueInbox::new(Frozen(Redb::open(folder.path().join("a"))?)),
+        "billing",
+    )?;
+    let (store, minute) = (inbox.store(), Duration::from_secs(60));
+    inbox.setup().await?;
+    inbox.pause().await?;
+    let mut tx = store.begin().await?;
+    let _ = inbox
+        .try_claim(&mut tx, MessageId::new("done")?.with_payload("a"))
+        .await?;
+    inbox_core::InboxStore::write_answer(store, &mut tx, &inbox.key(MessageId::new("done")?), b"ok").await?;
+    inbox
+        .enqueue(
+            &mut tx,
+            NewMessage::new("running", "b")?.header("c", "d").ordering_key("k"),
+        )
+        .await?;
+    inbox
+        .enqueue(&mut tx, NewMessage::new("waiting", "")?.subject("s").delay(minute))
+        .await?;
+    store.commit(tx).await?;
+    let running = store.take(inbox.group(), 1, minute).await?.remove(0);
+    store.renew(&running.key(), running.message.token, 2 * minute).await?;
+    let _ = store.acquire(&inbox.key(MessageId::new("leased")?), minute).await?;
+
+    let mut dump = String::new();
+    for (key, value) in store.database().scan(Scan::new(vec![0]..vec![2], 100)).await? {
+        writeln!(dump, "{} = {}", key.escape_ascii(), value.escape_ascii())?;
+    }
+    assert!(dump == include_str!("version-1.txt"), "\n{dump}");
+
+    let mut tx = store.begin().await?;
+    store.database().write(&mut tx, vec![(vec![0], Some(vec![2]))]).await?;
+    store.commit(tx).await?;
+    for refused in [store.setup().await, store.ready().await] {
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::Schema);
+    }
+    assert!(!store.check().await?.is_healthy());
+    Ok(())
+}

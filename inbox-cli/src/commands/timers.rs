@@ -1,0 +1,130 @@
+//! `inbox timers`
+
+use std::time::SystemTime;
+
+use inbox::Inbox;
+use inbox::operators::{TimerInfo, TimerRequest};
+use serde_json::{Value, json};
+
+use crate::args::{TimerCommand, Timers};
+use crate::failure::{Failure, Result};
+use crate::session::{Session, Store, names, note, print, print_json};
+use crate::text::{age, clean, duration, echo, fit, hide_if_empty, table, time};
+
+pub(crate) async fn run<S: Store>(session: &Session<S>, options: &Timers) -> Result<()> {
+    match &options.command {
+        None => list(session, options.limit).await,
+        Some(TimerCommand::Show { name }) => show(session, &find(session, name).await?),
+        Some(TimerCommand::Run { name }) => request(session, name, TimerRequest::Run).await,
+        Some(TimerCommand::Cancel { name }) => request(session, name, TimerRequest::Cancel).await,
+    }
+}
+
+async fn list<S: Store>(session: &Session<S>, limit: usize) -> Result<()> {
+    let mut timers = Vec::new();
+    for inbox in session.inboxes().await? {
+        let found = inbox.timers(limit.saturating_add(1), usize::MAX).await?;
+        if found.len() > limit {
+            let group = clean(inbox.group().as_str());
+            note(&format!(
+                "{group} has more than {limit} timers; raise --limit to see them"
+            ));
+        }
+        timers.extend(found.into_iter().take(limit).map(|timer| (inbox.clone(), timer)));
+    }
+    show(session, &timers)
+}
+
+/// Returns the timers and schedules with this name, which are at least one.
+async fn find<S: Store>(session: &Session<S>, name: &str) -> Result<Vec<(Inbox<S>, TimerInfo)>> {
+    let mut found = Vec::new();
+    for inbox in session.inboxes().await? {
+        found.extend(inbox.find_timer(name).await?.map(|timer| (inbox, timer)));
+    }
+    if found.is_empty() {
+        return Err(unknown(session, name));
+    }
+    Ok(found)
+}
+
+fn unknown<S: Store>(session: &Session<S>, name: &str) -> Failure {
+    Failure::not_found(format!(
+        "there is no timer or schedule {}; if it has fired and its message is not processed yet, `{}` shows that message",
+        echo(name),
+        session.suggest.command("pending list")
+    ))
+}
+
+fn show<S: Store>(session: &Session<S>, timers: &[(Inbox<S>, TimerInfo)]) -> Result<()> {
+    if session.json {
+        return timers
+            .iter()
+            .try_for_each(|(inbox, timer)| print_json(&to_json(inbox, timer)));
+    }
+    if timers.is_empty() {
+        return print("There are no timers or schedules.\n");
+    }
+    let mut rows = vec![
+        ["GROUP", "NAME", "NEXT", "SUBJECT", "REPEATS", "NOTE"]
+            .map(String::from)
+            .to_vec(),
+    ];
+    for (inbox, timer) in timers {
+        let remark = timer
+            .request
+            .map(|request| format!("{} is requested", request.as_str()));
+        let cells = [
+            inbox.group().as_str(),
+            &timer.name,
+            &when(timer.next),
+            &timer.subject,
+            timer.schedule.as_deref().unwrap_or_default(),
+            remark.as_ref().unwrap_or(&timer.error),
+        ];
+        rows.push(cells.map(clean).to_vec());
+    }
+    hide_if_empty(&mut rows, 5, "");
+    hide_if_empty(&mut rows, 4, "");
+    print(fit(&table(&rows)))
+}
+
+fn when(next: SystemTime) -> String {
+    match next.duration_since(SystemTime::now()) {
+        Ok(left) => format!("{} (in {})", time(next), duration(left)),
+        Err(_) => format!("{} ({} late)", time(next), age(next)),
+    }
+}
+
+fn to_json<S: Store>(inbox: &Inbox<S>, timer: &TimerInfo) -> Value {
+    json!({
+        "group": inbox.group().as_str(),
+        "name": timer.name,
+        "subject": timer.subject,
+        "next": time(timer.next),
+        "schedule": timer.schedule,
+        "request": timer.request,
+        "error": timer.error,
+    })
+}
+
+async fn request<S: Store>(session: &Session<S>, name: &str, request: TimerRequest) -> Result<()> {
+    let found = find(session, name).await?;
+    let [(inbox, _)] = &found[..] else {
+        let groups = names(found.iter().map(|(inbox, _)| inbox.group()));
+        let text = format!("several groups have {}: {groups}; choose one with --group", echo(name));
+        return Err(Failure::usage(text));
+    };
+    let timer = inbox.request_timer(name, request).await?;
+    let mut timer = timer.ok_or_else(|| unknown(session, name))?;
+    timer.request = Some(request);
+    let (group, name) = (clean(inbox.group().as_str()), clean(name));
+    let change = format!("{} timer", request.as_str());
+    tracing::info!(%group, timer = %name, change, "an operator changed a timer");
+    let result = match (request, &timer.schedule) {
+        (TimerRequest::Cancel, None) => "is cancelled".into(),
+        (TimerRequest::Cancel, Some(_)) => format!("skips its run at {}", time(timer.next)),
+        (_, None) => "fires as soon as a consumer of the group sees this".into(),
+        (_, Some(_)) => "gets an additional run as soon as a consumer of the group sees this".into(),
+    };
+    session.print(&to_json(inbox, &timer), &format!("{group}: {name} {result}."))
+}

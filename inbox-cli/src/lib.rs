@@ -1,0 +1,168 @@
+//! The program `inbox`, for people who are on call: it shows what happened to messages, and retries those that failed.
+//!
+//! `inbox --help` explains how to use it. [`main_with`] builds the same program for a store of your own.
+
+#![cfg_attr(
+    not(feature = "stores"),
+    allow(dead_code, reason = "the included stores use the rest")
+)]
+
+mod args;
+mod change_log;
+mod commands;
+mod confirm;
+mod failure;
+mod file;
+mod interrupts;
+mod progress;
+mod session;
+mod shell;
+#[cfg(feature = "stores")]
+mod store;
+mod suggest;
+mod text;
+mod time_limit;
+mod usage;
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser};
+use inbox::{Inbox, Pending, Transactions, Upkeep};
+
+use crate::args::{Command, Options, TIMEOUT};
+use crate::commands::{checkpoints, pause, pending, setup, show, stats, timers, ui, upkeep};
+use crate::failure::{Failure, Result, code};
+use crate::session::{Session, Store, note, print};
+use crate::suggest::Suggester;
+use crate::time_limit::TimeLimited;
+
+/// Runs the program with the included stores, and returns its exit code.
+#[cfg(feature = "stores")]
+#[doc(hidden)]
+pub fn main() -> ExitCode {
+    run(store::run_on_included)
+}
+
+/// Runs the program with a store of your own, and returns its exit code. Call it first thing in `main`, outside an async
+/// runtime. Turn the default features off, which leaves the included stores and their drivers out.
+///
+/// `open` gets the text of `--store` or `INBOX_STORE`, whatever that means to you. The options `--table`, `--print-sql` and
+/// `--sql-functions` are refused.
+///
+/// ```no_run
+/// # use inbox::MemoryInbox as MyStore;
+/// # async fn connect(_: &str) -> inbox::Result<MyStore> { Ok(MyStore::new()) }
+/// fn main() -> std::process::ExitCode {
+///     inbox_cli::main_with(async |url| connect(url).await)
+/// }
+/// ```
+pub fn main_with<S: Transactions + Upkeep + Pending>(open: impl AsyncFnOnce(&str) -> inbox::Result<S>) -> ExitCode {
+    run(async |options| {
+        let opened = async {
+            let is_sql = matches!(&options.command, Command::Setup(setup) if setup.print_sql || setup.sql_functions);
+            if is_sql || options.global.table.is_some() {
+                return Err(Failure::usage(
+                    "this store has no --table, --print-sql or --sql-functions; leave them out",
+                ));
+            }
+            let text = options.global.store()?;
+            let text = text.ok_or_else(|| Failure::usage("no store is given; set INBOX_STORE or --store"))?;
+            Ok(open(&text).await?)
+        };
+        let store = opened.await.map_err(|failure| failure_of(&options.command, failure))?;
+        with_log(options, None, async |suggest| run_on(store, options, suggest).await).await
+    })
+}
+
+fn run(with_store: impl AsyncFnOnce(&Options) -> Result<()>) -> ExitCode {
+    #[cfg(unix)]
+    if let Some(code) = commands::exec::become_command() {
+        return code.into();
+    }
+    let result = Options::try_parse().map_err(usage::explain).and_then(|options| {
+        for option in options.without_effect() {
+            note(&format!("{option} has no effect on this command"));
+        }
+        if let Command::Completions { shell } = options.command {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Options::command(), "inbox", &mut script);
+            return print(script);
+        }
+        // With a single thread, so that the main thread starts the command of `inbox exec`.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let result = runtime.block_on(with_store(&options));
+        // Do not wait for a slow name server.
+        runtime.shutdown_background();
+        result
+    });
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(Failure { code, message }) => {
+            if !message.is_empty() {
+                note(&message);
+            }
+            code.into()
+        }
+    }
+}
+
+/// Runs `work` with the log of changes, and completes the commands that its error suggests. `file` is that of SQLite.
+async fn with_log(
+    options: &Options,
+    file: Option<&Path>,
+    work: impl AsyncFnOnce(&Suggester) -> Result<()>,
+) -> Result<()> {
+    let suggest = Suggester::new(&options.global, file);
+    // Other commands print what they change.
+    let usual_log = matches!(options.command, Command::Ui(_)).then(|| change_log::STDERR.into());
+    let log = options.global.log().or(usual_log);
+    let log = log.as_deref().map(change_log::open).transpose();
+    let _log = log.map_err(|failure| failure_of(&options.command, failure))?;
+    let result = work(&suggest).await;
+    result.map_err(|Failure { code, message }| Failure::new(code, suggest.complete(&message)))
+}
+
+/// Gives a failure of `inbox exec` its own exit code, because the others belong to the command that it runs.
+fn failure_of(command: &Command, failure: Failure) -> Failure {
+    if command.is_exec() {
+        Failure::new(code::EXEC_FAILED, failure.message)
+    } else {
+        failure
+    }
+}
+
+async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> Result<()> {
+    let limit = options.global.timeout.unwrap_or(TIMEOUT);
+    let session = &Session {
+        inbox: Inbox::new(TimeLimited { store, limit }, "inbox")?,
+        group: options.global.group.clone(),
+        json: options.global.json,
+        timeout: options.global.timeout,
+        suggest: suggest.clone(),
+    };
+    if !matches!(options.command, Command::Setup(_) | Command::Check) {
+        let usable = session.require_current_schema().await;
+        usable.map_err(|failure| failure_of(&options.command, failure))?;
+    }
+    match &options.command {
+        Command::Stats(options) => stats::stats(session, options).await,
+        Command::Show(options) => show::show(session, options).await,
+        Command::Pending(command) => pending::run(session, command).await,
+        Command::List(options) => pending::list(session, options).await,
+        Command::Retry(options) => pending::retry(session, options).await,
+        Command::Discard(options) => pending::discard(session, options).await,
+        Command::Timers(options) => timers::run(session, options).await,
+        Command::Pause => pause::pause(session).await,
+        Command::Resume => pause::resume(session).await,
+        Command::Check => upkeep::check(session).await,
+        Command::Checkpoints { command } => checkpoints::run(session, command.as_ref()).await,
+        #[cfg(unix)]
+        Command::Exec(options) => commands::exec::exec(session, options).await,
+        Command::Purge(options) => upkeep::purge(session, options).await,
+        Command::Forget(message) => upkeep::forget(session, message).await,
+        Command::Setup(_) => setup::setup(session).await,
+        Command::Ui(options) => ui::ui(session, options).await,
+        Command::Completions { .. } => Ok(()), // needs no store
+    }
+}

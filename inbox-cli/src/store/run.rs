@@ -1,0 +1,65 @@
+//! Runs a command on the included store that a URL names.
+
+use serde_json::json;
+
+use super::{Location, Patience, open_mongodb, open_mysql, open_postgres, open_redis, open_sqlite};
+use crate::args::{Command, Options};
+use crate::failure::{Failure, Result};
+use crate::session::{print, print_json};
+use crate::suggest::Suggester;
+use crate::{failure_of, run_on, with_log};
+
+pub(crate) async fn run_on_included(options: &Options) -> Result<()> {
+    let location = options.global.store().and_then(|url| Location::parse(url.as_deref()));
+    let location = location.map_err(|failure| failure_of(&options.command, failure))?;
+    let file = match &location {
+        Location::Sqlite(path) => Some(path.clone()),
+        _ => None,
+    };
+    with_log(options, file.as_deref(), async |suggest| {
+        run_at(location, options, suggest).await
+    })
+    .await
+}
+
+async fn run_at(location: Location, options: &Options, suggest: &Suggester) -> Result<()> {
+    let failed = |failure| failure_of(&options.command, failure);
+    let table = options.global.table().map_err(failed)?;
+    let (table, patience) = (table.as_deref(), Patience::new(options.global.timeout));
+    let has_functions = matches!(&options.command, Command::Setup(setup) if setup.sql_functions);
+    if has_functions && !matches!(location, Location::Postgres(_)) {
+        return Err(Failure::usage(
+            "only PostgreSQL has SQL functions; leave --sql-functions out",
+        ));
+    }
+    match (&options.command, location) {
+        (Command::Setup(setup), location) if setup.print_sql => {
+            let sql = location.setup_sql(table, has_functions).await?;
+            if options.global.json {
+                print_json(&json!({"sql": sql}))
+            } else {
+                print(sql)
+            }
+        }
+        (_, Location::Postgres(url)) => {
+            let store = open_postgres(*url, table, has_functions, patience).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
+        (_, Location::MySql(url)) => {
+            let store = open_mysql(*url, table, patience).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
+        (command, Location::Sqlite(path)) => {
+            let store = open_sqlite(&path, table, patience, matches!(command, Command::Setup(_))).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
+        (_, Location::Redis(url)) => {
+            let store = open_redis(url, table, patience).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
+        (_, Location::MongoDb(url)) => {
+            let store = open_mongodb(&url, table, patience).await;
+            run_on(store.map_err(failed)?, options, suggest).await
+        }
+    }
+}

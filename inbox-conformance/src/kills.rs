@@ -1,0 +1,163 @@
+//! [`kill_test`]: kills processes that use a store, and checks that each effect is there once.
+
+use std::env;
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{MessageId, PendingState, Result};
+
+use crate::Fixture;
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, effect_of, nth_id};
+use crate::run::{block_on, erase};
+
+/// Tells a process its place, and the number of its first message.
+const WORKER: &str = "INBOX_KILL_TEST_WORKER";
+const ACKNOWLEDGED: &str = "acknowledged ";
+const LEASE: Duration = Duration::from_millis(300);
+
+/// Kills processes while they use a store, and then checks that no effect is lost or repeated. Call it as the only statement
+/// of a `#[test]`, which it starts again in `processes` processes at a time. Pass 1 for an embedded database.
+///
+/// `open` gets a name of lowercase letters, digits and `_`, such as for a file or a schema. It must open **the same place for the
+/// same name**, and create it if it is missing. The test's own process opens it last, so its fixture may remove the place.
+///
+/// Each message has an effect, and enqueues a second one if the store keeps pending messages. The test runs for five seconds, or
+/// as many as the environment variable `INBOX_KILL_TEST_SECONDS` says. It kills no server, so it cannot show that commits
+/// survive a power failure.
+///
+/// # Panics
+///
+/// Panics if an effect is lost or repeated, if a process ends by itself, or if the test does not run in a thread of its name.
+pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
+    let consumer = async |place: &str| {
+        Context::new(erase(open(place).await), false)
+            .without_bystander()
+            .consumer("kills")
+            .await
+    };
+    if let Some((place, first)) = env::var(WORKER).ok().as_deref().and_then(|text| text.split_once(' ')) {
+        // Standard input closes when the test ends, even if that is killed.
+        std::thread::spawn(|| std::process::exit(std::io::stdin().read(&mut [0]).map_or(1, |_| 0)));
+        let problem = block_on(async { work(&consumer(place).await?, first.parse().unwrap_or(1)).await });
+        panic!("{problem:?}");
+    }
+    let (place, acknowledged) = (format!("inbox_{}", Uuid::new_v4().simple()), AtomicU64::new(0));
+    let seconds = env::var("INBOX_KILL_TEST_SECONDS").map_or(5, |text| text.parse().unwrap_or(5));
+    let (end, test) = (Instant::now() + Duration::from_secs(seconds), std::thread::current());
+    let test = test
+        .name()
+        .filter(|name| *name != "main")
+        .unwrap_or_else(|| panic!("call `kill_test` in a #[test]"));
+    std::thread::scope(|scope| {
+        for _ in 0..processes {
+            scope.spawn(|| {
+                for round in (0..u64::MAX).take_while(|round| *round < 3 || Instant::now() < end) {
+                    run_and_kill(test, &place, &acknowledged, round);
+                }
+            });
+        }
+    });
+    let last = acknowledged.into_inner();
+    if let Err(problem) = block_on(async { judge(&consumer(&place).await?, last).await }) {
+        panic!("after kills, expected {}, but got {}", problem.expected, problem.got);
+    }
+}
+
+fn run_and_kill(test: &str, place: &str, acknowledged: &AtomicU64, round: u64) {
+    // Like a broker, it delivers the last messages again.
+    let first = acknowledged.load(Ordering::Relaxed).saturating_sub(3).max(1);
+    let start = || -> std::io::Result<Child> {
+        let mut command = Command::new(env::current_exe()?);
+        command
+            .args([test, "--exact", "--nocapture", "--include-ignored"])
+            .env(WORKER, format!("{place} {first}"));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
+    };
+    let mut child = start().unwrap_or_else(|error| panic!("cannot start the test again: {error}"));
+    let lines = child
+        .stdout
+        .take()
+        .into_iter()
+        .flat_map(|output| BufReader::new(output).lines().map_while(std::io::Result::ok));
+    let numbers = lines.filter_map(|line| line.split_once(ACKNOWLEDGED)?.1.parse().ok());
+    let mut is_killed = false;
+    for (count, number) in (0..).zip(numbers) {
+        acknowledged.fetch_max(number, Ordering::Relaxed);
+        if count == 6 + round % 20 {
+            std::thread::sleep(Duration::from_micros(round * 397 % 5_000));
+            is_killed = child.kill().is_ok();
+        }
+    }
+    let status = child.wait();
+    assert!(is_killed, "a process has ended by itself: {status:?}");
+}
+
+fn ids(number: u64) -> [MessageId; 2] {
+    [nth_id(2 * number), nth_id(2 * number + 1)]
+}
+
+async fn work(consumer: &Consumer, first: u64) -> Check {
+    for number in first..u64::MAX {
+        while !consumer.cx.retry(|| deliver(consumer, number)).await? {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        println!("{ACKNOWLEDGED}{number}");
+        consumer.cx.retry(|| run_enqueued(consumer)).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether the message may be acknowledged.
+async fn deliver(consumer: &Consumer, number: u64) -> Result<bool> {
+    let ([id, second], store) = (ids(number), &consumer.store);
+    let mut tx = store.begin().await?;
+    let claim = consumer.try_claim(&mut tx, id.into()).await?;
+    if !claim.is_new() {
+        return store.rollback(tx).await.map(|()| claim.is_duplicate());
+    }
+    store.write_effect(&mut tx, &effect_of(id)).await?;
+    if store.pending().is_some() {
+        let mut message = consumer.message(second, PendingState::Waiting);
+        message.ordering_key = (number % 2 == 0).then(|| (number % 6).to_string());
+        store.enqueue(&mut tx, &message, Duration::ZERO).await?;
+    }
+    store.commit(tx).await.map(|()| true)
+}
+
+/// Returns whether any were due.
+async fn run_enqueued(consumer: &Consumer) -> Result<bool> {
+    let Some(pending) = consumer.store.pending() else {
+        return Ok(false);
+    };
+    let taken = pending.take(&consumer.group, 3, LEASE).await?;
+    for message in &taken {
+        let mut tx = consumer.store.begin().await?;
+        if pending
+            .settle(&mut tx, &message.key(), message.message.token)
+            .await?
+            .is_some()
+        {
+            consumer
+                .store
+                .write_effect(&mut tx, &effect_of(message.message.id))
+                .await?;
+        }
+        consumer.store.commit(tx).await?;
+    }
+    Ok(!taken.is_empty())
+}
+
+async fn judge(consumer: &Consumer, last: u64) -> Check {
+    tokio::time::sleep(2 * LEASE).await;
+    while consumer.cx.retry(|| run_enqueued(consumer)).await? {}
+    let effects = if consumer.store.pending().is_some() { 2 } else { 1 };
+    for id in (1..=last).flat_map(|number| ids(number).into_iter().take(effects)) {
+        consumer.cx.expect_effects(id, 1).await?;
+    }
+    println!("{last} messages have their effects once");
+    Ok(())
+}

@@ -1,0 +1,207 @@
+//! A database for the small trait orders its keys as bytes, and its locks take turns.
+
+use inbox_core::{ErrorKind, Result};
+use inbox_key_value::{Entry, KeyValue, KeyValueInbox, Scan};
+
+use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
+use crate::key_value::{AnyDatabase, OWN_KEYS};
+
+type Store = KeyValueInbox<AnyDatabase>;
+type Tx = <AnyDatabase as KeyValue>::Tx;
+
+pub(super) async fn law(cx: &Context) -> Check {
+    let (one, other) = (open(cx).await?, open(cx).await?);
+    order(cx, one.database()).await?;
+    own_writes(cx, one.database()).await?;
+    for (number, exists) in [(1, true), (2, false)] {
+        same_key(cx, [&one, &other], key(&[number]), exists).await?;
+        crossed_keys(cx, [&one, &other], [key(&[number, 0]), key(&[number, 1])], exists).await?;
+    }
+    Ok(())
+}
+
+async fn open(cx: &Context) -> Check<Store> {
+    let store = cx.fixture().key_value().await;
+    cx.needs(store.is_some(), "the fixture is no `KeyValueFixture`")?;
+    let store = store.ok_or_else(|| Problem::new("a database", "none"))??;
+    store.database().setup().await?;
+    Ok(store)
+}
+
+fn key(rest: &[u8]) -> Vec<u8> {
+    [&[OWN_KEYS + 1], rest].concat()
+}
+
+async fn store_all(database: &AnyDatabase, entries: &[Entry]) -> Result<()> {
+    let mut tx = database.begin().await?;
+    let writes = entries.iter().map(|(key, value)| (key.clone(), Some(value.clone())));
+    database.write(&mut tx, writes.collect()).await?;
+    database.commit(tx).await
+}
+
+async fn read(database: &AnyDatabase, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    let scan = Scan::new(key.into()..[key, &[0]].concat(), 1);
+    Ok(database.scan(scan).await?.pop().map(|(_, value)| value))
+}
+
+async fn order(cx: &Context, database: &AnyDatabase) -> Check {
+    cx.case(
+        "keys that differ in case, in trailing bytes, above 127, and only in their 400th byte",
+        "the order of keys is not that of unsigned bytes, a key is cut, or a scan ignores a bound, its limit or its direction",
+    );
+    let long = |last| [&[b'x'; 397][..], &[last]].concat();
+    let ends: [&[u8]; 13] = [
+        &[],
+        &[0],
+        &[0, 0],
+        &[0, 255],
+        b"A",
+        b"B",
+        b"a",
+        b"a ",
+        &long(0),
+        &long(1),
+        &[127],
+        &[128],
+        &[255, 255],
+    ];
+    let entry = |(number, end): (u8, &[u8])| (key(&[&[0], end].concat()), vec![0, number, 255, 0]);
+    let entries: Vec<Entry> = (0..).zip(ends).map(entry).collect();
+    let mut shuffled = entries.clone();
+    shuffled.rotate_left(5);
+    store_all(database, &shuffled)
+        .await
+        .map_err(Problem::from)
+        .because("keys that differ count as the same")?;
+    for (start, end, limit) in [(0, 12, 100), (1, 4, 3), (2, 12, 8), (3, 3, 1)] {
+        for is_descending in [false, true] {
+            let mut scan = Scan::new(entries[start].0.clone()..entries[end].0.clone(), limit);
+            scan.is_descending = is_descending;
+            cx.step(format!(
+                "scanned from key {start} to before key {end}; limit {limit}, descending: {is_descending}"
+            ));
+            let (expected, found) = (
+                scan.select(entries[start..end].iter().cloned()),
+                database.scan(scan).await?,
+            );
+            let numbers = |entries: &[Entry]| {
+                format!(
+                    "{:?}",
+                    entries.iter().map(|(_, value)| value.get(1)).collect::<Vec<_>>()
+                )
+            };
+            expect(
+                found == expected,
+                format!("the unchanged entries {}", numbers(&expected)),
+                numbers(&found),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+async fn own_writes(cx: &Context, database: &AnyDatabase) -> Check {
+    cx.case(
+        "a transaction that writes, overwrites and deletes a key, and is dropped",
+        "a lock does not see the transaction's own writes, or a scan shows uncommitted ones",
+    );
+    let (key, mut tx) = (key(&[9]), database.begin().await?);
+    for value in [None, Some(vec![1]), None, Some(vec![2]), Some(vec![3])] {
+        cx.step(format!("wrote {value:?}, locked the key, and scanned it"));
+        database.write(&mut tx, vec![(key.clone(), value.clone())]).await?;
+        let found = (database.lock(&mut tx, &key).await?, read(database, &key).await?);
+        expect(
+            found == (value.clone(), None),
+            format!("{value:?} for the lock, and None for the scan"),
+            format!("{found:?}"),
+        )?;
+    }
+    drop(tx);
+    cx.step("dropped the transaction, and locked the key in another one");
+    let found = database.lock(&mut database.begin().await?, &key).await?;
+    expect(found.is_none(), "None", format!("{found:?}")).because("dropping a transaction does not roll it back")
+}
+
+/// Locks one key, and writes its number plus one to another key, which may be the same.
+async fn copy(database: &AnyDatabase, from: &[u8], to: &[u8]) -> Result<Tx> {
+    let mut tx = database.begin().await?;
+    database.lock(&mut tx, from).await?;
+    finish_copy(database, tx, from, to).await
+}
+
+async fn finish_copy(database: &AnyDatabase, mut tx: Tx, from: &[u8], to: &[u8]) -> Result<Tx> {
+    let value = database.lock(&mut tx, from).await?;
+    database.lock(&mut tx, to).await?;
+    let number = value.as_ref().and_then(|value| value.first().copied()).unwrap_or(0);
+    let mut writes = vec![(to.to_vec(), Some(vec![number + 1]))];
+    writes.extend((value.is_none() && from != to).then(|| (from.to_vec(), None)));
+    database.write(&mut tx, writes).await.map(|()| tx)
+}
+
+/// Copies in one direction, while another transaction copies in the other. Returns how many have committed.
+async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2], exists: bool) -> Check<u8> {
+    if exists {
+        for key in [a, b] {
+            store_all(one.database(), &[(key.clone(), vec![0])]).await?;
+        }
+    }
+    cx.step("the first transaction locked its key");
+    let mut tx = one.database().begin().await?;
+    one.database().lock(&mut tx, a).await?;
+    cx.step("the second one locked its key, wrote and committed");
+    let (other, keys) = (other.clone(), (b.clone(), a.clone()));
+    let mut rival = Tasks::start([async move {
+        let database = other.database();
+        has_committed(async { database.commit(copy(database, &keys.0, &keys.1).await?).await }.await)
+    }]);
+    let mut results = rival.within(5 * cx.head_start()).await?;
+    cx.step("the first one wrote and committed");
+    let first = async {
+        one.database()
+            .commit(finish_copy(one.database(), tx, a, b).await?)
+            .await
+    };
+    results.push(has_committed(first.await)?);
+    results.extend(rival.join().await?);
+    Ok(results.into_iter().map(u8::from).sum())
+}
+
+fn has_committed(result: Result<()>) -> Check<bool> {
+    match result {
+        Ok(()) => Ok(true),
+        Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Busy) => Ok(false),
+        Err(error) => {
+            Err(Problem::new("Ok, Conflict or Busy", describe(&error)).because("a conflict has another kind of error"))
+        }
+    }
+}
+
+async fn same_key(cx: &Context, stores: [&Store; 2], key: Vec<u8>, exists: bool) -> Check {
+    cx.case(
+        format!("two transactions that each add one to a key that {}", if exists { "exists" } else { "is absent" }),
+        "the isolation is too weak, because `lock` does not lock this key; or a commit swallows a conflict, and returns Ok",
+    );
+    let commits = overlap(cx, stores, &[key.clone(), key.clone()], exists).await?;
+    let found = read(stores[0].database(), &key).await?;
+    expect(
+        commits > 0 && found == Some(vec![commits]),
+        format!("the number of commits, {commits}"),
+        format!("{found:?}"),
+    )
+}
+
+async fn crossed_keys(cx: &Context, stores: [&Store; 2], keys: [Vec<u8>; 2], exists: bool) -> Check {
+    cx.case(
+        "two transactions that each lock one key, and write its number plus one to the other's key",
+        "the isolation is too weak: with snapshot isolation, a key that is only read is not protected, so `lock` must write it",
+    );
+    let commits = overlap(cx, stores, &keys, exists).await?;
+    let database = stores[0].database();
+    let highest = read(database, &keys[0]).await?.max(read(database, &keys[1]).await?);
+    let is_right = highest.as_ref().and_then(|value| value.first()).copied().unwrap_or(0) == commits;
+    expect(
+        is_right,
+        format!("the number of commits, {commits}, in the later one's key"),
+        format!("{highest:?}"),
+    )
+}

@@ -1,0 +1,185 @@
+//! Named timers, with the real consumer.
+
+use std::time::Duration;
+
+use inbox_consumer::{Consumer, MemoryBroker, Schedule};
+use inbox_core::operators::TimerRequest;
+use inbox_core::{
+    BoxError, Cancellation, Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage, PendingState, Timer,
+    Transactions, Upkeep,
+};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::store::{Effects, Setup, Tx, handle};
+
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const MINUTE: Duration = Duration::from_secs(60);
+
+pub(crate) type Billing = Inbox<MemoryInbox<Effects>>;
+
+pub(crate) fn billing() -> Billing {
+    Inbox::new(MemoryInbox::with_state(Effects::new()), "billing").unwrap()
+}
+
+pub(crate) fn effects(inbox: &Billing) -> Effects {
+    inbox.store().state(Clone::clone)
+}
+
+/// Returns a consumer that shares only the store with `inbox`, like another process.
+pub(crate) fn process(inbox: &Billing, broker: &MemoryBroker) -> Consumer<MemoryBroker, MemoryInbox<Effects>> {
+    Consumer::new(broker.clone(), Inbox::new(inbox.store().clone(), "billing").unwrap())
+}
+
+fn start(inbox: &Billing) -> JoinHandle<impl Sized + use<>> {
+    tokio::spawn(process(inbox, &MemoryBroker::new()).attempts(1).run(handle))
+}
+
+/// Returns a timer whose id and payload are `text`.
+fn timer(name: &str, text: &str, delay: Duration) -> Timer {
+    Timer::new(name, text).unwrap().id(text).after(delay)
+}
+
+async fn set(inbox: &Billing, timer: Timer) {
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox.set_timer(&mut tx, timer).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+}
+
+async fn cancel(inbox: &Billing, name: &str) -> Cancellation {
+    let mut tx = inbox.store().begin().await.unwrap();
+    let answer = inbox.cancel_timer(&mut tx, name).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+    answer
+}
+
+/// Checks that no group has a pending message, not even that of the timers.
+pub(crate) async fn assert_nothing_is_left(inbox: &Billing) {
+    for group in inbox.store().groups().await.unwrap() {
+        let left = inbox.for_group(group).unwrap().list_pending(None, None, 9).await;
+        assert_eq!(left.unwrap(), []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_last_setting_fires_and_nothing_is_left() {
+    let inbox = billing();
+    let _running = [start(&inbox), start(&inbox)];
+    for name in ["moved", "cancelled", "kept"] {
+        set(&inbox, timer(name, name, MINUTE)).await;
+    }
+    sleep(50 * SECOND).await;
+    set(&inbox, timer("moved", "later", MINUTE)).await;
+    assert_eq!(cancel(&inbox, "cancelled").await, Cancellation::Cancelled);
+    let mut rolled_back = inbox.store().begin().await.unwrap();
+    inbox.cancel_timer(&mut rolled_back, "kept").await.unwrap();
+    drop(rolled_back);
+    sleep(9 * SECOND).await;
+    assert!(effects(&inbox).is_empty());
+    sleep(50 * SECOND).await;
+    assert_eq!(effects(&inbox), ["kept"]);
+    sleep(MINUTE).await;
+    assert_eq!(effects(&inbox), ["kept", "later"]);
+    assert_nothing_is_left(&inbox).await;
+    assert_eq!(cancel(&inbox, "kept").await, Cancellation::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancel_removes_a_dead_letter_of_the_timer_and_a_delayed_message() {
+    let inbox = billing();
+    let _running = start(&inbox);
+    set(&inbox, timer("a", "bad", SECOND)).await;
+    let mut tx = inbox.store().begin().await.unwrap();
+    let delayed = NewMessage::new("delayed", "delayed").unwrap().delay(600 * MINUTE);
+    inbox.enqueue(&mut tx, delayed.ordering_key("k")).await.unwrap();
+    let next = NewMessage::new("next", "next").unwrap().ordering_key("k");
+    inbox.enqueue(&mut tx, next).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+    sleep(180 * MINUTE).await;
+    assert_eq!(inbox.count_pending().await.unwrap().dead, 1);
+
+    assert_eq!(cancel(&inbox, "a").await, Cancellation::Interrupted);
+    let mut tx = inbox.store().begin().await.unwrap();
+    let answer = inbox.cancel(&mut tx, MessageId::new("delayed").unwrap()).await;
+    assert_eq!(answer.unwrap(), Cancellation::Cancelled);
+    inbox.store().commit(tx).await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!(effects(&inbox), ["next"]);
+    assert_nothing_is_left(&inbox).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_needs_no_id_and_can_set_its_own_timer_again() {
+    let (inbox, broker) = (billing(), MemoryBroker::new());
+    let mut tx = inbox.store().begin().await.unwrap();
+    let refused = inbox.set_timer(&mut tx, Timer::new("again", "").unwrap()).await;
+    assert!(refused.unwrap_err().to_string().contains("needs an id"));
+    drop(tx);
+
+    broker.publish("orders", "1", "x");
+    let consumer = process(&inbox, &broker).until(sleep(10 * MINUTE));
+    let handler = async |tx: &mut Tx, message: &Message| {
+        if message.payload.len() < 4 {
+            let again = Timer::new("again", [&message.payload[..], b"x"].concat())?;
+            inbox.set_timer(tx, again.after(MINUTE)).await?;
+        }
+        handle(tx, message).await
+    };
+    consumer.run(handler).await.unwrap();
+    assert_eq!(effects(&inbox), ["x", "xx", "xxx", "xxxx"]);
+    assert_nothing_is_left(&inbox).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn timer_with_a_used_id_is_a_dead_letter_and_not_lost() {
+    let inbox = billing();
+    let _running = start(&inbox);
+    for _ in 0..2 {
+        set(&inbox, timer("a", "same", SECOND)).await;
+        sleep(MINUTE).await;
+    }
+    let dead = inbox.list_pending(PendingState::Dead, None, 9).await.unwrap();
+    assert!(dead[0].error.contains("was used before"), "{dead:?}");
+    assert!(inbox.retry_checked(dead[0].message.id).await.unwrap());
+    sleep(MINUTE).await;
+    assert_eq!(effects(&inbox), ["same", "same"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn operator_runs_and_cancels_timers() {
+    let inbox = billing();
+    for (name, request) in [("run", TimerRequest::Run), ("cancel", TimerRequest::Cancel)] {
+        set(&inbox, timer(name, name, 600 * MINUTE)).await;
+        assert!(inbox.request_timer(name, request).await.unwrap().is_some());
+    }
+    let _running = start(&inbox);
+    sleep(MINUTE).await;
+    assert_eq!(effects(&inbox), ["run"]);
+    assert_nothing_is_left(&inbox).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_without_timers_names_the_method_that_it_lacks() {
+    let setup = Setup::new();
+    let mut tx = setup.store().begin().await.unwrap();
+    let run = async |consumer: Consumer<_, _>| consumer.run(handle).await.unwrap_err();
+    let errors: [(Error, &str); 3] = [
+        (
+            setup
+                .inbox
+                .set_timer(&mut tx, timer("a", "a", SECOND))
+                .await
+                .unwrap_err(),
+            "Pending::replace",
+        ),
+        (
+            run(setup.consumer().schedule(Schedule::every("a", SECOND).unwrap())).await,
+            "Pending::replace",
+        ),
+        (run(setup.consumer().rate_limit(1, SECOND)).await, "checkpoints"),
+    ];
+    for (error, method) in errors {
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
+        assert!(BoxError::from(error).to_string().contains(method));
+    }
+}

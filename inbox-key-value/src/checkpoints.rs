@@ -1,0 +1,56 @@
+//! The implementation of [`Checkpoints`].
+
+use std::time::SystemTime;
+
+use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Key, MessageId, Result, async_trait};
+
+use crate::format::{self, Keys, Stamp, text, unwrapped, wrapped};
+use crate::tx::alone;
+use crate::{KeyValue, KeyValueInbox};
+
+#[async_trait]
+impl<K: KeyValue> Checkpoints for KeyValueInbox<K> {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        // The timeline first, so that a swap fails if the rows come from a later one.
+        let (clock, keys, mut rows) = (self.clock(None).await?, Keys(group), Vec::new());
+        for (key, value) in self
+            .pages(format::with_prefix(keys.checkpoint(prefix)), 10_000)
+            .all()
+            .await?
+        {
+            let name = key.strip_prefix(&keys.checkpoint("")[..]).ok_or_else(format::damaged)?;
+            rows.push((text(name)?.into(), text(unwrapped(&value)?)?.into()));
+        }
+        Ok(CheckpointRows::new(rows, clock.now, clock.timeline))
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        let value = |text: Option<&str>| text.map(|text| wrapped(text.as_bytes()));
+        alone!(self, group, |work| {
+            let key = work.keys.checkpoint(swap.name);
+            let is_expected = work.timeline == swap.timeline && work.lock(key.clone()).await? == value(swap.expected);
+            if is_expected {
+                work.write(key, value(swap.new));
+            }
+            is_expected
+        })
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        alone!(self, key.group(), |work| {
+            let old = work.lock_record(key.id()).await?.filter(|old| old.at == expected);
+            old.map(|old| {
+                work.put_record(key.id(), Some(old), Some(Stamp { at: new, ..old }));
+                new
+            })
+        })
+    }
+
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        let mut found = Vec::new();
+        for &id in ids {
+            found.extend(self.peek(Keys(group).record(id)).await?.map(|_| id));
+        }
+        Ok(found)
+    }
+}

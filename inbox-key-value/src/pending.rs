@@ -1,0 +1,342 @@
+//! The implementation of [`Pending`]. Each call for one message is a batch of one.
+
+use std::time::Duration;
+
+use inbox_core::PendingState::{Dead, Leased, Running, Waiting};
+use inbox_core::store::{Due, change_one};
+use inbox_core::{
+    Acquired, ConsumerGroup, InFlight, Key, Lease, Message, MessageId, Pending, PendingChange, PendingCounts,
+    PendingMessage, PendingState, Result, Revision, Take, async_trait,
+};
+
+use crate::format::{self, Keys, Part, Row, queue_of};
+use crate::rows::{is_due, later};
+use crate::tx::{Work, alone};
+use crate::{KeyValue, KeyValueInbox};
+
+/// How a holder ends its lease without settling the message.
+#[derive(Clone, Copy)]
+enum End<'e> {
+    Retry(&'e str, Duration),
+    Die {
+        error: &'e str,
+        blocks_key: bool,
+    },
+    /// Without a reason, the last error stays.
+    Postpone(Option<&'e str>, Duration),
+}
+
+fn tokens(leases: &[Lease]) -> Vec<(MessageId, i64)> {
+    leases.iter().map(|lease| (lease.id, lease.token)).collect()
+}
+
+impl<K: KeyValue> KeyValueInbox<K> {
+    async fn end_all(&self, group: &ConsumerGroup, leases: &[(MessageId, i64)], end: End<'_>) -> Result<Vec<bool>> {
+        alone!(self, group, |work| {
+            let mut answers = Vec::new();
+            for &(id, token) in leases {
+                answers.push(work.end(id, token, end).await?);
+            }
+            answers
+        })
+    }
+
+    async fn end(&self, key: &Key, token: i64, end: End<'_>) -> Result<bool> {
+        Ok(self.end_all(key.group(), &[(key.id(), token)], end).await?[0])
+    }
+}
+
+impl<K: KeyValue> Work<'_, K> {
+    async fn end(&mut self, id: MessageId, token: i64, end: End<'_>) -> Result<bool> {
+        let Some(old) = self.lock_row(id).await?.filter(|row| row.is_held_with(token)) else {
+            return Ok(false);
+        };
+        let mut new = old.clone();
+        let pending = &mut new.pending;
+        pending.message.token = self.next_token(&old);
+        if pending.state == Running {
+            pending.state = Waiting;
+        }
+        let (error, delay) = match end {
+            End::Retry(error, delay) => (Some(error), Some(delay)),
+            End::Die { error, blocks_key } => {
+                (pending.state, pending.blocks_key) = (Dead, blocks_key && pending.ordering_key.is_some());
+                (Some(error), None)
+            }
+            End::Postpone(reason, delay) => {
+                pending.message.attempt = pending.message.attempt.saturating_sub(1);
+                (reason, Some(delay))
+            }
+        };
+        pending.error = error.unwrap_or(&old.pending.error).into();
+        pending.available_at = delay.map(|delay| later(self.now, delay)).transpose()?;
+        self.put_row(id, Some(&old), Some(&new));
+        Ok(true)
+    }
+
+    async fn settle(&mut self, id: MessageId, token: i64) -> Result<Option<PendingState>> {
+        let Some(row) = self.lock_row(id).await?.filter(|row| row.is_held_with(token)) else {
+            return Ok(None);
+        };
+        self.put_row(id, Some(&row), None);
+        if row.pending.state == Running {
+            self.tx.settled.push(row.pending.key());
+        }
+        Ok(Some(row.pending.state))
+    }
+
+    async fn acquire(&mut self, id: MessageId, duration: Duration) -> Result<Acquired> {
+        let old = self.lock_row(id).await?;
+        if let Some(record) = self.lock_record(id).await? {
+            return Ok(Acquired::Duplicate(record.processed()));
+        }
+        let row = match &old {
+            Some(old) if self.has_expired(old).await? => old.clone(),
+            Some(_) => return Ok(Acquired::InFlight(InFlight::new())),
+            None => {
+                let mut pending = PendingMessage::new(self.keys.0.clone(), Message::new(id, []), Leased);
+                pending.created_at = self.now;
+                Row {
+                    pending,
+                    payload_bytes: 0,
+                }
+            }
+        };
+        let new = self.leased(&row, duration)?;
+        self.put_row(id, old.as_ref(), Some(&new));
+        Ok(Acquired::Leased(new.pending.message.lease()))
+    }
+
+    /// Returns the message before and after an operator's change, if it is the one that they mean.
+    async fn changed(&mut self, seen: Revision, change: PendingChange) -> Result<Option<(Row, Row)>> {
+        let is_meant = |row: &Row| seen.matches(row.pending.state, row.token());
+        let Some(old) = self.lock_free_row(seen.id).await?.filter(is_meant) else {
+            return Ok(None);
+        };
+        let mut new = old.clone();
+        (new.pending.state, new.pending.blocks_key) = (change.result(), false);
+        new.pending.available_at = (change != PendingChange::Restore).then_some(self.now);
+        if change == PendingChange::Retry {
+            new.pending.message.attempt = 0;
+        }
+        Ok(Some((old, new)))
+    }
+
+    async fn repair(&mut self, repaired: &PendingMessage) -> Result<bool> {
+        let (mut seen, message) = (Revision::from(repaired), &repaired.message);
+        seen.token = Some(message.token);
+        let Some((old, mut new)) = self.changed(seen, PendingChange::Retry).await? else {
+            return Ok(false);
+        };
+        (new.pending.message.token, new.payload_bytes) = (self.next_token(&old), message.payload.len());
+        self.put_row(message.id, Some(&old), Some(&new));
+        self.write(
+            self.keys.part(message.id, Part::Content),
+            Some(format::content(message)),
+        );
+        Ok(true)
+    }
+
+    async fn replace(&mut self, id: MessageId, new: Option<(&PendingMessage, Due)>) -> Result<Option<PendingMessage>> {
+        let old = self.lock_row(id).await?;
+        let mut previous = old.clone().map(|old| old.pending).filter(|old| old.state != Leased);
+        if let Some(previous) = &mut previous {
+            let content = self.lock(self.keys.part(id, Part::Content)).await?;
+            format::read_content(&content.ok_or_else(format::damaged)?, &mut previous.message)?;
+        }
+        match new {
+            Some((message, due)) => self.put_message(old.as_ref(), message, due.delay(self.now)).await?,
+            None if previous.is_some() => self.put_row(id, old.as_ref(), None),
+            None => {}
+        }
+        Ok(previous)
+    }
+}
+
+#[async_trait]
+impl<K: KeyValue> Pending for KeyValueInbox<K> {
+    async fn park(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
+        Ok(self.park_batch(tx, &[(message, delay)]).await?[0])
+    }
+
+    async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        let Some((first, _)) = messages.first() else {
+            return Ok(Vec::new());
+        };
+        let (mut work, mut answers) = (Work::begin(self, tx, &first.group).await?, Vec::new());
+        for &(message, delay) in messages {
+            answers.push(work.park(message, delay).await?);
+        }
+        work.finish().await.map(|_| answers)
+    }
+
+    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
+        self.take_due(group, Take::new(limit, lease)).await
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.take_due(group, take).await
+    }
+
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        // Without a lock first, because that would wait for the holder's handler.
+        let (now, keys) = (self.clock(None).await?.now, Keys(key.group()));
+        match self.peek_pending(keys, key.id(), Part::Renewal).await? {
+            Some(held) if held.state == Leased && !is_due(&held, now) => {
+                let rest = held.available_at.and_then(|end| end.duration_since(now).ok());
+                Ok(Acquired::InFlight(
+                    InFlight::new().retry_after(rest.unwrap_or_default()),
+                ))
+            }
+            _ => alone!(self, key.group(), |work| work.acquire(key.id(), lease).await?),
+        }
+    }
+
+    async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
+        let mut work = Work::begin(self, tx, key.group()).await?;
+        let state = work.settle(key.id(), token).await?;
+        work.finish().await.map(|_| state)
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut Self::Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        let (mut work, mut states) = (Work::begin(self, tx, group).await?, Vec::new());
+        for lease in leases {
+            states.push(work.settle(lease.id, lease.token).await?);
+        }
+        work.finish().await.map(|_| states)
+    }
+
+    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
+        Ok(self.renew_all(key.group(), &[(key.id(), token)], lease).await?[0])
+    }
+
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        self.renew_all(group, &tokens(leases), duration).await
+    }
+
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        let blocks_key = false;
+        let end = retry_after.map_or(End::Die { error, blocks_key }, |delay| End::Retry(error, delay));
+        self.end(key, token, end).await
+    }
+
+    fn can_block_keys(&self) -> bool {
+        true
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.end(
+            key,
+            token,
+            End::Die {
+                error,
+                blocks_key: true,
+            },
+        )
+        .await
+    }
+
+    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
+        self.end(key, token, End::Postpone(None, Duration::ZERO)).await
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.end_all(group, &tokens(leases), End::Postpone(None, Duration::ZERO))
+            .await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.end_all(group, &tokens(leases), End::Postpone(Some(reason), delay))
+            .await
+    }
+
+    async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+        let mut blocked = Vec::new();
+        for key in keys {
+            let queue = Keys(group).queue(&queue_of(key));
+            let mut is_blocked = tx.queued.range(queue.clone()).any(|(_, is_queued)| *is_queued);
+            let mut pages = self.pages(queue, 2);
+            while !is_blocked {
+                let Some(page) = pages.next().await? else { break };
+                is_blocked = page.iter().any(|(place, _)| !tx.queued.contains_key(place));
+            }
+            blocked.extend(is_blocked.then(|| key.clone()));
+        }
+        Ok(blocked)
+    }
+
+    fn can_replace(&self) -> bool {
+        true
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut Self::Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let mut work = Work::begin(self, tx, key.group()).await?;
+        let previous = work.replace(key.id(), new).await?;
+        work.finish().await.map(|_| previous)
+    }
+
+    async fn retry(&self, key: &Key) -> Result<bool> {
+        change_one(self, key, PendingChange::Retry).await
+    }
+
+    async fn discard(&self, key: &Key) -> Result<bool> {
+        change_one(self, key, PendingChange::Discard).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        alone!(self, group, |work| {
+            let mut answers = Vec::new();
+            for &seen in messages {
+                let changed = work.changed(seen, change).await?;
+                answers.push(changed.is_some());
+                if let Some((old, new)) = changed {
+                    work.put_row(seen.id, Some(&old), Some(&new));
+                }
+            }
+            answers
+        })
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        alone!(self, &repaired.group, |work| work.repair(repaired).await?)
+    }
+
+    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        self.peek_pending(Keys(key.group()), key.id(), Part::Content).await
+    }
+
+    async fn list_pending(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        self.list(Keys(group), state, after, limit as usize).await
+    }
+
+    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        self.pending_counts(Keys(group)).await
+    }
+}

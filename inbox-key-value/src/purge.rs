@@ -1,0 +1,144 @@
+//! Deletes old records, and what is left of discarded messages, leases and renewals.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::PendingState::{Discarded, Leased};
+use inbox_core::store::PurgeCursor;
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Purge, Purged, Result};
+
+use crate::format::{self, Index, Keys, Part, id_in, time_in_entry};
+use crate::tx::{Work, alone};
+use crate::{Entry, KeyValue, KeyValueInbox};
+
+const PAGE: usize = 256;
+
+/// Returns whether the message was discarded before `cutoff`, or its lease ended before it.
+fn has_ended(pending: &PendingMessage, cutoff: SystemTime) -> bool {
+    matches!(pending.state, Discarded | Leased) && pending.available_at < Some(cutoff)
+}
+
+impl<K: KeyValue> KeyValueInbox<K> {
+    pub(crate) async fn purge_step(&self, purge: &Purge) -> Result<Purged> {
+        let Some(cutoff) = purge.cutoff(self.clock(None).await?.now) else {
+            return Ok(Purged::default());
+        };
+        let step = purge.step.get() as usize;
+        match &purge.group {
+            Some(group) if purge.follows_cursors => self.purge_page(group, cutoff, step, purge.cursor).await,
+            Some(group) => self.purge_some(std::slice::from_ref(group), cutoff, step).await,
+            None => self.purge_some(&self.groups_with_messages().await?, cutoff, step).await,
+        }
+    }
+
+    /// Reads on until it has deleted something.
+    async fn purge_some(&self, groups: &[ConsumerGroup], cutoff: SystemTime, step: usize) -> Result<Purged> {
+        for group in groups {
+            let mut page = Purged::new(0, true);
+            while page.more {
+                page = self.purge_page(group, cutoff, step, page.cursor).await?;
+                if page.removed > 0 {
+                    return Ok(Purged::new(page.removed, true));
+                }
+            }
+        }
+        Ok(Purged::default())
+    }
+
+    async fn purge_page(
+        &self,
+        group: &ConsumerGroup,
+        cutoff: SystemTime,
+        step: usize,
+        cursor: Option<PurgeCursor>,
+    ) -> Result<Purged> {
+        let (keys, mut range) = (Keys(group), Keys(group).before(Index::Age, cutoff));
+        if let Some(PurgeCursor { time, position }) = cursor {
+            let id = MessageId::from_uuid(Uuid::from_u128(position))?;
+            range.start = format::after(&keys.entry(Index::Age, format::time_of(time)?, id));
+        } else {
+            for index in [Index::Ended, Index::Renewed] {
+                let mut pages = self.pages(keys.before(index, cutoff), PAGE);
+                while let Some(page) = pages.next().await? {
+                    alone!(self, group, |work| work.delete_ended(index, &page, cutoff).await?)?;
+                }
+            }
+        }
+        let page = self.pages(range, step).first().await?;
+        let Some((last, _)) = page.last() else {
+            return Ok(Purged::default());
+        };
+        let cursor = PurgeCursor {
+            time: format::micros(time_in_entry(last)?),
+            position: id_in(last)?.as_uuid().as_u128(),
+        };
+        let removed = alone!(self, group, |work| work.delete_records(&page, cutoff).await?)?;
+        Ok(Purged::new(removed, true).continued_at(cursor))
+    }
+
+    pub(crate) async fn count_purgeable(&self, keys: Keys<'_>, older_than: Duration) -> Result<u64> {
+        let Some(cutoff) = Purge::older_than(older_than).cutoff(self.clock(None).await?.now) else {
+            return Ok(0);
+        };
+        let (mut count, mut pages) = (0, self.pages(keys.before(Index::Age, cutoff), PAGE));
+        while let Some(page) = pages.next().await? {
+            for (key, _) in page {
+                let pending = self.peek_pending(keys, id_in(&key)?, Part::Renewal).await?;
+                count += u64::from(pending.is_none_or(|pending| has_ended(&pending, cutoff)));
+            }
+        }
+        Ok(count)
+    }
+}
+
+impl<K: KeyValue> Work<'_, K> {
+    async fn delete_ended(&mut self, index: Index, page: &[Entry], cutoff: SystemTime) -> Result<()> {
+        for (key, _) in page {
+            let id = id_in(key)?;
+            if index == Index::Renewed {
+                if self
+                    .lock_renewal(id)
+                    .await?
+                    .is_some_and(|renewal| renewal.until < cutoff)
+                {
+                    self.write(self.keys.part(id, Part::Renewal), None);
+                }
+                self.write(key.clone(), None);
+            } else if let Some(row) = self.lock_free_row(id).await? {
+                if has_ended(&row.pending, cutoff) && self.has_expired(&row).await? {
+                    self.put_row(id, Some(&row), None);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_records(&mut self, page: &[Entry], cutoff: SystemTime) -> Result<u64> {
+        let mut removed = 0;
+        for (key, _) in page {
+            let id = id_in(key)?;
+            if !self.try_lock(&self.keys.part(id, Part::Row)).await? || self.lock_row(id).await?.is_some() {
+                continue;
+            }
+            if let Some(record) = self.lock_record(id).await?.filter(|record| record.at < cutoff) {
+                self.put_record(id, Some(record), None);
+                removed += 1;
+            }
+        }
+        Ok(removed)
+    }
+
+    pub(crate) async fn forget(&mut self, id: MessageId) -> Result<bool> {
+        if !self.try_lock(&self.keys.part(id, Part::Row)).await? {
+            return Ok(false);
+        }
+        match self.lock_row(id).await? {
+            Some(row) if row.pending.state == Discarded => self.put_row(id, Some(&row), None),
+            Some(_) => return Ok(false),
+            None => {}
+        }
+        let record = self.lock_record(id).await?;
+        self.put_record(id, record, None);
+        Ok(record.is_some())
+    }
+}

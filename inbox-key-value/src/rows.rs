@@ -1,0 +1,197 @@
+//! Reads and writes pending messages, and keeps their entries in the indexes.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::PendingState::{Dead, Discarded, Leased, Running, Waiting};
+use inbox_core::{MessageId, PendingMessage, Result};
+
+use crate::format::{self, Index, Keys, NOTHING, Part, Queue, Renewal, Row, micros, queue_of, time_bytes, time_of};
+use crate::tx::Work;
+use crate::{Entry, KeyValue, KeyValueInbox};
+
+impl Row {
+    pub(crate) const fn id(&self) -> MessageId {
+        self.pending.message.id
+    }
+
+    pub(crate) const fn token(&self) -> i64 {
+        self.pending.message.token
+    }
+
+    /// Returns whether it has a lease, which may have expired.
+    pub(crate) const fn is_held(&self) -> bool {
+        matches!(self.pending.state, Running | Leased)
+    }
+
+    pub(crate) const fn is_held_with(&self, token: i64) -> bool {
+        self.is_held() && self.token() == token
+    }
+
+    /// Returns its queue, if the later messages there wait for it.
+    pub(crate) fn queue(&self) -> Option<Queue> {
+        let is_queued = matches!(self.pending.state, Waiting | Running) || self.pending.blocks_key;
+        self.pending.ordering_key.as_deref().filter(|_| is_queued).map(queue_of)
+    }
+
+    fn entries(&self, keys: Keys<'_>) -> Vec<Entry> {
+        let (pending, id, queue) = (&self.pending, self.id(), self.queue());
+        let mut entries = vec![(
+            keys.entry(Index::List, pending.created_at, id),
+            pending.state.as_str().into(),
+        )];
+        entries.extend(queue.map(|queue| (keys.in_queue(&queue, pending.created_at, id), NOTHING.into())));
+        let index = match pending.state {
+            Waiting if queue.is_none() => Index::Due,
+            Running => Index::Running,
+            Leased | Discarded => Index::Ended,
+            Waiting | Dead => return entries,
+        };
+        let key = |time| keys.ranked(index, time, time_bytes(pending.created_at), id.as_bytes());
+        let value = queue.map_or(NOTHING.into(), Vec::from);
+        entries.extend(pending.available_at.map(|time| (key(time), value)));
+        entries
+    }
+}
+
+/// Returns whether a message is due, or its lease has expired.
+pub(crate) fn is_due(pending: &PendingMessage, now: SystemTime) -> bool {
+    pending.available_at.is_some_and(|time| time <= now)
+}
+
+/// Returns the time `now + pause`, as exactly as it is stored.
+pub(crate) fn later(now: SystemTime, pause: Duration) -> Result<SystemTime> {
+    const MILLENNIUM: Duration = Duration::from_secs(31_556_952_000);
+    time_of(micros(now + pause.min(MILLENNIUM)))
+}
+
+impl<K: KeyValue> KeyValueInbox<K> {
+    /// Returns a committed message with the true end of its lease, and with all parts up to `last`.
+    pub(crate) async fn peek_pending(
+        &self,
+        keys: Keys<'_>,
+        id: MessageId,
+        last: Part,
+    ) -> Result<Option<PendingMessage>> {
+        let range = keys.part(id, Part::Row)..format::after(&keys.part(id, last));
+        let parts = self.pages(range, 3).first().await?;
+        let part = |part| {
+            parts
+                .iter()
+                .find(|(key, _)| *key == keys.part(id, part))
+                .map(|(_, value)| &value[..])
+        };
+        let Some(row) = part(Part::Row) else { return Ok(None) };
+        let mut pending = Row::read(keys, id, row)?.pending;
+        pending.available_at = self.renewed(&pending, part(Part::Renewal).map(Renewal::read).transpose()?);
+        if let Some(content) = part(Part::Content) {
+            format::read_content(content, &mut pending.message)?;
+        }
+        Ok(Some(pending))
+    }
+}
+
+impl<K: KeyValue> Work<'_, K> {
+    pub(crate) async fn lock_row(&mut self, id: MessageId) -> Result<Option<Row>> {
+        let value = self.lock(self.keys.part(id, Part::Row)).await?;
+        value.map(|value| Row::read(self.keys, id, &value)).transpose()
+    }
+
+    /// Returns `None` if the message is missing, or another transaction has locked it.
+    pub(crate) async fn lock_free_row(&mut self, id: MessageId) -> Result<Option<Row>> {
+        if self.try_lock(&self.keys.part(id, Part::Row)).await? {
+            return self.lock_row(id).await;
+        }
+        Ok(None)
+    }
+
+    /// Changes or deletes a locked message.
+    pub(crate) fn put_row(&mut self, id: MessageId, old: Option<&Row>, new: Option<&Row>) {
+        let [before, after] = [old, new].map(|row| row.map_or(Vec::new(), |row| row.entries(self.keys)));
+        for (key, _) in before.iter().filter(|entry| !after.contains(entry)) {
+            self.write(key.clone(), None);
+        }
+        for (key, value) in after.into_iter().filter(|entry| !before.contains(entry)) {
+            self.write(key, Some(value));
+        }
+        self.write(self.keys.part(id, Part::Row), new.map(Row::value));
+        if new.is_none() {
+            self.write(self.keys.part(id, Part::Content), None);
+        }
+        // A take looks at a running message when its lease ends.
+        let needs_hint = new.is_none_or(|new| new.pending.state != Running);
+        for (row, is_queued) in [(old, false), (new, true)] {
+            let Some((row, queue)) = row.and_then(|row| Some((row, row.queue()?))) else {
+                continue;
+            };
+            self.tx
+                .queued
+                .insert(self.keys.in_queue(&queue, row.pending.created_at, id), is_queued);
+            if needs_hint {
+                self.hint(&queue, self.now, *self.tx.nonce.as_bytes());
+            }
+        }
+    }
+
+    /// Asks a take to look at a queue. With another `nonce`, it is another hint, which a take that is under way does not delete.
+    pub(crate) fn hint(&mut self, queue: &Queue, time: SystemTime, nonce: [u8; 16]) {
+        let rank = std::array::from_fn(|place| queue[place]);
+        self.write(self.keys.ranked(Index::Due, time, rank, &nonce), Some(queue.into()));
+    }
+
+    /// Returns `false` if somebody holds a lease on the message.
+    pub(crate) async fn park(&mut self, message: &PendingMessage, delay: Duration) -> Result<bool> {
+        let old = self.lock_row(message.message.id).await?;
+        if let Some(old) = old.as_ref().filter(|old| old.is_held()) {
+            if !self.has_expired(old).await? {
+                return Ok(false);
+            }
+        }
+        self.put_message(old.as_ref(), message, delay).await.map(|()| true)
+    }
+
+    /// Stores a locked message with its content, at the end of its queue.
+    pub(crate) async fn put_message(
+        &mut self,
+        old: Option<&Row>,
+        message: &PendingMessage,
+        delay: Duration,
+    ) -> Result<()> {
+        let (id, mut earliest) = (message.message.id, micros(self.now));
+        if let Some(key) = &message.ordering_key {
+            // The clock may have gone back.
+            let last = self.store.pages(self.keys.queue(&queue_of(key)), 1).descending();
+            for (last, _) in last.first().await? {
+                earliest = earliest.max(micros(format::time_in_queue(&last)?) + 1);
+            }
+        }
+        let mut row = Row {
+            pending: message.clone(),
+            payload_bytes: message.message.payload.len(),
+        };
+        let pending = &mut row.pending;
+        pending.created_at = time_of(self.store.next_number(earliest))?;
+        pending.available_at = (pending.state != Dead).then_some(later(self.now, delay)?);
+        pending.blocks_key &= pending.state == Dead && pending.ordering_key.is_some();
+        self.put_row(id, old, Some(&row));
+        self.write(
+            self.keys.part(id, Part::Content),
+            Some(format::content(&message.message)),
+        );
+        Ok(())
+    }
+
+    /// Returns a token that is greater than all earlier ones of the message, even if it was deleted in between.
+    pub(crate) fn next_token(&self, row: &Row) -> i64 {
+        self.store
+            .next_number(micros(self.now).max(row.token().saturating_add(1)))
+    }
+
+    /// Returns a locked message with a new lease, and one more attempt.
+    pub(crate) fn leased(&self, old: &Row, duration: Duration) -> Result<Row> {
+        let mut new = old.clone();
+        let message = &mut new.pending.message;
+        (message.token, message.attempt) = (self.next_token(old), message.attempt.saturating_add(1));
+        new.pending.available_at = Some(later(self.now, duration)?);
+        Ok(new)
+    }
+}

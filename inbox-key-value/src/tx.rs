@@ -1,0 +1,170 @@
+//! [`KeyValueTx`], and [`Work`]: one operation within it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::time::SystemTime;
+
+use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::{ConsumerGroup, Key, MessageId, Result};
+
+use crate::format::{Index, Keys, NOTHING, Stamp};
+use crate::{KeyValue, KeyValueInbox};
+
+/// An open transaction of a [`KeyValueInbox`]. It dereferences to your database's own. Dropping it rolls it back.
+pub struct KeyValueTx<T> {
+    pub(crate) inner: T,
+    /// The records of settled messages. They get their time at the commit, so that duplicates do not wait for a handler.
+    pub(crate) settled: Vec<Key>,
+    /// The places in queues that this transaction has filled or left. A scan does not show them yet.
+    pub(crate) queued: BTreeMap<Vec<u8>, bool>,
+    pub(crate) enqueues: UnfinishedEnqueues,
+    /// Tells its hints from those of all other transactions.
+    pub(crate) nonce: uuid::Uuid,
+}
+
+impl<T> KeyValueTx<T> {
+    pub(crate) fn new(inner: T) -> Self {
+        Self {
+            inner,
+            settled: Vec::new(),
+            queued: BTreeMap::new(),
+            enqueues: UnfinishedEnqueues::default(),
+            nonce: uuid::Uuid::new_v4(),
+        }
+    }
+}
+
+impl<T> Deref for KeyValueTx<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.inner
+    }
+}
+
+impl<T> DerefMut for KeyValueTx<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.inner
+    }
+}
+
+impl<T> fmt::Debug for KeyValueTx<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyValueTx").finish_non_exhaustive()
+    }
+}
+
+/// Locks keys of one group at one time, and collects writes until it is [finished](Self::finish).
+pub(crate) struct Work<'w, K: KeyValue> {
+    pub(crate) store: &'w KeyValueInbox<K>,
+    pub(crate) tx: &'w mut KeyValueTx<K::Tx>,
+    pub(crate) keys: Keys<'w>,
+    pub(crate) now: SystemTime,
+    pub(crate) timeline: String,
+    writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// Locked keys without a value. The database may have inserted a row for each.
+    absent: BTreeSet<Vec<u8>>,
+}
+
+impl<'w, K: KeyValue> Work<'w, K> {
+    pub(crate) async fn begin(
+        store: &'w KeyValueInbox<K>,
+        tx: &'w mut KeyValueTx<K::Tx>,
+        group: &'w ConsumerGroup,
+    ) -> Result<Self> {
+        let clock = store.clock(Some(&mut tx.inner)).await?;
+        Ok(Self {
+            store,
+            tx,
+            keys: Keys(group),
+            now: clock.now,
+            timeline: clock.timeline,
+            writes: BTreeMap::new(),
+            absent: BTreeSet::new(),
+        })
+    }
+
+    pub(crate) async fn lock(&mut self, key: Vec<u8>) -> Result<Option<Vec<u8>>> {
+        if let Some(own) = self.writes.get(&key) {
+            return Ok(own.clone());
+        }
+        let value = self.store.database().lock(&mut self.tx.inner, &key).await?;
+        if value.is_none() {
+            self.absent.insert(key);
+        }
+        Ok(value)
+    }
+
+    pub(crate) async fn try_lock(&mut self, key: &[u8]) -> Result<bool> {
+        self.store.database().try_lock(&mut self.tx.inner, key).await
+    }
+
+    pub(crate) fn write(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
+        self.writes.insert(key, value);
+    }
+
+    /// Sends the writes to the database. Returns whether there were any.
+    pub(crate) async fn finish(mut self) -> Result<bool> {
+        let has_writes = !self.writes.is_empty();
+        for key in self.absent {
+            self.writes.entry(key).or_insert(None);
+        }
+        if !self.writes.is_empty() {
+            let writes = self.writes.into_iter().collect();
+            self.store.database().write(&mut self.tx.inner, writes).await?;
+        }
+        Ok(has_writes)
+    }
+
+    pub(crate) async fn lock_record(&mut self, id: MessageId) -> Result<Option<Stamp>> {
+        self.lock(self.keys.record(id))
+            .await?
+            .as_deref()
+            .map(Stamp::read)
+            .transpose()
+    }
+
+    /// Writes or deletes a locked record.
+    pub(crate) fn put_record(&mut self, id: MessageId, old: Option<Stamp>, new: Option<Stamp>) {
+        if let Some(old) = old {
+            self.write(self.keys.entry(Index::Age, old.at, id), None);
+        }
+        match new {
+            Some(new) => self.write(self.keys.entry(Index::Age, new.at, id), Some(NOTHING.into())),
+            None => self.write(self.keys.answer(id), None),
+        }
+        self.write(self.keys.record(id), new.map(Stamp::value));
+    }
+}
+
+/// Runs `$body` with a [`Work`] in a transaction of its own, and again after a conflict. Commits if it has written anything.
+///
+/// This is a macro, because the future of an async closure cannot be declared `Send`.
+macro_rules! alone {
+    ($store:expr, $group:expr, |$work:ident| $body:expr) => {
+        $crate::tx::repeat(|| async {
+            let mut tx = inbox_core::Transactions::begin($store).await?;
+            let mut $work = $crate::tx::Work::begin($store, &mut tx, $group).await?;
+            let answer = $body;
+            if $work.finish().await? {
+                $store.database().commit(tx.inner).await?;
+            }
+            Ok(answer)
+        })
+        .await
+    };
+}
+pub(crate) use alone;
+
+pub(crate) async fn repeat<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
+    const ATTEMPTS: u64 = 20;
+    for millis in 1..ATTEMPTS {
+        match attempt().await {
+            Err(error) if error.kind() == inbox_core::ErrorKind::Conflict => {}
+            answer => return answer,
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(millis)).await;
+    }
+    attempt().await
+}

@@ -1,0 +1,174 @@
+//! The step that installs `message_id`, `enqueue` and `send`, for triggers and for services in other languages.
+//!
+//! Their bodies are templates for PostgreSQL's `format`, because only the server knows the schemas of the tables. So they work
+//! with any `search_path`.
+
+use inbox_core::MessageId;
+
+use super::names::{Names, literal, regclass};
+use super::pending::{REPLACE, UNLESS_LEASED};
+use super::schema::{Step, block, schema_of};
+
+/// Raise this when a function changes, so that `setup` replaces it.
+const VERSION: u32 = 1;
+
+/// Matches UTF-8 in hexadecimal digits that has only what Rust takes for white space. Bytes mean the same in each locale.
+const BLANK: &str = "'^(0[9a-d]|20|c285|c2a0|e19a80|e2808[0-9a]|e280a[89f]|e2819f|e38080)*$'";
+
+/// The same for text with a control character.
+const HAS_CONTROL: &str = "'^(..)*([01].|7f|c2[89].)'";
+
+pub(crate) fn install_functions(names: &Names) -> Step {
+    let in_schema = |table: &str, name: &str| format!("{}::text || {}", schema_of(table), literal(&format!(".{name}")));
+    let function = |suffix| in_schema(&names.pending, &names.bare_sibling(suffix));
+    let (records, pending) = (in_schema(&names.table, &names.bare_table()), function("pending"));
+    let (message_id, enqueue, send) = (function("message_id"), function("enqueue"), function("send"));
+    let create = |name: &str, signature: &str, body: &str| {
+        let head = format!("({signature} LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS ");
+        format!(
+            "EXECUTE 'CREATE OR REPLACE FUNCTION ' || {name} || {head}\n|| quote_literal(format({body},\n\
+             {records},\n{pending},\n{message_id},\n{enqueue},\n{send}));\n",
+            head = literal(&head),
+            body = literal(&body.replace("{blank}", BLANK)),
+        )
+    };
+    let mut statements = create(&message_id, "id text) RETURNS uuid STABLE", &message_id_body());
+    for (name, body, for_text) in [(&enqueue, enqueue_body(), "%4$s"), (&send, SEND.into(), "%5$s")] {
+        statements += &create(name, &signature("bytea"), &body);
+        statements += &create(name, &signature("text"), &WITH_TEXT.replace("{function}", for_text));
+    }
+    let signature = format!("{message_id} || '(text)'");
+    let comment = format!("'inbox-pattern functions {VERSION} for ' || {records} || ' and ' || {pending}");
+    Step {
+        name: "installing the SQL functions",
+        is_needed: format!(
+            "{} IS NOT NULL AND obj_description(to_regprocedure({signature}), 'pg_proc') IS DISTINCT FROM {comment}",
+            regclass(&names.pending)
+        ),
+        portion: None,
+        statements: block(&format!(
+            "{statements}EXECUTE 'COMMENT ON FUNCTION ' || {signature} || ' IS ' || quote_literal({comment});"
+        )),
+    }
+}
+
+fn signature(payload: &str) -> String {
+    format!(
+        "consumer_group text, id text, subject text, payload {payload}, ordering_key text DEFAULT NULL, \
+         headers jsonb DEFAULT NULL, delay interval DEFAULT NULL) RETURNS boolean"
+    )
+}
+
+/// Follows [`MessageId::new`].
+fn message_id_body() -> String {
+    format!(
+        r#"
+DECLARE
+    bytes bytea := convert_to(id, 'UTF8');
+    crypto regnamespace;
+BEGIN
+    IF id IS NULL OR encode(bytes, 'hex') ~ {{blank}}
+        OR id COLLATE "C" ~ '^(0{{32}}|(urn:uuid:)?0{{8}}(-0{{4}}){{3}}-0{{12}}|[{{]0{{8}}(-0{{4}}){{3}}-0{{12}}[}}])$' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'inbox: the message id is missing, blank or the nil UUID';
+    END IF;
+    IF id COLLATE "C" ~ '^[0-9a-fA-F]{{8}}(-[0-9a-fA-F]{{4}}){{3}}-[0-9a-fA-F]{{12}}$' THEN
+        RETURN id::uuid;
+    END IF;
+    SELECT extnamespace INTO crypto FROM pg_extension WHERE extname = 'pgcrypto';
+    IF NOT FOUND THEN
+        RAISE feature_not_supported USING MESSAGE = 'inbox: a message id that is no UUID needs the extension pgcrypto',
+            HINT = 'Run CREATE EXTENSION pgcrypto, or use a UUID as the id.';
+    END IF;
+    EXECUTE 'SELECT ' || crypto::text || '.digest($1, ''sha1'')' INTO bytes USING uuid_send('{namespace}') || bytes;
+    bytes := set_byte(set_byte(bytes, 6, get_byte(bytes, 6) & 15 | 80), 8, get_byte(bytes, 8) & 63 | 128);
+    RETURN encode(substr(bytes, 1, 16), 'hex')::uuid;
+END
+"#,
+        namespace = MessageId::NAMESPACE
+    )
+}
+
+/// Follows `sql::enqueue`. An error undoes the record too.
+///
+/// The lock on the record of a duplicate is written to the log, so the commit waits until a synchronous standby has that record.
+fn enqueue_body() -> String {
+    format!(
+        "
+#variable_conflict use_column
+DECLARE
+    the_id uuid := %3$s(id);
+    the_group text COLLATE \"C\" := consumer_group;
+    the_key text := ordering_key;
+    the_headers text;
+BEGIN
+    IF (octet_length(convert_to(the_group, 'UTF8')) BETWEEN 1 AND 255) IS NOT TRUE
+        OR encode(convert_to(the_group, 'UTF8'), 'hex') ~ {HAS_CONTROL} THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'inbox: a consumer group has 1 to 255 bytes, and no control character';
+    ELSIF subject IS NULL OR payload IS NULL THEN
+        RAISE null_value_not_allowed USING MESSAGE = 'inbox: the subject or the payload is NULL; pass an empty one instead';
+    ELSIF delay NOT BETWEEN interval '0' AND interval '100 years' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'inbox: the delay is negative, or longer than 100 years';
+    ELSIF jsonb_typeof(headers) <> 'object' OR jsonb_path_exists(headers, 'strict $.* ? (@.type() != \"string\")', silent => true) THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'inbox: the headers must be a JSON object whose values are strings';
+    END IF;
+    SELECT coalesce(jsonb_agg(jsonb_build_array(key, value)), '[]') INTO the_headers FROM jsonb_each(headers);
+    IF octet_length(payload) > {max_size} THEN
+        RAISE program_limit_exceeded USING MESSAGE = 'inbox: the payload has more than {max_size} bytes';
+    END IF;
+    IF octet_length(convert_to(the_key, 'UTF8')) > 2000 THEN
+        the_key := left(the_key, 100) || '#' || encode(sha256(convert_to(the_key, 'UTF8')), 'hex');
+    END IF;
+
+    FOR attempt IN 1..3 LOOP
+        INSERT INTO %1$s (event_id, consumer_group) VALUES (the_id, the_group) ON CONFLICT (event_id, consumer_group) DO NOTHING;
+        IF FOUND THEN
+            INSERT INTO %2$s AS p (consumer_group, event_id, state, attempts, token, message_id, subject, headers, payload,
+                available_at, ordering_key)
+            VALUES (the_group, the_id, 'waiting', 0, 0, $2, $3, the_headers, $4,
+                clock_timestamp() + coalesce($7, interval '0'), the_key)
+            {REPLACE}
+            {UNLESS_LEASED};
+            IF FOUND THEN
+                RETURN true;
+            END IF;
+            RAISE serialization_failure USING MESSAGE = 'inbox: a consumer holds a lease on a message with this id; try again';
+        END IF;
+        PERFORM FROM %1$s WHERE event_id = the_id AND consumer_group = the_group FOR KEY SHARE;
+        IF FOUND THEN
+            RETURN false;
+        END IF;
+    END LOOP;
+    RAISE object_not_in_prerequisite_state USING MESSAGE = 'inbox: the record of the message was not stored, and cannot be read',
+        HINT = 'Check whether a trigger or row security hides records from this role.';
+END
+",
+        max_size = crate::pending::MAX_PAYLOAD_BYTES,
+    )
+}
+
+/// Follows `Outbox::send`.
+const SEND: &str = "
+DECLARE
+    outbox text := nullif(consumer_group, '') || '-outbox';
+BEGIN
+    IF subject IS NULL OR encode(convert_to(subject, 'UTF8'), 'hex') ~ {blank} THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'inbox: cannot send a message without a subject';
+    END IF;
+    IF octet_length(convert_to(id, 'UTF8')) > 255 THEN
+        id := %3$s(id);
+    END IF;
+    IF jsonb_typeof(headers) = 'object' THEN
+        SELECT jsonb_object_agg(key, value) INTO headers FROM jsonb_each(headers)
+        WHERE lower(key COLLATE \"C\") NOT IN ('inbox-outbox', 'inbox-reread')
+            AND (lower(key COLLATE \"C\") <> 'inbox-key' OR ordering_key IS NULL);
+    END IF;
+    headers := coalesce(headers, '{}') || jsonb_strip_nulls(jsonb_build_object('Inbox-Outbox', outbox, 'Inbox-Key', ordering_key));
+    RETURN %4$s(outbox, id, subject, payload, ordering_key, headers, delay);
+END
+";
+
+const WITH_TEXT: &str = "
+BEGIN
+    RETURN {function}(consumer_group, id, subject, convert_to(payload, 'UTF8'), ordering_key, headers, delay);
+END
+";

@@ -1,0 +1,88 @@
+//! A released process in the group neither fires nor disturbs timers, and processes their messages.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use inbox::{Inbox, MessageId, Pending, Timer, Transactions, Upkeep};
+
+use crate::deployment::Version::{self, Released, Today};
+use crate::deployment::{Deployment, Process, released_has_checkpoints, succeed};
+use crate::program::Store;
+
+#[tokio::test]
+async fn timer_fires_once_and_not_early_beside_a_released_process() {
+    if !released_has_checkpoints() {
+        return;
+    }
+    for store in Store::one_of_each() {
+        let (url, deployment) = (store.url(), Deployment::start(store).await);
+        match url.split_once(':').unwrap() {
+            ("sqlite", path) => fire(inbox::sqlite::SqliteInbox::open(path).await.unwrap(), &deployment).await,
+            #[cfg(feature = "mysql")]
+            ("mysql", _) => {
+                let pool = inbox::mysql::sqlx::MySqlPool::connect(&url).await.unwrap();
+                fire(inbox::mysql::MySqlInbox::new(pool), &deployment).await;
+            }
+            #[cfg(feature = "postgres")]
+            ("postgres", _) => {
+                fire(
+                    inbox::postgres::PostgresInbox::connect(&url).await.unwrap(),
+                    &deployment,
+                )
+                .await
+            }
+            #[cfg(feature = "redis")]
+            ("redis", _) => {
+                let store = inbox::redis::RedisInbox::builder().prefix("{billing}:inbox");
+                fire(store.connect(&*url).await.unwrap(), &deployment).await;
+            }
+            _ => panic!("no store for {url}"),
+        }
+    }
+}
+
+async fn fire(store: impl Transactions + Pending + Upkeep, deployment: &Deployment) {
+    let start = |version: Version| {
+        Process(
+            deployment
+                .billing(version, "--follow")
+                .stdout(Stdio::null())
+                .spawn()
+                .unwrap(),
+        )
+    };
+    let mut processes = vec![start(Released)];
+    deployment.wait_for(&mut processes, 0).await;
+
+    let inbox = Inbox::new(store, "billing").unwrap();
+    let mut tx = inbox.store().begin().await.unwrap();
+    for (name, hours) in [("later", 1), ("now", 0)] {
+        let order = serde_json::json!({"order_id": name, "customer_id": "c", "amount_cents": 1, "currency": "EUR"});
+        let timer = Timer::json(name, &order).unwrap().id(name).subject("order.created");
+        inbox
+            .set_timer(&mut tx, timer.after(Duration::from_hours(hours)))
+            .await
+            .unwrap();
+    }
+    inbox.store().commit(tx).await.unwrap();
+    // The released command makes both timers due.
+    for command in ["stats", "check", "pending retry --waiting --all --no-wait"] {
+        succeed(deployment.inbox(Released, command));
+    }
+    assert_eq!(inbox.timers(9, 9).await.unwrap().len(), 2);
+
+    processes.push(start(Today));
+    let [now, later] = ["now", "later"].map(|name| MessageId::new(name).unwrap());
+    while inbox.find(now).await.unwrap().is_none() || inbox.find_pending(now).await.unwrap().is_some() {
+        deployment.wait_for(&mut processes, 0).await;
+        assert_eq!(inbox.count_pending().await.unwrap().dead, 0);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    drop(processes);
+    assert!(inbox.find(later).await.unwrap().is_none() && inbox.find_timer("later").await.unwrap().is_some());
+    let totals = deployment.billing(Released, "").output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&totals.stdout).contains("invoices                     297\n"),
+        "{totals:?}"
+    );
+}
