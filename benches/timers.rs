@@ -16,13 +16,15 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use futures_util::future::try_join_all;
-use inbox::{BoxError, Cancellation, Consumer, Inbox, MemoryBroker, Timer, Transactions};
+use inbox::for_consumers::timers::TimerChange;
+use inbox::{BoxError, Cancellation, Consumer, Inbox, MemoryBroker, Pending, Timer, Transactions};
 use inbox_test_servers::{MongoDb, mysql_url, postgres_url, redis_url};
 
 use crate::ledgers::{Ledger, MySql, Postgres, Redis, Result, Sqlite};
 
 const SMALL: u32 = 1_000;
-const PER_TRANSACTION: u32 = 100;
+const PER_TRANSACTION: u32 = 1_000;
+const DELAY: Duration = Duration::from_secs(100_000);
 const SAMPLES: u32 = 1_000;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -81,7 +83,9 @@ async fn measure(ledger: &impl Ledger, arguments: &Arguments) -> Result {
             times[1][place].push(start.elapsed());
             assert_eq!(answer, Cancellation::Cancelled);
             let start = Instant::now();
-            set(inbox, number..number + 1).await?;
+            let mut tx = inbox.store().begin().await?;
+            inbox.set_timer(&mut tx, timer(number)?).await?;
+            inbox.store().commit(tx).await?;
             times[0][place].push(start.elapsed());
         }
     }
@@ -104,21 +108,26 @@ async fn open<L: Ledger>(ledger: &L, name: &str) -> Result<Inbox<L::Store>> {
 
 async fn filled<L: Ledger>(ledger: &L, size: u32) -> Result<Inbox<L::Store>> {
     let inbox = open(ledger, &format!("timers_{size}")).await?;
+    // A million calls of `set_timer` would take an hour on some stores, so this parks the same rows in batches.
     for first in (0..size).step_by(PER_TRANSACTION as usize) {
-        set(&inbox, first..size.min(first + PER_TRANSACTION)).await?;
+        let change = |number| TimerChange::set(inbox.group(), timer(number)?);
+        let changes: Vec<_> = (first..size.min(first + PER_TRANSACTION))
+            .map(change)
+            .collect::<inbox::Result<_>>()?;
+        let rows = changes.iter().filter_map(TimerChange::replacement);
+        let mut tx = inbox.store().begin().await?;
+        inbox
+            .store()
+            .park_batch(&mut tx, &rows.map(|(row, _)| (row, DELAY)).collect::<Vec<_>>())
+            .await?;
+        inbox.store().commit(tx).await?;
     }
     Ok(inbox)
 }
 
-async fn set(inbox: &Inbox<impl Transactions>, numbers: std::ops::Range<u32>) -> Result {
-    let mut tx = inbox.store().begin().await?;
-    for number in numbers {
-        let timer = Timer::json(format!("remind-{number}"), &number)?.id(number.to_string());
-        inbox
-            .set_timer(&mut tx, timer.subject("remind").after(100_000 * SECOND))
-            .await?;
-    }
-    Ok(inbox.store().commit(tx).await?)
+fn timer(number: u32) -> inbox::Result<Timer> {
+    let timer = Timer::json(format!("remind-{number}"), &number)?.id(number.to_string());
+    Ok(timer.subject("remind").after(DELAY))
 }
 
 /// Each consumer has a store of its own, as a process would.

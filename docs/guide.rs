@@ -30,6 +30,7 @@ pages! {
     Ids: "ids.md",
     Payloads: "payloads.md",
     Outbox: "outbox.md",
+    Timers: "timers.md",
     Concurrency: "concurrency.md",
     Http: "http.md",
     Testing: "testing.md",
@@ -57,6 +58,7 @@ pages! {
     Performance: "performance.md",
     Architecture: "architecture.md",
     WritingAStore: "writing-a-store.md",
+    WritingAFastStore: "writing-a-fast-store.md",
     WritingABroker: "writing-a-broker.md",
 }
 

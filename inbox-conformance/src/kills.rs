@@ -33,7 +33,7 @@ const LEASE: Duration = Duration::from_millis(300);
 ///
 /// Panics if an effect is lost or repeated, if a process ends by itself, or if the test does not run in a thread of its name.
 pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
-    let consumer = async |place: &str| {
+    let consumer = async move |place: &str| {
         Context::new(erase(open(place).await), false)
             .without_bystander()
             .consumer("kills")

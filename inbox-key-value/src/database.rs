@@ -90,7 +90,7 @@ pub trait KeyValue: Send + Sync + 'static {
         Ok(true)
     }
 
-    /// Rolls a handler's transaction back, and waits for that. The default drops it.
+    /// Rolls a transaction back, and waits until its locks are free. The default drops it.
     ///
     /// If a handler can end its transaction by a statement, this and [`commit`](Self::commit) must notice it. They then return
     /// [`ErrorKind::TransactionEnded`], [with possible effects](inbox_core::Error::with_possible_effects).

@@ -109,8 +109,10 @@ impl<K: KeyValue> Work<'_, K> {
 
     /// Returns the message before and after an operator's change, if it is the one that they mean.
     async fn changed(&mut self, seen: Revision, change: PendingChange) -> Result<Option<(Row, Row)>> {
-        let is_meant = |row: &Row| seen.matches(row.pending.state, row.token());
-        let Some(old) = self.lock_free_row(seen.id).await?.filter(is_meant) else {
+        let Some(old) = self
+            .lock_row_if(seen.id, |pending| seen.matches(pending.state, pending.message.token))
+            .await?
+        else {
             return Ok(None);
         };
         let mut new = old.clone();

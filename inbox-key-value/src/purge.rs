@@ -117,7 +117,7 @@ impl<K: KeyValue> Work<'_, K> {
         let mut removed = 0;
         for (key, _) in page {
             let id = id_in(key)?;
-            if !self.try_lock(&self.keys.part(id, Part::Row)).await? || self.lock_row(id).await?.is_some() {
+            if self.is_pending(id).await? {
                 continue;
             }
             if let Some(record) = self.lock_record(id).await?.filter(|record| record.at < cutoff) {
@@ -128,14 +128,16 @@ impl<K: KeyValue> Work<'_, K> {
         Ok(removed)
     }
 
+    /// After `false`, nobody can park the message before this transaction ends.
+    async fn is_pending(&mut self, id: MessageId) -> Result<bool> {
+        Ok(self.store.peek(self.keys.part(id, Part::Row)).await?.is_some() || self.lock_row(id).await?.is_some())
+    }
+
     pub(crate) async fn forget(&mut self, id: MessageId) -> Result<bool> {
-        if !self.try_lock(&self.keys.part(id, Part::Row)).await? {
+        if let Some(row) = self.lock_row_if(id, |pending| pending.state == Discarded).await? {
+            self.put_row(id, Some(&row), None);
+        } else if self.is_pending(id).await? {
             return Ok(false);
-        }
-        match self.lock_row(id).await? {
-            Some(row) if row.pending.state == Discarded => self.put_row(id, Some(&row), None),
-            Some(_) => return Ok(false),
-            None => {}
         }
         let record = self.lock_record(id).await?;
         self.put_record(id, record, None);

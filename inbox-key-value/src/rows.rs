@@ -96,6 +96,24 @@ impl<K: KeyValue> Work<'_, K> {
         value.map(|value| Row::read(self.keys, id, &value)).transpose()
     }
 
+    /// Returns the message if it meets a condition. It looks without a lock first, so that it waits for no handler.
+    pub(crate) async fn lock_row_if(
+        &mut self,
+        id: MessageId,
+        is_meant: impl Fn(&PendingMessage) -> bool,
+    ) -> Result<Option<Row>> {
+        if self
+            .store
+            .peek_pending(self.keys, id, Part::Renewal)
+            .await?
+            .as_ref()
+            .is_some_and(&is_meant)
+        {
+            return Ok(self.lock_row(id).await?.filter(|row| is_meant(&row.pending)));
+        }
+        Ok(None)
+    }
+
     /// Returns `None` if the message is missing, or another transaction has locked it.
     pub(crate) async fn lock_free_row(&mut self, id: MessageId) -> Result<Option<Row>> {
         if self.try_lock(&self.keys.part(id, Part::Row)).await? {

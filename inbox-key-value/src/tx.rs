@@ -149,6 +149,9 @@ macro_rules! alone {
             let answer = $body;
             if $work.finish().await? {
                 $store.database().commit(tx.inner).await?;
+            } else {
+                // Otherwise, the caller's next step could still meet the locks.
+                $store.database().rollback(tx.inner).await?;
             }
             Ok(answer)
         })

@@ -3,7 +3,7 @@
 use std::error::Error as StdError;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::Health;
+use inbox_core::{EarlyEnd, Health};
 use inbox_key_value::{Clock, Entry, Error, ErrorKind, KeyValue, Result, Scan, Write, async_trait};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{PgPool, Postgres, query, query_as, query_scalar, raw_sql};
@@ -11,9 +11,10 @@ use sqlx::{PgPool, Postgres, query, query_as, query_scalar, raw_sql};
 type Tx = sqlx::Transaction<'static, Postgres>;
 
 /// PostgreSQL answers the `COMMIT` of a failed transaction with success, and a handler could send its own. So each transaction
-/// has a cursor that fails if it is committed. Closing it proves that the transaction is intact.
+/// has a cursor that fails if it is committed. Closing it proves that the transaction is intact, and the savepoint that it is
+/// still the same one.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '5s';
-                     DECLARE inbox CURSOR WITH HOLD FOR SELECT 1 / floor(random())::int";
+                     DECLARE inbox CURSOR WITH HOLD FOR SELECT 1 / floor(random())::int; SAVEPOINT inbox";
 
 /// The table `inbox`.
 #[derive(Debug)]
@@ -88,7 +89,9 @@ impl KeyValue for SqlTable {
     }
 
     async fn commit(&self, mut tx: Tx) -> Result<()> {
-        raw_sql("CLOSE inbox").execute(&mut *tx).await.map_err(failed)?;
+        if let Err(error) = raw_sql("CLOSE inbox").execute(&mut *tx).await {
+            return self.rollback(tx).await.and(Err(failed(error)));
+        }
         tx.commit().await.map_err(|error| match kind_of(&error) {
             ErrorKind::Unavailable => {
                 Error::new(ErrorKind::OutcomeUnknown, "no answer to the commit").with_source(error)
@@ -98,10 +101,8 @@ impl KeyValue for SqlTable {
     }
 
     async fn rollback(&self, mut tx: Tx) -> Result<()> {
-        match raw_sql("CLOSE inbox").execute(&mut *tx).await.map_err(failed) {
-            Err(error) if error.may_have_effects() => Err(error),
-            _ => tx.rollback().await.map_err(failed),
-        }
+        raw_sql("ROLLBACK TO inbox").execute(&mut *tx).await.map_err(failed)?;
+        tx.rollback().await.map_err(failed)
     }
 
     async fn scan(&self, scan: Scan) -> Result<Vec<Entry>> {
@@ -159,7 +160,7 @@ fn kind_of(error: &sqlx::Error) -> ErrorKind {
         (sqlx::Error::PoolTimedOut, _) | (_, Some("55P03" | "53300")) => ErrorKind::Busy,
         (_, Some("57P01" | "57P02" | "57P03" | "25006"))
         | (sqlx::Error::Io(_) | sqlx::Error::Protocol(_) | sqlx::Error::Tls(_), _) => ErrorKind::Unavailable,
-        (_, Some("25P02" | "34000")) => ErrorKind::TransactionEnded,
+        (_, Some("25P01" | "25P02" | "3B001")) => ErrorKind::TransactionEnded,
         (_, Some("42P01")) => ErrorKind::Schema,
         _ => ErrorKind::Store,
     }
@@ -167,7 +168,10 @@ fn kind_of(error: &sqlx::Error) -> ErrorKind {
 
 fn failed(error: sqlx::Error) -> Error {
     let failure = match (kind_of(&error), code_of(&error).as_deref()) {
-        (kind, Some("34000")) => Error::new(kind, "the handler has ended its transaction").with_possible_effects(),
+        (kind, Some("25P02")) => Error::new(kind, "a statement has failed").with_early_end(EarlyEnd::RolledBack),
+        (kind @ ErrorKind::TransactionEnded, _) => {
+            Error::new(kind, "the handler has ended its transaction").with_possible_effects()
+        }
         (kind @ ErrorKind::Schema, _) => Error::new(kind, "the table `inbox` is missing; call `setup`"),
         (kind, _) => Error::new(kind, "PostgreSQL has failed"),
     };

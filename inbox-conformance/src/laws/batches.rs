@@ -56,7 +56,7 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
         let claims = match consumer.store.try_claim_batch(&mut tx, &consumer.group, &batch).await {
             // `Inbox::process_batch` then splits the batch.
             Err(error) if error.kind() == ErrorKind::InvalidInput => return consumer.rollback(tx).await,
-            claims => claims?,
+            claims => claims.map_err(|error| Problem::new("no error", describe(&error)))?,
         };
         let wrong = claims.iter().filter(|claim| answer(claim) != expected).count();
         expect(

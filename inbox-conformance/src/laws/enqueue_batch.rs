@@ -10,7 +10,7 @@ use super::enqueue::enqueue;
 use super::take_batch::drain;
 use crate::Law;
 use crate::consumer::Consumer;
-use crate::context::{Check, Context, Tasks, expect};
+use crate::context::{Check, Context, Problem, Tasks, describe, expect};
 use crate::erased::Tx;
 use crate::pending::{Change, HOUR, LONG, expect_same, ids_of};
 
@@ -191,7 +191,7 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
     let answers = match consumer.store.enqueue_batch(&mut tx, &batch).await {
         // The database limits the size of a transaction.
         Err(error) if error.kind() == ErrorKind::InvalidInput => return consumer.rollback(tx).await,
-        answers => answers?,
+        answers => answers.map_err(|error| Problem::new("no error", describe(&error)))?,
     };
     let new = answers.iter().filter(|answer| matches!(answer, Ok(New))).count();
     expect_same(&[answers.len(), new], &[count; 2])?;

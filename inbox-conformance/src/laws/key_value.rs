@@ -125,12 +125,16 @@ async fn own_writes(cx: &Context, database: &AnyDatabase) -> Check {
 /// Locks one key, and writes its number plus one to another key, which may be the same.
 async fn copy(database: &AnyDatabase, from: &[u8], to: &[u8]) -> Result<Tx> {
     let mut tx = database.begin().await?;
-    database.lock(&mut tx, from).await?;
-    finish_copy(database, tx, from, to).await
+    let value = database.lock(&mut tx, from).await?;
+    finish_copy(database, tx, (from, value), to).await
 }
 
-async fn finish_copy(database: &AnyDatabase, mut tx: Tx, from: &[u8], to: &[u8]) -> Result<Tx> {
-    let value = database.lock(&mut tx, from).await?;
+async fn finish_copy(
+    database: &AnyDatabase,
+    mut tx: Tx,
+    (from, value): (&[u8], Option<Vec<u8>>),
+    to: &[u8],
+) -> Result<Tx> {
     database.lock(&mut tx, to).await?;
     let number = value.as_ref().and_then(|value| value.first().copied()).unwrap_or(0);
     let mut writes = vec![(to.to_vec(), Some(vec![number + 1]))];
@@ -147,7 +151,7 @@ async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2],
     }
     cx.step("the first transaction locked its key");
     let mut tx = one.database().begin().await?;
-    one.database().lock(&mut tx, a).await?;
+    let value = one.database().lock(&mut tx, a).await?;
     cx.step("the second one locked its key, wrote and committed");
     let (other, keys) = (other.clone(), (b.clone(), a.clone()));
     let mut rival = Tasks::start([async move {
@@ -158,7 +162,7 @@ async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2],
     cx.step("the first one wrote and committed");
     let first = async {
         one.database()
-            .commit(finish_copy(one.database(), tx, a, b).await?)
+            .commit(finish_copy(one.database(), tx, (a, value), b).await?)
             .await
     };
     results.push(has_committed(first.await)?);

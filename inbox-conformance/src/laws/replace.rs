@@ -74,10 +74,10 @@ async fn content(one: &Consumer) -> Check {
 
 async fn times(one: &Consumer) -> Check {
     one.cx.case(
-        "messages that are due after an hour, in the year 2200 and since 1970",
+        "messages that are due after an hour, in the year 2090 and since 1970",
         "the due time is wrong, or a take does not return the end of its lease as `available_at`",
     );
-    let future = SystemTime::UNIX_EPOCH + Duration::from_secs(7_258_118_400);
+    let future = SystemTime::UNIX_EPOCH + Duration::from_secs(3_786_912_000);
     let (ids, mut tx) = (one.cx.new_ids(3), one.begin().await?);
     for (&id, due) in ids
         .iter()

@@ -131,6 +131,6 @@ async fn broken_database_fails_a_law_that_says_why() {
     ] {
         let outcome = run_law(law, &Options::new(), async || fixture(kind)).await;
         let says_why = matches!(&outcome, Outcome::Failed(failure) if failure.likely_cause.contains(cause));
-        assert!(says_why, "{kind:?}: {outcome:?}");
+        assert!(says_why, "{kind:?} in {law}: {outcome:?}");
     }
 }

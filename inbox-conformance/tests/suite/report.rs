@@ -120,7 +120,7 @@ fn required_laws() -> Vec<Law> {
 
 #[test]
 fn guide_lists_each_capability_with_its_laws() {
-    let guide = include_str!("../../../docs/src/writing-a-store.md").replace('\n', " ");
+    let guide = include_str!("../../../docs/src/writing-a-fast-store.md").replace('\n', " ");
     let list = |laws: &[Law]| laws.iter().map(|law| format!("`{law}`")).collect::<Vec<_>>().join(", ");
     let required = format!("**Laws.** {}.", list(&required_laws()));
     assert!(guide.contains(&required), "{required}");

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
 use custom_store::{Redb, RedbTx};
-use inbox_core::{BoxError, ErrorKind, Inbox, MessageId, NewMessage, Pending, Transactions, Upkeep};
+use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, MessageId, NewMessage, Pending, Transactions, Upkeep};
 use inbox_key_value::{Clock, Entry, KeyValue, KeyValueInbox, Result, Scan, Write, async_trait};
 
 /// A database whose clock stands still.
@@ -51,7 +51,10 @@ async fn keys_and_values_are_those_of_version_1_and_a_newer_one_is_refused() -> 
     )?;
     let (store, minute) = (inbox.store(), Duration::from_secs(60));
     inbox.setup().await?;
-    inbox.pause().await?;
+    let rows = store.read_checkpoints(inbox.group(), "").await?;
+    store
+        .swap_checkpoint(inbox.group(), rows.swap("name", Some("{}")))
+        .await?;
     let mut tx = store.begin().await?;
     let _ = inbox
         .try_claim(&mut tx, MessageId::new("done")?.with_payload("a"))
