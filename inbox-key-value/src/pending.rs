@@ -12,7 +12,7 @@ use inbox_core::{
 use crate::format::{self, Keys, Part, Row, queue_of};
 use crate::rows::{is_due, later};
 use crate::tx::{Work, alone};
-use crate::{KeyValue, KeyValueInbox};
+use crate::{KeyValue, KeyValueInbox, KeyValueTx};
 
 /// How a holder ends its lease without settling the message.
 #[derive(Clone, Copy)]
@@ -31,6 +31,25 @@ fn tokens(leases: &[Lease]) -> Vec<(MessageId, i64)> {
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
+    async fn settle_all(
+        &self,
+        tx: &mut KeyValueTx<K::Tx>,
+        group: &ConsumerGroup,
+        leases: &[(MessageId, i64)],
+    ) -> Result<Vec<Option<PendingState>>> {
+        let (mut work, mut states) = (Work::begin(self, tx, group).await?, Vec::new());
+        for &(id, token) in leases {
+            states.push(work.settle(id, token).await?);
+        }
+        work.finish().await?;
+        let settled = leases
+            .iter()
+            .zip(&states)
+            .filter_map(|(lease, state)| state.and(Some(*lease)));
+        self.renewals().note_settled(settled, &tx.presence);
+        Ok(states)
+    }
+
     async fn end_all(&self, group: &ConsumerGroup, leases: &[(MessageId, i64)], end: End<'_>) -> Result<Vec<bool>> {
         alone!(self, group, |work| {
             let mut answers = Vec::new();
@@ -147,7 +166,7 @@ impl<K: KeyValue> Work<'_, K> {
             format::read_content(&content.ok_or_else(format::damaged)?, &mut previous.message)?;
         }
         match new {
-            Some((message, due)) => self.put_message(old.as_ref(), message, due.delay(self.now)).await?,
+            Some((message, due)) => self.put_message(old.as_ref(), message, self.now, due.delay(self.now))?,
             None if previous.is_some() => self.put_row(id, old.as_ref(), None),
             None => {}
         }
@@ -195,9 +214,7 @@ impl<K: KeyValue> Pending for KeyValueInbox<K> {
     }
 
     async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        let mut work = Work::begin(self, tx, key.group()).await?;
-        let state = work.settle(key.id(), token).await?;
-        work.finish().await.map(|_| state)
+        Ok(self.settle_all(tx, key.group(), &[(key.id(), token)]).await?[0])
     }
 
     async fn settle_batch(
@@ -206,11 +223,7 @@ impl<K: KeyValue> Pending for KeyValueInbox<K> {
         group: &ConsumerGroup,
         leases: &[Lease],
     ) -> Result<Vec<Option<PendingState>>> {
-        let (mut work, mut states) = (Work::begin(self, tx, group).await?, Vec::new());
-        for lease in leases {
-            states.push(work.settle(lease.id, lease.token).await?);
-        }
-        work.finish().await.map(|_| states)
+        self.settle_all(tx, group, &tokens(leases)).await
     }
 
     async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {

@@ -1,7 +1,7 @@
 //! Renews leases without touching their messages, which an open transaction may have settled.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Leased, Running};
@@ -12,13 +12,32 @@ use crate::rows::{is_due, later};
 use crate::tx::{Work, alone};
 use crate::{KeyValue, KeyValueInbox};
 
-/// The ends of renewed leases in an embedded database, by their tokens. Its only writer may be busy with a handler.
+/// How long the renewal of settled messages waits for a transaction.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// What this process knows of leases, by their tokens. The database's only writer may be busy with a handler.
 #[derive(Default)]
-pub(crate) struct Renewals(Mutex<HashMap<i64, SystemTime>>);
+pub(crate) struct Renewals {
+    /// The ends of renewed leases in an embedded database.
+    ends: Mutex<HashMap<i64, SystemTime>>,
+    /// The leases that open transactions have settled. Each of these keeps its entries alive.
+    settled: Mutex<HashMap<(MessageId, i64), Weak<()>>>,
+}
 
 impl Renewals {
     fn lock(&self) -> MutexGuard<'_, HashMap<i64, SystemTime>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn note_settled(&self, leases: impl Iterator<Item = (MessageId, i64)>, transaction: &Arc<()>) {
+        let mut settled = self.settled.lock().unwrap_or_else(PoisonError::into_inner);
+        settled.retain(|_, open| open.strong_count() > 0);
+        settled.extend(leases.map(|lease| (lease, Arc::downgrade(transaction))));
+    }
+
+    fn is_settled(&self, lease: (MessageId, i64)) -> bool {
+        let settled = self.settled.lock().unwrap_or_else(PoisonError::into_inner);
+        settled.get(&lease).is_some_and(|open| open.strong_count() > 0)
     }
 }
 
@@ -52,6 +71,11 @@ impl<K: KeyValue> KeyValueInbox<K> {
         if let Some(answers) = answers.iter().copied().collect() {
             return Ok(answers);
         }
+        let mut open = answers.iter().zip(leases).filter(|(answer, _)| answer.is_none());
+        // If their own transaction is the only writer, nobody can take them either.
+        if open.all(|(_, lease)| self.renewals().is_settled(*lease)) && !self.can_begin().await {
+            return Ok(answers.iter().map(|answer| answer.unwrap_or(true)).collect());
+        }
         alone!(self, group, |work| {
             let mut all = Vec::new();
             for (answer, &lease) in answers.iter().zip(leases) {
@@ -62,6 +86,10 @@ impl<K: KeyValue> KeyValueInbox<K> {
             }
             all
         })
+    }
+
+    async fn can_begin(&self) -> bool {
+        matches!(tokio::time::timeout(PATIENCE, self.database().begin()).await, Ok(Ok(_)))
     }
 
     /// Returns `None` if the lease has expired, because a take may be under way.

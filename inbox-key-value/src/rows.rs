@@ -164,17 +164,7 @@ impl<K: KeyValue> Work<'_, K> {
                 return Ok(false);
             }
         }
-        self.put_message(old.as_ref(), message, delay).await.map(|()| true)
-    }
-
-    /// Stores a locked message with its content, at the end of its queue.
-    pub(crate) async fn put_message(
-        &mut self,
-        old: Option<&Row>,
-        message: &PendingMessage,
-        delay: Duration,
-    ) -> Result<()> {
-        let (id, mut earliest) = (message.message.id, micros(self.now));
+        let mut earliest = micros(self.now);
         if let Some(key) = &message.ordering_key {
             // The clock may have gone back.
             let last = self.store.pages(self.keys.queue(&queue_of(key)), 1).descending();
@@ -182,12 +172,25 @@ impl<K: KeyValue> Work<'_, K> {
                 earliest = earliest.max(micros(format::time_in_queue(&last)?) + 1);
             }
         }
+        let parked = time_of(self.store.next_number(earliest))?;
+        self.put_message(old.as_ref(), message, parked, delay).map(|()| true)
+    }
+
+    /// Stores a locked message with its content. The time at which it is `parked` is its place in its queue.
+    pub(crate) fn put_message(
+        &mut self,
+        old: Option<&Row>,
+        message: &PendingMessage,
+        parked: SystemTime,
+        delay: Duration,
+    ) -> Result<()> {
+        let id = message.message.id;
         let mut row = Row {
             pending: message.clone(),
             payload_bytes: message.message.payload.len(),
         };
         let pending = &mut row.pending;
-        pending.created_at = time_of(self.store.next_number(earliest))?;
+        pending.created_at = parked;
         pending.available_at = (pending.state != Dead).then_some(later(self.now, delay)?);
         pending.blocks_key &= pending.state == Dead && pending.ordering_key.is_some();
         self.put_row(id, old, Some(&row));

@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use inbox_core::PendingState::Running;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result, Take};
 
-use crate::format::{self, Index, Keys, MICROSECOND, Part, Queue, Row, damaged, id_in};
+use crate::format::{self, Index, Keys, MICROSECOND, Part, Queue, Row, damaged, id_in, queue_of};
 use crate::rows::is_due;
 use crate::tx::{Work, alone};
 use crate::{Entry, KeyValue, KeyValueInbox};
@@ -116,7 +116,8 @@ impl<K: KeyValue> Work<'_, K> {
             taken.extend(self.lease(&run, take).await?);
         }
         for (key, value) in due {
-            if is_done.get(&value[..]) == Some(&true) {
+            // A hint for later is among them if the clock has gone back since the scan.
+            if is_done.get(&value[..]) == Some(&true) && format::time_in_entry(key)? <= self.now {
                 self.write(key.clone(), None);
             }
         }
@@ -147,7 +148,8 @@ impl<K: KeyValue> Work<'_, K> {
             // Without a lock first, because that would wait for a handler.
             let id = id_in(holder)?;
             let seen = self.store.peek_pending(self.keys, id, Part::Renewal).await?;
-            match seen.filter(|seen| seen.state == Running) {
+            match seen.filter(|seen| seen.state == Running && seen.ordering_key.as_deref().map(queue_of) == Some(queue))
+            {
                 None => {}
                 Some(seen) if !is_due(&seen, self.now) => return Ok(Found::Nothing),
                 Some(_) => match self.lock_due(id, Some(queue)).await? {

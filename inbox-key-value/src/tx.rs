@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use inbox_core::store::UnfinishedEnqueues;
@@ -19,6 +20,8 @@ pub struct KeyValueTx<T> {
     /// The places in queues that this transaction has filled or left. A scan does not show them yet.
     pub(crate) queued: BTreeMap<Vec<u8>, bool>,
     pub(crate) enqueues: UnfinishedEnqueues,
+    /// Lives as long as the transaction is open.
+    pub(crate) presence: Arc<()>,
     /// Tells its hints from those of all other transactions.
     pub(crate) nonce: uuid::Uuid,
 }
@@ -30,6 +33,7 @@ impl<T> KeyValueTx<T> {
             settled: Vec::new(),
             queued: BTreeMap::new(),
             enqueues: UnfinishedEnqueues::default(),
+            presence: Arc::default(),
             nonce: uuid::Uuid::new_v4(),
         }
     }

@@ -9,6 +9,7 @@
 use std::time::{Duration, Instant};
 
 use custom_store::{Fjall, Redb, SqlTable};
+use fjall::Readable;
 use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Pending, Transactions};
 use inbox_key_value::{KeyValue, KeyValueInbox};
 use inbox_test_servers::postgres_url;
@@ -115,11 +116,11 @@ async fn on_redb(folder: &std::path::Path) -> Result {
 
 async fn on_fjall(folder: &std::path::Path) -> Result {
     let inbox = inbox(Fjall::open(folder.join("process"))?).await?;
-    let keyspace = &inbox.store().database().keyspace;
-    let open = |name| keyspace.open_partition(name, fjall::PartitionCreateOptions::default());
+    let db = &inbox.store().database().db;
+    let open = |name| db.keyspace(name, fjall::KeyspaceCreateOptions::default);
     let (records, invoices) = (open("records")?, open("invoices")?);
     let by_hand = async |id: MessageId| {
-        let mut tx = keyspace.write_tx()?.durability(Some(fjall::PersistMode::SyncData));
+        let mut tx = db.write_tx()?.durability(Some(fjall::PersistMode::SyncData));
         if !tx.contains_key(&records, id.as_bytes())? {
             tx.insert(&records, &id.as_bytes()[..], "");
             tx.insert(&invoices, &id.as_bytes()[..], "250");

@@ -17,7 +17,53 @@ pub(super) async fn law(cx: &Context) -> Check {
         same_key(cx, [&one, &other], key(&[number]), exists).await?;
         crossed_keys(cx, [&one, &other], [key(&[number, 0]), key(&[number, 1])], exists).await?;
     }
-    Ok(())
+    long_transaction(cx, [&one, &other]).await
+}
+
+/// With one writer, the two cannot overlap.
+async fn long_transaction(cx: &Context, [one, other]: [&Store; 2]) -> Check {
+    cx.case(
+        "two transactions that begin together and add one to a key, of which the second commits after 300 other commits",
+        "the database forgets a commit while a transaction that overlaps it is still open, so it misses their conflict",
+    );
+    let (database, counter) = (one.database(), key(&[8]));
+    let mut first = database.begin().await?;
+    let second = tokio::time::timeout(5 * cx.head_start(), async {
+        let mut second = other.database().begin().await?;
+        other
+            .database()
+            .lock(&mut second, &counter)
+            .await
+            .map(|value| (second, value))
+    });
+    let Ok(Ok((second, seen))) = second.await else {
+        return Ok(());
+    };
+    let Ok(Ok(value)) = tokio::time::timeout(5 * cx.head_start(), database.lock(&mut first, &counter)).await else {
+        return Ok(());
+    };
+    let add = async |store: &Store, tx, value| {
+        let database = store.database();
+        has_committed(
+            async {
+                database
+                    .commit(finish_copy(database, tx, (&counter, value), &counter).await?)
+                    .await
+            }
+            .await,
+        )
+    };
+    let mut commits = u8::from(add(one, first, value).await?);
+    for number in 0..300_u16 {
+        store_all(database, &[(key(&[7]), number.to_be_bytes().into())]).await?;
+    }
+    commits += u8::from(add(other, second, seen).await?);
+    let found = read(database, &counter).await?;
+    expect(
+        found == Some(vec![commits]),
+        format!("the number of commits, {commits}"),
+        format!("{found:?}"),
+    )
 }
 
 async fn open(cx: &Context) -> Check<Store> {

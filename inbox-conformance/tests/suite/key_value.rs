@@ -11,6 +11,8 @@ use inbox_key_value::{Entry, Error, ErrorKind, KeyValue, Result, Scan, Write, as
 enum Kind {
     Embedded,
     Server,
+    /// Several processes take turns.
+    OneWriter,
     ReadCommitted,
     SnapshotIsolation,
     MissesAbsentKeys,
@@ -23,10 +25,11 @@ enum Kind {
 type Map = BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>;
 
 #[derive(Clone)]
-struct Database(Arc<Mutex<(u64, Map)>>, Kind);
+struct Database(Arc<Mutex<(u64, Map)>>, Kind, Arc<tokio::sync::Mutex<()>>);
 
 #[derive(Default)]
 struct Tx {
+    _turn: Option<tokio::sync::OwnedMutexGuard<()>>,
     /// The commit that each lock has seen.
     reads: BTreeMap<Vec<u8>, Option<u64>>,
     writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -43,7 +46,15 @@ impl KeyValue for Database {
     type Tx = Tx;
 
     async fn begin(&self) -> Result<Tx> {
-        Ok(Tx::default())
+        let turn = if self.1 == Kind::OneWriter {
+            Some(Arc::clone(&self.2).lock_owned().await)
+        } else {
+            None
+        };
+        Ok(Tx {
+            _turn: turn,
+            ..Tx::default()
+        })
     }
 
     async fn lock(&self, tx: &mut Tx, key: &[u8]) -> Result<Option<Vec<u8>>> {
@@ -104,12 +115,16 @@ impl KeyValue for Database {
 }
 
 fn fixture(kind: Kind) -> KeyValueFixture {
-    let database = Database(Arc::default(), kind);
+    let database = Database(Arc::default(), kind, Arc::default());
     KeyValueFixture::new(move || ready(Ok(database.clone())))
 }
 
 mod embedded {
     inbox_conformance::laws!(super::fixture(super::Kind::Embedded));
+}
+
+mod one_writer {
+    inbox_conformance::laws!(super::fixture(super::Kind::OneWriter));
 }
 
 mod server {

@@ -27,6 +27,8 @@ const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 pub(crate) struct Rate {
     pub(crate) runs: u32,
     pub(crate) period: Duration,
+    /// Whether a run is the step of a route. Its handler is then free, so that no result of a step is thrown away.
+    pub(crate) counts_steps: bool,
 }
 
 /// Where and how long a message waits for its turn.
@@ -40,6 +42,7 @@ pub(super) struct Limit {
     row: Row,
     /// The time that one run uses up.
     interval: Duration,
+    pub(super) counts_steps: bool,
     state: Mutex<State>,
 }
 
@@ -56,7 +59,14 @@ struct State {
 }
 
 impl Limit {
-    pub(super) fn new(scope: &str, Rate { runs, period }: Rate) -> Result<Self> {
+    pub(super) fn new(
+        scope: &str,
+        Rate {
+            runs,
+            period,
+            counts_steps,
+        }: Rate,
+    ) -> Result<Self> {
         let interval = period
             .checked_div(runs)
             .filter(|interval| (Duration::from_micros(1)..=YEAR).contains(interval));
@@ -68,6 +78,7 @@ impl Limit {
         Ok(Self {
             row: Row::of(scope)?,
             interval,
+            counts_steps,
             state: Mutex::new(State {
                 drawn: 1,
                 left: 1,

@@ -55,7 +55,7 @@ impl<S: Transactions> Limits<S> {
         for job in std::mem::take(jobs) {
             let decision = match job.task {
                 _ if job.key().is_some_and(|key| keys.contains(key)) => Some(Decision::Again(Again::Unchanged)),
-                Task::Handle => self.decide(job.message()).await,
+                Task::Handle => self.decide(job.message(), job.prepared.is_some()).await,
                 _ => None,
             };
             if let Some(decision) = decision {
@@ -69,8 +69,10 @@ impl<S: Transactions> Limits<S> {
     }
 
     /// Returns `None` if the message may run now.
-    async fn decide(&self, message: &Message) -> Option<Decision> {
-        let of_route = self.of_route(message);
+    async fn decide(&self, message: &Message, is_prepared: bool) -> Option<Decision> {
+        let of_route = self
+            .of_route(message)
+            .filter(|limit| !(limit.counts_steps && is_prepared));
         if let Some(limit) = of_route {
             if !limit.try_run(&self.inbox).await {
                 return Some(match limit.wait(self.inbox.store().pending().is_some()).await {

@@ -12,6 +12,9 @@ use serde_json::{Value, json};
 /// A draw counts from up to this long ago, so that the time between two draws is not lost.
 const CREDIT: Duration = Duration::from_millis(50);
 
+/// A draw that is further in the future shows that the clock has gone back. It must not stop the route for that long.
+const CLOCK_STEP: Duration = Duration::from_secs(1);
+
 /// How often a hold is tried beside the draws of other processes.
 const ATTEMPTS: usize = 10;
 
@@ -70,6 +73,9 @@ impl Row {
     pub(super) async fn draw<S: Transactions>(&self, inbox: &Inbox<S>, runs: u32, interval: Duration) -> Result<Draw> {
         let mut draw = Draw::Refused(Duration::ZERO);
         let is_written = self.change(inbox, |state, now| {
+            if state.drawn_at > now + duration_to_micros(CLOCK_STEP) {
+                (state.drawn_at, state.runs) = (now, 0);
+            }
             let free_at = state.free_at(interval);
             if now < free_at {
                 draw = Draw::Refused(between(now, free_at));

@@ -26,7 +26,7 @@ pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
 use crate::handler::Handler;
 use crate::handler::plan::{Plan, Stepped};
-use crate::limits::RouteLimits;
+use crate::limits::{Rate, RouteLimits};
 use crate::options::Selector;
 use crate::timers::Schedule;
 
@@ -145,7 +145,12 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         handler: impl for<'a> RouteFn<'a, Tx, T, State, Shape>,
     ) -> Self {
         let endpoint = WithStep::new(step, handler, Arc::clone(&self.state));
-        self.table.push((route.into(), Some(Box::new(endpoint))));
+        let mut route = route.into();
+        route.rate = route.rate.map(|rate| Rate {
+            counts_steps: true,
+            ..rate
+        });
+        self.table.push((route, Some(Box::new(endpoint))));
         self.has_steps = true;
         self
     }

@@ -101,7 +101,8 @@ impl Route {
         self
     }
 
-    /// Begins at most `runs` of this route's step or handler per `period`, in all processes of the group together. Retries count.
+    /// Begins at most `runs` of this route's step per `period`, in all processes of the group together. Retries count. Without a
+    /// step, it limits the handler, but handlers that have waited for the database can then begin together.
     ///
     /// The runs are spread evenly, so 600 per minute are ten per second. No span of time has more runs than its share, plus a
     /// burst of what the limit allows in 0.3 seconds, plus one.
@@ -113,7 +114,11 @@ impl Route {
     /// This requires a store with [checkpoints](inbox_core::Checkpoints). The consumer refuses to start unless the rate is from
     /// one per year to a million per second.
     pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
-        self.rate = Some(Rate { runs, period });
+        self.rate = Some(Rate {
+            runs,
+            period,
+            counts_steps: false,
+        });
         self
     }
 

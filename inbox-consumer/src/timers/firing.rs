@@ -7,13 +7,13 @@ use inbox_core::operators::TimerRequest;
 use inbox_core::store::Due;
 use inbox_core::{ConsumerGroup, Key, Message, MessageId, NewMessage, PendingMessage, PendingState, Result};
 
-use super::Schedule;
+use super::{DECLARE_INTERVAL, Schedule};
 
 /// The time until a consumer looks again whether a message is processed grows between these limits.
 pub(super) const FIRST_LOOK: Duration = Duration::from_secs(5);
 pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(5 * 60);
 
-/// A dead letter waits for an operator, which takes longer.
+/// A dead letter waits for an operator, which takes longer. Even a discarded one can be retried, and then cancelled.
 const PAUSE_WHILE_DEAD: Duration = Duration::from_secs(60 * 60);
 
 /// A timer that is taken earlier than this waits again. "Retry all" of an older program makes all slots due.
@@ -74,8 +74,9 @@ impl Firing {
             };
         }
         // A timer for the past is not late before it is set.
-        let lateness = since(due.max(seen.created_at), now);
-        let pointer = pointer(&seen.message.original_id, message.message.id, due);
+        let late_from = due.max(seen.created_at);
+        let lateness = since(late_from, now);
+        let pointer = pointer(&seen.message.original_id, message.message.id, late_from);
         Self {
             next: Some((pointer, Due::After(FIRST_LOOK))),
             work: Work::Timer(Box::new(with_due_time(message, due))),
@@ -89,8 +90,8 @@ impl Firing {
         let late = since(slot.content.time().unwrap_or(now), now);
         let (pause, lateness) = match state {
             Some(PendingState::Waiting | PendingState::Running) => ((late / 2).clamp(FIRST_LOOK, LONGEST_PAUSE), late),
-            Some(PendingState::Dead) => (PAUSE_WHILE_DEAD, Duration::ZERO),
-            Some(PendingState::Discarded | PendingState::Leased) | None => return Self::delete(seen),
+            Some(PendingState::Dead | PendingState::Discarded) => (PAUSE_WHILE_DEAD, Duration::ZERO),
+            Some(PendingState::Leased) | None => return Self::delete(seen),
         };
         Self {
             next: Some((slot, Due::After(pause))),
@@ -111,10 +112,16 @@ impl Firing {
             None => seen.created_at + TICK,
             Some(next) if request == Some(TimerRequest::Cancel) => next + TICK,
             Some(next) if rule == schedule.rule() => next,
-            // The new times begin now, unless runs are missed already.
-            Some(next) => next.min(now + TICK),
+            // In a rolling deployment, both versions rewrite the slot by turns, and neither may lose its times in between.
+            Some(next) => next.min(seen.created_at.max(now - 2 * DECLARE_INTERVAL) + TICK),
         };
-        let (times, next) = schedule.runs(start, now);
+        // For the same reason, a time of the other version that has just come is owed.
+        let is_owed = |time: &SystemTime| (now - DECLARE_INTERVAL..=now).contains(time) && rule != schedule.rule();
+        let owed = next.filter(|time| is_owed(time) && request != Some(TimerRequest::Cancel));
+        let (mut times, next) = schedule.runs(start, now);
+        times.extend(owed);
+        times.sort_unstable();
+        times.dedup();
         let name = schedule.name();
         let mut runs: Vec<NewMessage> = times.iter().map(|time| run(name, *time, "")).collect::<Result<_>>()?;
         if request == Some(TimerRequest::Run) {

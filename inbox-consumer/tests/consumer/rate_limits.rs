@@ -134,3 +134,23 @@ async fn status_429_holds_the_route_back_in_all_processes() {
     assert_eq!(group.inbox.count_pending().await.unwrap().dead, 0);
     assert_eq!(effects(&group.inbox).len(), 402);
 }
+
+#[tokio::test(start_paused = true)]
+async fn result_of_a_step_is_kept_when_its_neighbour_holds_the_route_back() {
+    async fn step(text: String, calls: &Calls) -> Result<String, BoxError> {
+        calls.lock().push(Instant::now());
+        if calls.lock().len() == 2 {
+            return Err(Error::hold_back(20 * SECOND, "429").into());
+        }
+        Ok(text)
+    }
+    let (inbox, calls, broker) = (billing(), Calls::default(), MemoryBroker::new());
+    for id in ["a", "b"] {
+        broker.publish("limited", id, id);
+    }
+    let routes =
+        Routes::new(Arc::clone(&calls)).on_prepared(Route::subject("limited").rate_limit(1_000, SECOND), step, free);
+    let consumer = process(&inbox, &broker).batch(2).until(sleep(60 * SECOND));
+    consumer.run_parallel(routes).await.unwrap();
+    assert_eq!((calls.lock().len(), effects(&inbox).len()), (3, 2));
+}

@@ -78,9 +78,21 @@ async fn deployment_changes_and_removes_a_schedule() {
         (Some("every 4m"), hour + 20 * MINUTE)
     );
 
-    deploy(&inbox, None, 2 * HOUR).await;
+    deploy(&inbox, None, 70 * MINUTE).await;
     assert_eq!(minutes(&inbox, hour), [12, 16]);
     assert_nothing_is_left(&inbox).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_versions_with_different_times_lose_no_run() {
+    let (inbox, hour) = at_ten_past().await;
+    let [old, new] = [15, 12].map(|minutes| Schedule::every("report", minutes * MINUTE).unwrap());
+    let later = async {
+        sleep(20 * SECOND).await;
+        deploy(&inbox, Some(&new), 22 * MINUTE).await;
+    };
+    tokio::join!(deploy(&inbox, Some(&old), 22 * MINUTE), later);
+    assert_eq!(minutes(&inbox, hour), [12, 15, 24, 30]);
 }
 
 #[tokio::test(start_paused = true)]

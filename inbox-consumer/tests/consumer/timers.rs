@@ -32,7 +32,12 @@ pub(crate) fn process(inbox: &Billing, broker: &MemoryBroker) -> Consumer<Memory
 }
 
 fn start(inbox: &Billing) -> JoinHandle<impl Sized + use<>> {
-    tokio::spawn(process(inbox, &MemoryBroker::new()).attempts(1).run(handle))
+    tokio::spawn(
+        process(inbox, &MemoryBroker::new())
+            .attempts(1)
+            .poll_interval(3 * SECOND)
+            .run(handle),
+    )
 }
 
 /// Returns a timer whose id and payload are `text`.
@@ -95,7 +100,7 @@ async fn cancel_removes_a_dead_letter_of_the_timer_and_a_delayed_message() {
     let next = NewMessage::new("next", "next").unwrap().ordering_key("k");
     inbox.enqueue(&mut tx, next).await.unwrap();
     inbox.store().commit(tx).await.unwrap();
-    sleep(180 * MINUTE).await;
+    sleep(70 * MINUTE).await;
     assert_eq!(inbox.count_pending().await.unwrap().dead, 1);
 
     assert_eq!(cancel(&inbox, "a").await, Cancellation::Interrupted);

@@ -17,5 +17,6 @@ mod rollback;
 mod sending;
 mod sessions;
 mod settings;
+mod timers;
 mod transactions;
 mod unfinished;

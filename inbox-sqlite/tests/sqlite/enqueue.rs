@@ -78,3 +78,26 @@ async fn enqueue_has_no_await_at_which_it_could_be_cancelled() {
     inbox.store().commit(tx).await.unwrap();
     assert_eq!(outbox.inbox().count_pending().await.unwrap().waiting, 4);
 }
+
+#[tokio::test]
+async fn timers_and_cancels_follow_the_callers_transaction() {
+    use inbox_core::Cancellation::Cancelled;
+
+    let database = Database::new();
+    let (inbox, mut connection, table) = (database.inbox().await, database.connect(), SqliteTable::default());
+    let (group, delayed) = (inbox.group(), NewMessage::new("delayed", "").unwrap());
+    let (id, tx) = (delayed.message.id, connection.transaction().unwrap());
+    table
+        .set_timer_in(&tx, group, inbox_core::Timer::new("a", "").unwrap().id("a"))
+        .unwrap();
+    table.enqueue_in(&tx, group, delayed).unwrap();
+    tx.commit().unwrap();
+    for commits in [false, true] {
+        let tx = connection.transaction().unwrap();
+        assert_eq!(table.cancel_timer_in(&tx, group, "a").unwrap(), Cancelled);
+        assert_eq!(table.cancel_in(&tx, group, id).unwrap(), Cancelled);
+        if commits { tx.commit() } else { tx.rollback() }.unwrap();
+        assert_eq!(inbox.find_timer("a").await.unwrap().is_none(), commits);
+        assert_eq!(inbox.find_pending(id).await.unwrap().is_none(), commits);
+    }
+}
