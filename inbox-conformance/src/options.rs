@@ -53,7 +53,8 @@ impl Options {
         self
     }
 
-    /// Sets how long a law may run before it fails. After the same time, the suite gives up measuring.
+    /// Sets how long a law may run before it fails. After the same time, the suite gives up measuring. The laws `timers`,
+    /// `races` and `model` have thousands of steps, and get four times as long.
     pub const fn time_limit(mut self, limit: Duration) -> Self {
         self.time_limit = limit;
         self

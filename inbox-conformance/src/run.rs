@@ -115,7 +115,9 @@ where
 
 async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Outcome {
     let cx = Context::new(fixture, options.heavy);
-    let checked = within(options.time_limit, &cx, |cx| async move {
+    let is_long = matches!(law, Law::Timers | Law::Races | Law::Model);
+    let time_limit = options.time_limit.saturating_mul(if is_long { 4 } else { 1 });
+    let checked = within(time_limit, &cx, |cx| async move {
         match laws::excuse(law, &cx) {
             Some(reason) => Ok(Outcome::DoesNotApply(reason)),
             None => laws::check(law, &cx).await.map(|()| Outcome::Passed),

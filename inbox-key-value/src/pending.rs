@@ -162,8 +162,7 @@ impl<K: KeyValue> Work<'_, K> {
         let old = self.lock_row(id).await?;
         let mut previous = old.clone().map(|old| old.pending).filter(|old| old.state != Leased);
         if let Some(previous) = &mut previous {
-            let content = self.lock(self.keys.part(id, Part::Content)).await?;
-            format::read_content(&content.ok_or_else(format::damaged)?, &mut previous.message)?;
+            self.add_content(&mut previous.message).await?;
         }
         match new {
             Some((message, due)) => self.put_message(old.as_ref(), message, self.now, due.delay(self.now))?,

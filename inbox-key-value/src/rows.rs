@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Dead, Discarded, Leased, Running, Waiting};
-use inbox_core::{MessageId, PendingMessage, Result};
+use inbox_core::{Error, ErrorKind, Message, MessageId, PendingMessage, Result};
 
 use crate::format::{self, Index, Keys, NOTHING, Part, Queue, Renewal, Row, micros, queue_of, time_bytes, time_of};
 use crate::tx::Work;
@@ -120,6 +120,14 @@ impl<K: KeyValue> Work<'_, K> {
             return self.lock_row(id).await;
         }
         Ok(None)
+    }
+
+    /// Adds the headers and the payload to a locked message.
+    pub(crate) async fn add_content(&mut self, message: &mut Message) -> Result<()> {
+        // A database that finds conflicts at the commit may show a later moment than for the row.
+        let gone = || Error::new(ErrorKind::Conflict, "another transaction has deleted the message");
+        let content = self.lock(self.keys.part(message.id, Part::Content)).await?;
+        format::read_content(&content.ok_or_else(gone)?, message)
     }
 
     /// Changes or deletes a locked message.

@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use inbox_core::PendingState::Running;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result, Take};
 
-use crate::format::{self, Index, Keys, MICROSECOND, Part, Queue, Row, damaged, id_in, queue_of};
+use crate::format::{self, Index, Keys, MICROSECOND, Part, Queue, Row, id_in, queue_of};
 use crate::rows::is_due;
 use crate::tx::{Work, alone};
 use crate::{Entry, KeyValue, KeyValueInbox};
@@ -221,8 +221,7 @@ impl<K: KeyValue> Work<'_, K> {
             let mut pending = new.pending.clone();
             new.pending.state = Running;
             self.put_row(old.id(), Some(old), Some(&new));
-            let content = self.lock(self.keys.part(old.id(), Part::Content)).await?;
-            format::read_content(&content.ok_or_else(damaged)?, &mut pending.message)?;
+            self.add_content(&mut pending.message).await?;
             taken.push(pending);
         }
         Ok(taken)

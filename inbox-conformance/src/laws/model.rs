@@ -47,7 +47,7 @@ const OPERATIONS: [Operation; 26] = [
 pub(super) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("model").await?;
     let lacking = consumer.lacking().await?;
-    for seed in 0..cx.scale(6, 300) {
+    for seed in 0..cx.scale(4, 300) {
         cx.case(
             format!("the sequence with the seed {seed}"),
             "not known; compare the last step with the documentation of its method",

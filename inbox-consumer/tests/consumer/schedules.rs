@@ -78,7 +78,7 @@ async fn deployment_changes_and_removes_a_schedule() {
         (Some("every 4m"), hour + 20 * MINUTE)
     );
 
-    deploy(&inbox, None, 70 * MINUTE).await;
+    deploy(&inbox, None, 90 * MINUTE).await;
     assert_eq!(minutes(&inbox, hour), [12, 16]);
     assert_nothing_is_left(&inbox).await;
 }

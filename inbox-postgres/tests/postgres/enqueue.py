@@ -1,4 +1,4 @@
-"""Enqueues the lines of standard input by SQL, as a service in Python would. Each line is [id, key, payload] in JSON."""
+"""Enqueues the lines of standard input by SQL. Each line is [id, key, payload] in JSON."""
 
 import json
 import sys
