@@ -25,11 +25,8 @@ async fn timer_fires_once_and_not_early_beside_a_released_process() {
             }
             #[cfg(feature = "postgres")]
             ("postgres", _) => {
-                fire(
-                    inbox::postgres::PostgresInbox::connect(&url).await.unwrap(),
-                    &deployment,
-                )
-                .await
+                let store = inbox::postgres::PostgresInbox::connect(&url).await.unwrap();
+                fire(store, &deployment).await;
             }
             #[cfg(feature = "redis")]
             ("redis", _) => {
@@ -56,11 +53,11 @@ async fn fire(store: impl Transactions + Pending + Upkeep, deployment: &Deployme
 
     let inbox = Inbox::new(store, "billing").unwrap();
     let mut tx = inbox.store().begin().await.unwrap();
-    for (name, hours) in [("later", 1), ("now", 0)] {
+    for (name, seconds) in [("later", 3600), ("now", 0)] {
         let order = serde_json::json!({"order_id": name, "customer_id": "c", "amount_cents": 1, "currency": "EUR"});
         let timer = Timer::json(name, &order).unwrap().id(name).subject("order.created");
         inbox
-            .set_timer(&mut tx, timer.after(Duration::from_hours(hours)))
+            .set_timer(&mut tx, timer.after(Duration::from_secs(seconds)))
             .await
             .unwrap();
     }
