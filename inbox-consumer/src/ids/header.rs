@@ -15,6 +15,16 @@ impl NoId {
         let (Self::Absent(error) | Self::Malformed(error)) = self;
         error
     }
+
+    /// The error of the dead letter. It warns the operator, because without an id, the inbox cannot recognize a copy.
+    pub(super) fn into_warning(self) -> Error {
+        let error = self.into_error();
+        let warning = "nothing links this message to a copy, so retry it only if no copy has run or will run";
+        match std::error::Error::source(&error) {
+            None => Error::new(error.kind(), format!("{error}; {warning}")),
+            Some(_) => Error::new(error.kind(), warning).with_source(error),
+        }
+    }
 }
 
 /// Returns the only value of a header.

@@ -133,7 +133,7 @@ impl IdSource {
         let mut fetched = Fetched::new(message, receipt);
         let message = &mut fetched.message;
         let found = self.read(message).unwrap_or_else(|why| {
-            fetched.invalid = Some(why.into_error());
+            fetched.invalid = Some(why.into_warning());
             without_text(position(message)).into()
         });
         // Without a time, a position may repeat, or differ in each delivery.

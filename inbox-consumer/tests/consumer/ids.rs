@@ -126,6 +126,7 @@ fn fallback_is_for_an_absent_id_and_not_for_a_malformed_one() {
     ] {
         let error = id(&source, message(headers, payload)).unwrap_err();
         assert!(error.contains(reason), "{error}");
+        assert_eq!(error.matches("only if no copy has run").count(), 1, "{error}");
     }
     assert!(!source.is_position() && source.or(IdSource::position()).is_position());
 }
@@ -135,6 +136,7 @@ fn failed_function_has_no_fallback_because_it_may_work_for_the_next_delivery() {
     let source = IdSource::from_fn(|_| Err("the registry is down")).or(IdSource::header("b"));
     let error = id(&source, message(&[("b", "2")], "")).unwrap_err();
     assert!(error.contains("the registry is down"), "{error}");
+    assert!(error.contains("only if no copy has run"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
