@@ -59,7 +59,7 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
     if Group::Timers.service() == process / PROCESSES {
         let span = tracing::info_span!("consumer", process, group = Group::Timers.name());
         members.push(
-            timers::consume(shards[0].clone(), shutdown)
+            timers::consume(shards[0].clone(), timers::period(arguments), shutdown)
                 .instrument(span)
                 .boxed_local(),
         );

@@ -181,7 +181,7 @@ async fn test<S: Ledger>(
             println!("the broker's log is {}", path.display());
         }
     }
-    let of_timers = timers::check(&traffic.shards(Group::Timers)[0]).await?;
+    let of_timers = timers::check(&traffic.shards(Group::Timers)[0], timers::period(arguments)).await?;
     for violation in of_timers.iter().take(EXPLAINED) {
         println!("{violation}");
         print_history(journal, violation.split(' ').next().unwrap_or_default())?;

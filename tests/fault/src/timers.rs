@@ -1,4 +1,4 @@
-//! Schedules and timers beside the messages. Each second, a run sets a timer, and moves or cancels that of the run before.
+//! Schedules and timers beside the messages. Each run sets a timer, and moves or cancels that of the run before.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -7,21 +7,31 @@ use inbox::{BoxError, Cancellation, Consumer, Inbox, MemoryBroker, Message, Miss
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::arguments::Arguments;
 use crate::ledger::Ledger;
 use crate::wait::{PATIENCE, insist};
 use crate::workload::{Effect, Event, Group};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The subjects, and `cancelled`. An effect has the second of its run, and the place of its kind.
+/// The subjects, and `cancelled`. An effect has the number of its run, and the place of its kind.
 const KINDS: [&str; 6] = ["all", "last", "skip", "fired", "cancelled", "moved"];
 
+/// The interval of the schedules. A machine that needs a low rate of messages also needs fewer runs.
+pub(crate) fn period(arguments: &Arguments) -> Duration {
+    Duration::from_secs(10_u64.div_ceil(arguments.rate.get().into()))
+}
+
 /// Runs the consumer of one process, which also purges the records of recent runs.
-pub(crate) async fn consume<S: Ledger>(store: S, shutdown: CancellationToken) -> Result<(), BoxError> {
+pub(crate) async fn consume<S: Ledger>(
+    store: S,
+    period: Duration,
+    shutdown: CancellationToken,
+) -> Result<(), BoxError> {
     let inbox = Inbox::new(store, Group::Timers.name())?;
     let mut consumer = Consumer::new(MemoryBroker::new(), inbox.clone());
     for (name, missed) in KINDS.into_iter().zip([Missed::RunAll, Missed::RunLast, Missed::Skip]) {
-        consumer = consumer.schedule(Schedule::every(name, SECOND)?.missed(missed));
+        consumer = consumer.schedule(Schedule::every(name, period)?.missed(missed));
     }
     let consumer = consumer.concurrency(1).attempts(1_000).backoff(SECOND / 50, SECOND / 2);
     let purge = async {
@@ -32,14 +42,19 @@ pub(crate) async fn consume<S: Ledger>(store: S, shutdown: CancellationToken) ->
     };
     let run = consumer.until(shutdown.cancelled_owned());
     tokio::select! {
-        ended = run.run(async |tx, message| handle(&inbox, tx, message).await) => Ok(ended.map(drop)?),
+        ended = run.run(async |tx, message| handle(&inbox, period, tx, message).await) => Ok(ended.map(drop)?),
         never = purge => never,
     }
 }
 
-async fn handle<S: Ledger>(inbox: &Inbox<S>, tx: &mut S::Tx, message: &Message) -> Result<(), BoxError> {
+async fn handle<S: Ledger>(
+    inbox: &Inbox<S>,
+    period: Duration,
+    tx: &mut S::Tx,
+    message: &Message,
+) -> Result<(), BoxError> {
     let run = match std::str::from_utf8(&message.payload)? {
-        "" => second(message.due_at().ok_or("a run has no due time")?),
+        "" => inbox::to_ticks(message.due_at().ok_or("a run has no due time")?, period),
         text => text.parse()?,
     };
     tracing::info!(message.attempt, "handling {} of run-{run}", message.subject);
@@ -47,11 +62,7 @@ async fn handle<S: Ledger>(inbox: &Inbox<S>, tx: &mut S::Tx, message: &Message) 
     if message.subject == "all" {
         let timer = |kind: &str, run: i64| {
             let timer = Timer::new(run.to_string(), run.to_string())?.id(format!("{kind} {run}"));
-            Ok::<_, inbox::Error>(
-                timer
-                    .subject(kind)
-                    .after(Duration::from_millis(fastrand::u64(500..1_000))),
-            )
+            Ok::<_, inbox::Error>(timer.subject(kind).after(period * fastrand::u32(500..1_000) / 1_000))
         };
         let previous = run - 1;
         match previous % 3 {
@@ -82,17 +93,17 @@ async fn append<S: Ledger>(tx: &mut S::Tx, kind: &str, run: i64) -> Result<(), B
     S::append(tx, Group::Timers, event).await
 }
 
-fn second(time: SystemTime) -> i64 {
-    inbox::to_ticks(time, SECOND)
-}
-
-/// Waits until the runs up to now have their effects, and returns the violations that remain.
-pub(crate) async fn check<S: Ledger>(store: &S) -> Result<Vec<String>, BoxError> {
-    let (last, start) = (second(SystemTime::now()), Instant::now());
+/// Waits until the runs up to now have their effects or stop catching up, and returns the violations that remain.
+pub(crate) async fn check<S: Ledger>(store: &S, period: Duration) -> Result<Vec<String>, BoxError> {
+    let last = inbox::to_ticks(SystemTime::now(), period);
+    let (mut fewest, mut progress) = (usize::MAX, Instant::now());
     loop {
         let effects = insist(async || store.effects(Group::Timers).await).await?;
         let violations = violations(&effects, last);
-        if violations.is_empty() || start.elapsed() > PATIENCE {
+        if violations.len() < fewest {
+            (fewest, progress) = (violations.len(), Instant::now());
+        }
+        if violations.is_empty() || progress.elapsed() > PATIENCE {
             let count = |place| effects.iter().filter(|(_, kind)| *kind == place).count();
             let counts = (0..).zip(KINDS).map(|(place, kind)| format!("{} {kind}", count(place)));
             println!("runs and timers: {}", counts.collect::<Vec<_>>().join(", "));
