@@ -73,8 +73,8 @@ use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lea
 ///
 /// # Skeleton
 ///
-/// These methods are required. The tutorial in the repository's folder `examples/custom-store` implements them for a
-/// real database.
+/// These methods are required. The crate `inbox-key-value` implements them for you, from five operations of a
+/// database.
 ///
 /// ```no_run
 /// use inbox_core::{
