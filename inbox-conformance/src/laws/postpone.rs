@@ -27,6 +27,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     consumer.expect_lost(leases[2]).await?;
 
     let lease = consumer.take_only(ids[0], LONG).await?;
+    consumer.postpone_batch(&leases[..1], HOUR, &[false]).await?;
     consumer.postpone_batch(&[lease], Duration::ZERO, &[true]).await?;
     consumer.take_only(ids[0], LONG).await?;
     let found = consumer.find_pending(ids[2]).await?;

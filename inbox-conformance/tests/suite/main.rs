@@ -130,7 +130,8 @@ broken_stores! {
     replace_that_ignores_its_time: ReplaceIgnoresDue breaks Replace, "the due time is wrong";
     settle_in_every_group: SettleIgnoresGroup breaks Settle, "ignores the group";
     fail_that_looks_first: FailLooksFirst breaks Races, "in two steps";
-    postponed_with_a_stale_token: PostponeIgnoresToken breaks Model, "not known";
+    postponed_with_a_stale_token: PostponeIgnoresToken breaks Postpone, "ignores a token";
+    stale_tokens_in_a_sequence: TokensAreNotCompared breaks Model, "not known";
     take_that_gives_up: TakeLooksAtFewRows breaks Limits, "starves";
     keys_that_are_cut: KeysAreCut breaks Limits, "keys are cut";
     promised_ages: LacksWhatItPromises breaks RecordAges, "not implemented or not forwarded";
@@ -215,11 +216,7 @@ async fn report_includes_a_store_that_panics() {
 #[test]
 fn readme_lists_the_laws() {
     let readme = include_str!("../../README.md");
-    // The module `key_value` has broken databases for these.
-    for law in Law::ALL
-        .iter()
-        .filter(|law| !matches!(law, Law::KeyValue | Law::Timers))
-    {
+    for law in Law::ALL {
         let row = format!("| `{law}` | {} |", law.promise());
         assert!(readme.contains(&row), "{row}");
     }
