@@ -12,8 +12,9 @@
 //! use inbox::{Inbox, MessageId, sqlite::SqliteInbox};
 //!
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let folder = tempfile::tempdir()?;
-//! # let path = folder.path().join("billing.db");
+//! # let folder = std::env::temp_dir().join(inbox::uuid::Uuid::new_v4().to_string());
+//! # std::fs::create_dir(&folder)?;
+//! # let path = folder.join("billing.db");
 //! let inbox = Inbox::new(SqliteInbox::open(path).await?, "billing")?;
 //! inbox.setup().await?;
 //!
@@ -23,13 +24,28 @@
 //! }).await?;
 //! if outcome.may_acknowledge() { /* acknowledge the message */ }
 //! # assert!(outcome.may_acknowledge());
+//! # std::fs::remove_dir_all(folder)?;
 //! # Ok(()) }
 //! ```
 //!
+//! # Where to start
+//!
+//! | to do this | use |
+//! | --- | --- |
+//! | skip duplicates in a loop of your own | [`Inbox::process`], with a [`MessageId`] |
+//! | consume from a broker, with retries and dead letters | [`Consumer`], with [`Routes`] or a [`Handler`] |
+//! | send a message when a transaction commits | [`Outbox`] and [`Relay`] |
+//! | do work later, or regularly | [`Inbox::enqueue`], [`Timer`] and [`Schedule`] |
+//! | test your handlers | [`TestKit`] |
+//! | write a tool for operators | [`inbox_core::operators`] |
+//! | support another database or broker | [`inbox_core::store`] or [`inbox_consumer::broker`] |
+//!
+//! This page lists what most applications need. Everything else in [`inbox_core`] and [`inbox_consumer`] is available
+//! under `inbox::` too.
+//!
 //! # Features
 //!
-//! This crate re-exports everything in [`inbox_core`] and [`inbox_consumer`]. Features add these modules, and
-//! the page *Features, defaults and errors* of the guide says which version of Rust each needs:
+//! Features add these modules. The page *Features, defaults and errors* of the guide says which version of Rust each needs.
 //!
 //! | feature | module |
 //! | --- | --- |
@@ -58,8 +74,26 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-pub use inbox_consumer::*;
-pub use inbox_core::*;
+#[doc(no_inline)]
+pub use {inbox_consumer::*, inbox_core::*};
+
+// The front page lists only what most applications need.
+#[cfg(feature = "json")]
+#[doc(inline)]
+pub use inbox_consumer::Json;
+#[doc(inline)]
+pub use inbox_consumer::{
+    BatchHandler, Checkpointing, Consumer, Handler, IdSource, MemoryBroker, Outbox, Relay, Route, Routes, Schedule,
+    Status, TestKit, handler_fn,
+};
+#[cfg(feature = "service")]
+#[doc(inline)]
+pub use inbox_consumer::{Probes, Service};
+#[doc(inline)]
+pub use inbox_core::{
+    BatchOptions, BoxError, Claim, Delivery, Error, ErrorKind, Headers, Health, Inbox, InboxStore, MemoryInbox,
+    Message, MessageId, NewMessage, Outcome, Result, RetryPolicy, Timer, WaitPolicy,
+};
 
 /// Makes HTTP requests idempotent, with a layer for axum and other tower services.
 #[cfg(feature = "http")]
