@@ -10,7 +10,7 @@ use serde_json::Value;
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--locked", "--format-version", "1"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .current_dir(repository())
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -46,7 +46,7 @@ fn rust_version_is_the_lowest_that_the_dependencies_allow() {
                 "--package",
                 name,
             ])
-            .current_dir(env!("CARGO_MANIFEST_DIR"))
+            .current_dir(repository())
             .output()
             .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -119,7 +119,7 @@ fn published_packages_contain_the_licences() {
 }
 
 fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
 }
 
 /// Returns the packages that cargo builds for `inbox-pattern` and its examples, each with its version and features.
@@ -139,6 +139,21 @@ fn built_with(features: &str) -> BTreeSet<String> {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8(output.stdout).unwrap();
     tree.lines().map(|line| line.trim_end_matches(" (*)").into()).collect()
+}
+
+#[test]
+fn first_example_compiles_few_crates() {
+    let output = Command::new(env!("CARGO"))
+        .args("build --locked --example first -Zunstable-options --unit-graph".split(' '))
+        .env("RUSTC_BOOTSTRAP", "1")
+        .current_dir(repository())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let graph: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let units = graph["units"].as_array().unwrap();
+    let crates: BTreeSet<&str> = units.iter().map(|unit| text(unit, "pkg_id")).collect();
+    assert!((1..=75).contains(&crates.len()), "{crates:#?}");
 }
 
 /// Includes the dev-dependencies, which `cargo run --example billing` compiles too.
