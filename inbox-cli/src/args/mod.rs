@@ -118,7 +118,7 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) table: Option<String>,
 
-    /// Only this consumer group [default: all groups]
+    /// Only this consumer group [default: all groups; for exec, the group exec]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) group: Option<ConsumerGroup>,
 

@@ -135,14 +135,21 @@ impl Limit {
         state.left = state.drawn.min(state.left + 1);
     }
 
-    /// Returns a place in line for a message that has got no run. It stays here unless it `may_leave`.
-    pub(super) async fn wait(&self, may_leave: bool) -> Wait {
+    /// Returns the turn of a message that has got no run, and must stay in this process.
+    pub(super) async fn wait_here(&self) -> Instant {
+        let mut state = self.state.lock().await;
+        let turn = state.line_here.max(state.next_draw).max(Instant::now());
+        state.line_here = turn + self.interval;
+        turn
+    }
+
+    /// Returns a place in line for a message that has got no run. It stays here if its turn is soon.
+    pub(super) async fn wait(&self) -> Wait {
         let mut state = self.state.lock().await;
         let now = Instant::now();
         let first = state.next_draw.max(now);
         let turn = state.line_here.max(first);
-        let is_soon = first <= now + LONGEST_WAIT && turn <= first + LONGEST_WAIT.min(self.interval * LONGEST_LINE);
-        if is_soon || !may_leave {
+        if first <= now + LONGEST_WAIT && turn <= first + LONGEST_WAIT.min(self.interval * LONGEST_LINE) {
             state.line_here = turn + self.interval;
             return Wait::Here(turn);
         }

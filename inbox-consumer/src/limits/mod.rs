@@ -75,7 +75,11 @@ impl<S: Transactions> Limits<S> {
             .filter(|limit| !(limit.counts_steps && is_prepared));
         if let Some(limit) = of_route {
             if !limit.try_run(&self.inbox).await {
-                return Some(match limit.wait(self.inbox.store().pending().is_some()).await {
+                let wait = match self.inbox.store().pending() {
+                    Some(_) => limit.wait().await,
+                    None => Wait::Here(limit.wait_here().await),
+                };
+                return Some(match wait {
                     Wait::Here(time) => Decision::Again(Again::InLine(time)),
                     Wait::InTheStore(delay) => Decision::Defer(delay),
                 });
@@ -88,10 +92,10 @@ impl<S: Transactions> Limits<S> {
         if let Some(unused) = of_route {
             unused.give_back().await;
         }
-        let delay = match limit.wait(false).await {
-            Wait::Here(time) => time.saturating_duration_since(tokio::time::Instant::now()),
-            Wait::InTheStore(delay) => delay,
-        };
+        let delay = limit
+            .wait_here()
+            .await
+            .saturating_duration_since(tokio::time::Instant::now());
         Some(Decision::Again(Again::After(delay)))
     }
 
