@@ -28,6 +28,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
+use inbox::store::internal::Hooked;
 use inbox::{Inbox, Pending, Transactions, Upkeep};
 
 use crate::args::{Command, Options, TIMEOUT};
@@ -35,7 +36,7 @@ use crate::commands::{checkpoints, pause, pending, setup, show, stats, timers, u
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print};
 use crate::suggest::Suggester;
-use crate::time_limit::TimeLimited;
+use crate::time_limit::TimeLimit;
 
 /// Runs the program with the included stores, and returns its exit code.
 #[cfg(feature = "stores")]
@@ -133,9 +134,9 @@ fn failure_of(command: &Command, failure: Failure) -> Failure {
 }
 
 async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> Result<()> {
-    let limit = options.global.timeout.unwrap_or(TIMEOUT);
+    let hook = TimeLimit(options.global.timeout.unwrap_or(TIMEOUT));
     let session = &Session {
-        inbox: Inbox::new(TimeLimited { store, limit }, "inbox")?,
+        inbox: Inbox::new(Hooked { store, hook }, "inbox")?,
         group: options.global.group.clone(),
         json: options.global.json,
         timeout: options.global.timeout,

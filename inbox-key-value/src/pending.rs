@@ -1,12 +1,13 @@
-//! The implementation of [`Pending`]. Each call for one message is a batch of one.
+//! The implementation of [`Pending`].
 
 use std::time::Duration;
 
 use inbox_core::PendingState::{Dead, Leased, Running, Waiting};
-use inbox_core::store::{Due, change_one};
+use inbox_core::store::Due;
+use inbox_core::store::internal::{only, with_single_forms};
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, Lease, Message, MessageId, Pending, PendingChange, PendingCounts,
-    PendingMessage, PendingState, Result, Revision, Take, async_trait,
+    PendingMessage, PendingState, Result, Revision, Take,
 };
 
 use crate::format::{self, Keys, Part, Row, queue_of};
@@ -60,8 +61,19 @@ impl<K: KeyValue> KeyValueInbox<K> {
         })
     }
 
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.end_all(group, &tokens(leases), End::Postpone(reason, delay)).await
+    }
+
     async fn end(&self, key: &Key, token: i64, end: End<'_>) -> Result<bool> {
-        Ok(self.end_all(key.group(), &[(key.id(), token)], end).await?[0])
+        only(self.end_all(key.group(), &[(key.id(), token)], end).await?)
     }
 }
 
@@ -173,184 +185,134 @@ impl<K: KeyValue> Work<'_, K> {
     }
 }
 
-#[async_trait]
-impl<K: KeyValue> Pending for KeyValueInbox<K> {
-    async fn park(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
-        Ok(self.park_batch(tx, &[(message, delay)]).await?[0])
-    }
-
-    async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-        let Some((first, _)) = messages.first() else {
-            return Ok(Vec::new());
-        };
-        let (mut work, mut answers) = (Work::begin(self, tx, &first.group).await?, Vec::new());
-        for &(message, delay) in messages {
-            answers.push(work.park(message, delay).await?);
-        }
-        work.finish().await.map(|_| answers)
-    }
-
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.take_due(group, Take::new(limit, lease)).await
-    }
-
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        self.take_due(group, take).await
-    }
-
-    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        // Without a lock first, because that would wait for the holder's handler.
-        let (now, keys) = (self.clock(None).await?.now, Keys(key.group()));
-        match self.peek_pending(keys, key.id(), Part::Renewal).await? {
-            Some(held) if held.state == Leased && !is_due(&held, now) => {
-                let rest = held.available_at.and_then(|end| end.duration_since(now).ok());
-                Ok(Acquired::InFlight(
-                    InFlight::new().retry_after(rest.unwrap_or_default()),
-                ))
+with_single_forms!(
+    Self::Tx,
+    impl<K: KeyValue> Pending for KeyValueInbox<K> {
+        async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+            let Some((first, _)) = messages.first() else {
+                return Ok(Vec::new());
+            };
+            let (mut work, mut answers) = (Work::begin(self, tx, &first.group).await?, Vec::new());
+            for &(message, delay) in messages {
+                answers.push(work.park(message, delay).await?);
             }
-            _ => alone!(self, key.group(), |work| work.acquire(key.id(), lease).await?),
+            work.finish().await.map(|_| answers)
         }
-    }
 
-    async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        Ok(self.settle_all(tx, key.group(), &[(key.id(), token)]).await?[0])
-    }
-
-    async fn settle_batch(
-        &self,
-        tx: &mut Self::Tx,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-    ) -> Result<Vec<Option<PendingState>>> {
-        self.settle_all(tx, group, &tokens(leases)).await
-    }
-
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        Ok(self.renew_all(key.group(), &[(key.id(), token)], lease).await?[0])
-    }
-
-    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        self.renew_all(group, &tokens(leases), duration).await
-    }
-
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let blocks_key = false;
-        let end = retry_after.map_or(End::Die { error, blocks_key }, |delay| End::Retry(error, delay));
-        self.end(key, token, end).await
-    }
-
-    fn can_block_keys(&self) -> bool {
-        true
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.end(
-            key,
-            token,
-            End::Die {
-                error,
-                blocks_key: true,
-            },
-        )
-        .await
-    }
-
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        self.end(key, token, End::Postpone(None, Duration::ZERO)).await
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.end_all(group, &tokens(leases), End::Postpone(None, Duration::ZERO))
-            .await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.end_all(group, &tokens(leases), End::Postpone(Some(reason), delay))
-            .await
-    }
-
-    async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-        let mut blocked = Vec::new();
-        for key in keys {
-            let queue = Keys(group).queue(&queue_of(key));
-            let mut is_blocked = tx.queued.range(queue.clone()).any(|(_, is_queued)| *is_queued);
-            let mut pages = self.pages(queue, 2);
-            while !is_blocked {
-                let Some(page) = pages.next().await? else { break };
-                is_blocked = page.iter().any(|(place, _)| !tx.queued.contains_key(place));
-            }
-            blocked.extend(is_blocked.then(|| key.clone()));
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            self.take_due(group, take).await
         }
-        Ok(blocked)
-    }
 
-    fn can_replace(&self) -> bool {
-        true
-    }
-
-    async fn replace(
-        &self,
-        tx: &mut Self::Tx,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        let mut work = Work::begin(self, tx, key.group()).await?;
-        let previous = work.replace(key.id(), new).await?;
-        work.finish().await.map(|_| previous)
-    }
-
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Retry).await
-    }
-
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Discard).await
-    }
-
-    async fn change_batch(
-        &self,
-        group: &ConsumerGroup,
-        change: PendingChange,
-        messages: &[Revision],
-    ) -> Result<Vec<bool>> {
-        alone!(self, group, |work| {
-            let mut answers = Vec::new();
-            for &seen in messages {
-                let changed = work.changed(seen, change).await?;
-                answers.push(changed.is_some());
-                if let Some((old, new)) = changed {
-                    work.put_row(seen.id, Some(&old), Some(&new));
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            // Without a lock first, because that would wait for the holder's handler.
+            let (now, keys) = (self.clock(None).await?.now, Keys(key.group()));
+            match self.peek_pending(keys, key.id(), Part::Renewal).await? {
+                Some(held) if held.state == Leased && !is_due(&held, now) => {
+                    let rest = held.available_at.and_then(|end| end.duration_since(now).ok());
+                    Ok(Acquired::InFlight(
+                        InFlight::new().retry_after(rest.unwrap_or_default()),
+                    ))
                 }
+                _ => alone!(self, key.group(), |work| work.acquire(key.id(), lease).await?),
             }
-            answers
-        })
-    }
+        }
 
-    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-        alone!(self, &repaired.group, |work| work.repair(repaired).await?)
-    }
+        async fn settle_batch(
+            &self,
+            tx: &mut Self::Tx,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            self.settle_all(tx, group, &tokens(leases)).await
+        }
 
-    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        self.peek_pending(Keys(key.group()), key.id(), Part::Content).await
-    }
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            self.renew_all(group, &tokens(leases), duration).await
+        }
 
-    async fn list_pending(
-        &self,
-        group: &ConsumerGroup,
-        state: Option<PendingState>,
-        after: Option<&PendingMessage>,
-        limit: u32,
-    ) -> Result<Vec<PendingMessage>> {
-        self.list(Keys(group), state, after, limit as usize).await
-    }
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            let blocks_key = false;
+            let end = retry_after.map_or(End::Die { error, blocks_key }, |delay| End::Retry(error, delay));
+            self.end(key, token, end).await
+        }
 
-    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        self.pending_counts(Keys(group)).await
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            self.end(
+                key,
+                token,
+                End::Die {
+                    error,
+                    blocks_key: true,
+                },
+            )
+            .await
+        }
+
+        async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+            let mut blocked = Vec::new();
+            for key in keys {
+                let queue = Keys(group).queue(&queue_of(key));
+                let mut is_blocked = tx.queued.range(queue.clone()).any(|(_, is_queued)| *is_queued);
+                let mut pages = self.pages(queue, 2);
+                while !is_blocked {
+                    let Some(page) = pages.next().await? else { break };
+                    is_blocked = page.iter().any(|(place, _)| !tx.queued.contains_key(place));
+                }
+                blocked.extend(is_blocked.then(|| key.clone()));
+            }
+            Ok(blocked)
+        }
+
+        async fn replace(
+            &self,
+            tx: &mut Self::Tx,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            let mut work = Work::begin(self, tx, key.group()).await?;
+            let previous = work.replace(key.id(), new).await?;
+            work.finish().await.map(|_| previous)
+        }
+
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            alone!(self, group, |work| {
+                let mut answers = Vec::new();
+                for &seen in messages {
+                    let changed = work.changed(seen, change).await?;
+                    answers.push(changed.is_some());
+                    if let Some((old, new)) = changed {
+                        work.put_row(seen.id, Some(&old), Some(&new));
+                    }
+                }
+                answers
+            })
+        }
+
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            alone!(self, &repaired.group, |work| work.repair(repaired).await?)
+        }
+
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            self.peek_pending(Keys(key.group()), key.id(), Part::Content).await
+        }
+
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            self.list(Keys(group), state, after, limit as usize).await
+        }
+
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            self.pending_counts(Keys(group)).await
+        }
     }
-}
+);

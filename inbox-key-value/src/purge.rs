@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Discarded, Leased};
 use inbox_core::store::PurgeCursor;
+use inbox_core::store::internal::purge_in_steps;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Purge, Purged, Result};
 
@@ -24,25 +25,10 @@ impl<K: KeyValue> KeyValueInbox<K> {
             return Ok(Purged::default());
         };
         let step = purge.step.get() as usize;
-        match &purge.group {
-            Some(group) if purge.follows_cursors => self.purge_page(group, cutoff, step, purge.cursor).await,
-            Some(group) => self.purge_some(std::slice::from_ref(group), cutoff, step).await,
-            None => self.purge_some(&self.groups_with_messages().await?, cutoff, step).await,
-        }
-    }
-
-    /// Reads on until it has deleted something.
-    async fn purge_some(&self, groups: &[ConsumerGroup], cutoff: SystemTime, step: usize) -> Result<Purged> {
-        for group in groups {
-            let mut page = Purged::new(0, true);
-            while page.more {
-                page = self.purge_page(group, cutoff, step, page.cursor).await?;
-                if page.removed > 0 {
-                    return Ok(Purged::new(page.removed, true));
-                }
-            }
-        }
-        Ok(Purged::default())
+        purge_in_steps(self, purge, |group, cursor| async move {
+            self.purge_page(&group, cutoff, step, cursor).await
+        })
+        .await
     }
 
     async fn purge_page(

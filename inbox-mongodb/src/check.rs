@@ -1,7 +1,8 @@
 //! Checks the server, the collections, the privileges and the write concern.
 
+use inbox_core::store::internal::Consequence;
 use inbox_core::store::try_rollback;
-use inbox_core::{Checkpoints, ConsumerGroup, Error, Health, Result, try_tables};
+use inbox_core::{Checkpoints, ConsumerGroup, Health, Result, try_tables};
 use mongodb::bson::{Bson, Document, doc};
 
 use crate::MongoInbox;
@@ -9,39 +10,23 @@ use crate::privileges::Privileges;
 use crate::schema::Part;
 use crate::server::{Topology, require_majority};
 
-const NO_CLAIMS: &str = "messages cannot be processed until this is fixed";
-
-/// Returns the text of a problem. An outage is none, but makes the check impossible.
-fn problem(result: Result<()>) -> Result<Option<String>> {
-    match result {
-        Err(error) if error.is_retryable() => Err(error),
-        result => Ok(result.err().as_ref().map(Error::to_string)),
-    }
-}
-
 impl MongoInbox {
     pub(crate) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
         let topology = match self.hello().await?.topology() {
             Ok(topology) => topology,
             Err(standalone) => {
-                health.fault(standalone.to_string(), NO_CLAIMS);
+                Consequence::NoClaims.unless(Err(standalone), &mut health)?;
                 return Ok(health);
             }
         };
         let privileges = self.privileges().await?;
         for part in Part::REQUIRED {
-            if let Some(problem) = problem(self.check_part(part, topology, &privileges).await)? {
-                health.fault(problem, NO_CLAIMS);
-            }
+            Consequence::NoClaims.unless(self.check_part(part, topology, &privileges).await, &mut health)?;
         }
         if health.is_healthy() {
-            if let Some(problem) = problem(self.try_collections().await)? {
-                health.fault(problem, NO_CLAIMS);
-            }
-            if let Some(problem) = problem(self.check_checkpoints(topology, &privileges).await)? {
-                health.warning(problem, "until then, consumers work without checkpoints");
-            }
+            Consequence::NoClaims.unless(self.try_collections().await, &mut health)?;
+            Consequence::NoCheckpoints.unless(self.check_checkpoints(topology, &privileges).await, &mut health)?;
         }
         self.check_write_concern(&mut health).await;
         health.note(

@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 
+use inbox_core::store::internal::only;
 use inbox_core::{Claim, ConsumerGroup, Delivery, Key, MessageId, Result};
 use mongodb::bson::{DateTime, doc};
 use serde::Deserialize;
@@ -13,7 +14,7 @@ use crate::early_end::Witness;
 use crate::error::During;
 use crate::record::{self, IDS_PER_COMMAND, Stamp, StoredKey, StoredRecord, binary};
 use crate::schema::by_id;
-use crate::work::{Owner, Work, only};
+use crate::work::{Owner, Work};
 
 const ACTION: &str = "claim a message";
 

@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use inbox_core::store::internal::purge_in_steps;
 use inbox_core::{ConsumerGroup, ErrorKind, Key, MessageId, Purge, PurgeCursor, Purged, Result};
 use mongodb::bson::{self, DateTime, Document, doc};
 use serde::Deserialize;
@@ -117,19 +118,11 @@ fn step_over(page: &[Entry], limit: usize, removed: u64) -> Purged {
 impl MongoInbox {
     pub(crate) async fn purge_step(&self, purge: &Purge) -> Result<Purged> {
         let cutoff = self.cutoff(purge.older_than).await?;
-        if let Some(group) = &purge.group {
-            return self.purge_group(group, cutoff, purge).await;
-        }
-        // A cursor has no room for a group.
-        let mut purge = purge.clone();
-        (purge.cursor, purge.follows_cursors) = (None, false);
-        for group in self.all_groups().await? {
-            let removed = self.purge_group(&group, cutoff, &purge).await?.removed;
-            if removed > 0 {
-                return Ok(Purged::new(removed, true));
-            }
-        }
-        Ok(Purged::new(0, false))
+        let limit = IDS_PER_COMMAND.min(purge.step.get() as usize);
+        purge_in_steps(self, purge, |group, after| async move {
+            self.purge_group(&group, cutoff, after, limit).await
+        })
+        .await
     }
 
     async fn cutoff(&self, older_than: Duration) -> Result<DateTime> {
@@ -143,31 +136,29 @@ impl MongoInbox {
         })
     }
 
-    async fn purge_group(&self, group: &ConsumerGroup, cutoff: DateTime, purge: &Purge) -> Result<Purged> {
-        let mut after = purge.cursor;
+    async fn purge_group(
+        &self,
+        group: &ConsumerGroup,
+        cutoff: DateTime,
+        after: Option<PurgeCursor>,
+        limit: usize,
+    ) -> Result<Purged> {
         if after.is_none() {
             let ended = doc! { "_id.group": group.as_str(), "state": Stage::Leased, "available_at": { "$lt": cutoff } };
             let delete = self.0.pending.delete_many(ended).hint(by_time());
             delete.await.during("delete old leases")?;
         }
-        let limit = IDS_PER_COMMAND.min(purge.step.get() as usize);
-        loop {
-            let step =
-                self.transact(|mut work| Box::pin(async move { work.purge_page(group, cutoff, after, limit).await }));
-            let purged = match step.await {
-                // Another purge keeps winning, or a crashed one still has its locks. As in the other stores, locked
-                // records are left to their holder or to the next purge.
-                Err(error) if error.kind() == ErrorKind::Busy => {
-                    tracing::debug!(%group, %error, "passing over old records");
-                    let old = work::read(&self.0.records, by_age(), page(group, cutoff, after, limit));
-                    step_over(&old.await.during(ACTION)?, limit, 0)
-                }
-                purged => purged?,
-            };
-            if purge.follows_cursors || purged.removed > 0 || !purged.more {
-                return Ok(purged);
+        let step =
+            self.transact(|mut work| Box::pin(async move { work.purge_page(group, cutoff, after, limit).await }));
+        match step.await {
+            // Another purge keeps winning, or a crashed one still has its locks. As in the other stores, locked
+            // records are left to their holder or to the next purge.
+            Err(error) if error.kind() == ErrorKind::Busy => {
+                tracing::debug!(%group, %error, "passing over old records");
+                let old = work::read(&self.0.records, by_age(), page(group, cutoff, after, limit));
+                Ok(step_over(&old.await.during(ACTION)?, limit, 0))
             }
-            after = purged.cursor;
+            purged => purged,
         }
     }
 

@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use inbox_core::store::Due;
+use inbox_core::store::internal::only;
 use inbox_core::{
     Claim, ClaimIn, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, ErrorKind, Key, PendingMessage, Result,
     async_trait,
@@ -16,7 +17,7 @@ use crate::MongoInbox;
 use crate::error::is_from_the_driver;
 use crate::guard::{CommitGuard, is_blocked, session_is_blocked};
 use crate::server::require_majority;
-use crate::work::{Owner, Work, only};
+use crate::work::{Owner, Work};
 
 /// Returns whether the session has a running transaction. If so, nothing is sent.
 ///

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use inbox_core::store::internal::only;
 use inbox_core::{
     Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, ErrorKind, InboxStore, Key, Lease, Pending, PendingMessage,
     Result, Transactions, async_trait,
@@ -20,7 +21,6 @@ use parking_lot::Mutex;
 use crate::builder::DEFAULT_COLLECTION;
 use crate::error::{During, Meaning};
 use crate::record::{self, binary};
-use crate::work::only;
 use crate::{Builder, MongoTx};
 
 /// The store for MongoDB. Cheap to clone.

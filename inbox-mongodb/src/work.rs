@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 
 use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
-use inbox_core::{Error, ErrorKind, Result};
+use inbox_core::{ErrorKind, Result};
 use mongodb::bson::Document;
 use mongodb::options::{Hint, ReadConcern};
 use mongodb::{ClientSession, Collection};
@@ -65,12 +65,6 @@ pub(crate) async fn read<T: DeserializeOwned + Send + Sync + Unpin>(
 ) -> mongodb::error::Result<Vec<T>> {
     let read = collection.aggregate(pipeline).hint(index).batch_size(WHOLE_RESULT);
     read.with_type::<T>().await?.try_collect().await
-}
-
-/// Returns the answer to a batch of one.
-pub(crate) fn only<T>(answers: Vec<T>) -> Result<T> {
-    let answer = answers.into_iter().next();
-    answer.ok_or_else(|| Error::new(ErrorKind::Store, "the server's answer is empty; try again"))
 }
 
 impl MongoInbox {

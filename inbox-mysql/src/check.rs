@@ -1,7 +1,8 @@
 //! Reports settings and tables with which effects can be lost or repeated.
 
+use inbox_core::store::internal::{Consequence, answered};
 use inbox_core::store::try_rollback;
-use inbox_core::{ConsumerGroup, Error, ErrorKind, Health, Result, Transactions};
+use inbox_core::{ConsumerGroup, Health, Result, Transactions};
 
 use crate::claim::MAX_BATCH;
 use crate::script::parse;
@@ -87,34 +88,23 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
         store.try_tables().await?;
         try_rollback(store, &ConsumerGroup::internal()).await
     };
-    if let Some(error) = refusal(claims.await)? {
-        health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
+    let mut passes =
+        |tried, consequence: Consequence| consequence.unless(answered(tried, error::is_from_server), &mut health);
+    if !passes(claims.await, Consequence::NoClaims)? {
         return Ok(health);
     }
-    if let Some(error) = refusal(repeat_after_conflict(|| trial::try_queue(store)).await)? {
-        health.fault(error.to_string(), "consumers do not work correctly until this is fixed");
-    } else if let Some(error) = refusal(repeat_after_conflict(|| trial::try_upkeep(store)).await)? {
-        health.warning(
-            error.to_string(),
-            "purges or the tools for operators fail until this is fixed",
-        );
+    if passes(
+        repeat_after_conflict(|| trial::try_queue(store)).await,
+        Consequence::NoQueue,
+    )? {
+        passes(
+            repeat_after_conflict(|| trial::try_upkeep(store)).await,
+            Consequence::NoUpkeep,
+        )?;
     }
-    if let Some(error) = refusal(store.try_checkpoints().await)? {
-        health.warning(
-            error.to_string(),
-            "consumers work without checkpoints until this is fixed, so they do not notice replays or lost commits",
-        );
-    }
+    passes(store.try_checkpoints().await, Consequence::NoCheckpoints)?;
     unfinished::report(store, &mut health).await?;
     Ok(health)
-}
-
-/// Returns the error of a trial that the server has answered. Fails if it is an outage.
-fn refusal(tried: Result<()>) -> Result<Option<Error>> {
-    match tried {
-        Err(error) if error.kind() == ErrorKind::Schema || error::is_from_server(&error) => Ok(Some(error)),
-        tried => tried.map(|()| None),
-    }
 }
 
 fn check_early_commits(health: &mut Health, store: &MySqlInbox) {

@@ -10,18 +10,6 @@ use crate::unfinished;
 /// The time of a cursor that has not reached the records yet. Its position counts the steps.
 const BEFORE_RECORDS: i64 = i64::MIN;
 
-/// Goes on until it has deleted a record, or there is none.
-pub(crate) async fn until_deleted(store: &MySqlInbox, group: &ConsumerGroup, purge: &Purge) -> Result<Purged> {
-    let mut cursor = None;
-    loop {
-        let purged = step(store, group, purge, cursor).await?;
-        if purged.removed > 0 || !purged.more {
-            return Ok(Purged::new(purged.removed, purged.more));
-        }
-        cursor = purged.cursor;
-    }
-}
-
 /// Looks at no more than [`Purge::step`] rows of each table.
 pub(crate) async fn step(
     store: &MySqlInbox,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use inbox_core::store::internal::purge_in_steps;
 use inbox_core::{
     ConsumerGroup, Health, Key, Purge, Purged, Record, RecordAges, RecordCounts, Result, SchemaVersion, SetupProgress,
     Transactions, Upkeep, async_trait, duration_to_micros, from_ticks,
@@ -111,19 +112,10 @@ impl Upkeep for MySqlInbox {
     }
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
-        match &purge.group {
-            Some(group) if purge.follows_cursors => return purge::step(self, group, purge, purge.cursor).await,
-            Some(group) => return purge::until_deleted(self, group, purge).await,
-            None => {}
-        }
-        // A cursor does not know its group.
-        for group in self.groups().await? {
-            let removed = purge::until_deleted(self, &group, purge).await?.removed;
-            if removed > 0 {
-                return Ok(Purged::new(removed, true));
-            }
-        }
-        Ok(Purged::default())
+        purge_in_steps(self, purge, |group, cursor| async move {
+            purge::step(self, &group, purge, cursor).await
+        })
+        .await
     }
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {

@@ -1,7 +1,8 @@
 //! Looks for settings and tables with which PostgreSQL can lose commits or refuse claims.
 
+use inbox_core::store::internal::{Consequence, answered};
 use inbox_core::store::try_rollback;
-use inbox_core::{ConsumerGroup, ErrorKind, Health, Result, Severity, Transactions, try_tables};
+use inbox_core::{ConsumerGroup, Health, Result, Severity, Transactions, try_tables};
 
 use crate::connection::one;
 use crate::driver::Pool;
@@ -101,16 +102,7 @@ impl<P: Pool> PostgresInbox<P> {
                 examined = try_rollback(self, &ConsumerGroup::internal()).await;
             }
         }
-        match examined {
-            // The server answered, so this is not an outage.
-            Err(error)
-                if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Denied)
-                    || error::is_from_server::<P::Connection>(&error) =>
-            {
-                health.fault(error.to_string(), "messages cannot be claimed until this is fixed");
-            }
-            examined => examined?,
-        }
+        Consequence::NoClaims.unless(answered(examined, error::is_from_server::<P::Connection>), &mut health)?;
         Ok(health)
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use inbox_core::store::internal::Consequence;
 use inbox_core::{
     CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Key, MessageId, Result,
     Transactions, async_trait,
@@ -137,16 +138,15 @@ impl<P: Pool> PostgresInbox<P> {
     /// Warns if consumers would work without checkpoints. After that, `tx` can only be rolled back.
     pub(crate) async fn check_checkpoints(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
         let table = &self.sql.names.checkpoints;
-        let (problem, remedy) = match self.find_obstacle(tx).await {
-            Ok(None) => return Ok(()),
-            Ok(Some(obstacle)) => obstacle.problem_and_remedy(table),
-            Err(error) if error.is_retryable() => return Err(error),
-            Err(error) => (error.to_string(), format!("fix this for the table {table}")),
-        };
-        health.warning(
-            format!("consumers work without checkpoints, so they notice neither lost commits nor replays: {problem}"),
-            remedy,
-        );
+        match self.find_obstacle(tx).await {
+            Ok(Some(obstacle)) => {
+                let (problem, remedy) = obstacle.problem_and_remedy(table);
+                health.warning(format!("{}: {problem}", Consequence::NoCheckpoints), remedy);
+            }
+            tried => {
+                Consequence::NoCheckpoints.unless(tried.map(drop), health)?;
+            }
+        }
         Ok(())
     }
 

@@ -13,7 +13,8 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::try_join_all;
 use inbox_core::store::Due;
-use inbox_core::store::{UnfinishedEnqueues, change_one};
+use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::internal::with_single_forms;
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
     Health, Inbox, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
@@ -44,6 +45,16 @@ impl Shards {
     fn shard_of(&self, tx: &RedisTx) -> &RedisInbox {
         let shard = self.stores().iter().find(|store| store.shares_slot_with(tx));
         shard.unwrap_or(&self.stores()[0])
+    }
+
+    async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.only()?.give_back(group, leases, reason, delay).await
     }
 
     /// Asks one shard after the other.
@@ -339,169 +350,121 @@ impl Upkeep for Shards {
     }
 }
 
-#[async_trait]
-impl Pending for Shards {
-    async fn park(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<bool> {
-        self.only()?.park(tx, message, delay).await
-    }
-
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.only()?.take(group, limit, lease).await
-    }
-
-    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        self.only()?.acquire(key, lease).await
-    }
-
-    async fn settle(&self, tx: &mut RedisTx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        self.only()?.settle(tx, key, token).await
-    }
-
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        self.only()?.renew(key, token, lease).await
-    }
-
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.only()?.fail(key, token, error, retry_after).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.only()?.postpone_batch(group, leases, reason, delay).await
-    }
-
-    fn can_replace(&self) -> bool {
-        true
-    }
-
-    /// Replaces the message in the shard of `tx`.
-    async fn replace(
-        &self,
-        tx: &mut RedisTx,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        self.shard_of(tx).replace(tx, key, new).await
-    }
-
-    fn can_block_keys(&self) -> bool {
-        self.stores()[0].can_block_keys()
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.only()?.block(key, token, error).await
-    }
-
-    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-        let listeners = self.stores().iter().map(|store| store.listen(group, wake));
-        try_join_all(listeners).await.map(drop)
-    }
-
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        self.only()?.release(key, token).await
-    }
-
-    async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-        self.only()?.blocked_keys(tx, group, keys).await
-    }
-
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Retry).await
-    }
-
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Discard).await
-    }
-
-    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        Ok(self
-            .each(|store| store.find_pending(key))
-            .await?
-            .into_iter()
-            .flatten()
-            .next())
-    }
-
-    async fn list_pending(
-        &self,
-        group: &ConsumerGroup,
-        state: Option<PendingState>,
-        after: Option<&PendingMessage>,
-        limit: u32,
-    ) -> Result<Vec<PendingMessage>> {
-        operators::list_pending(self.stores(), group, state, after, limit).await
-    }
-
-    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        let mut sum = PendingCounts::default();
-        for counts in self.each(|store| store.count_pending(group)).await? {
-            sum.waiting += counts.waiting;
-            sum.running += counts.running;
-            sum.dead += counts.dead;
-            sum.discarded += counts.discarded;
-            sum.leased += counts.leased;
-            sum.oldest_waiting = sum.oldest_waiting.into_iter().chain(counts.oldest_waiting).min();
-            sum.oldest_running = sum.oldest_running.into_iter().chain(counts.oldest_running).min();
-            sum.oldest_dead = sum.oldest_dead.into_iter().chain(counts.oldest_dead).min();
+with_single_forms!(
+    RedisTx,
+    impl Pending for Shards {
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            self.only()?.acquire(key, lease).await
         }
-        Ok(sum)
-    }
 
-    async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-        self.only()?.park_batch(tx, messages).await
-    }
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            self.only()?.fail(key, token, error, retry_after).await
+        }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        self.only()?.take_batch(group, take).await
-    }
+        /// Replaces the message in the shard of `tx`.
+        async fn replace(
+            &self,
+            tx: &mut RedisTx,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            self.shard_of(tx).replace(tx, key, new).await
+        }
 
-    async fn settle_batch(
-        &self,
-        tx: &mut RedisTx,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-    ) -> Result<Vec<Option<PendingState>>> {
-        self.only()?.settle_batch(tx, group, leases).await
-    }
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            self.only()?.block(key, token, error).await
+        }
 
-    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        self.only()?.renew_batch(group, leases, duration).await
-    }
+        async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+            let listeners = self.stores().iter().map(|store| store.listen(group, wake));
+            try_join_all(listeners).await.map(drop)
+        }
 
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.only()?.release_batch(group, leases).await
-    }
+        async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+            self.only()?.blocked_keys(tx, group, keys).await
+        }
 
-    /// An ordering key has a queue of its own in each shard.
-    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-        let mut queues = self
-            .each(|store| store.queues(group, ordering_key, limit))
-            .await?
-            .concat();
-        queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
-        queues.truncate(limit as usize);
-        Ok(queues)
-    }
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            Ok(self
+                .each(|store| store.find_pending(key))
+                .await?
+                .into_iter()
+                .flatten()
+                .next())
+        }
 
-    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-        operators::scan_pending(self.stores(), group, page).await
-    }
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            operators::list_pending(self.stores(), group, state, after, limit).await
+        }
 
-    async fn change_batch(
-        &self,
-        group: &ConsumerGroup,
-        change: PendingChange,
-        messages: &[Revision],
-    ) -> Result<Vec<bool>> {
-        operators::change_batch(self.stores(), group, change, messages).await
-    }
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            let mut sum = PendingCounts::default();
+            for counts in self.each(|store| store.count_pending(group)).await? {
+                sum.waiting += counts.waiting;
+                sum.running += counts.running;
+                sum.dead += counts.dead;
+                sum.discarded += counts.discarded;
+                sum.leased += counts.leased;
+                sum.oldest_waiting = sum.oldest_waiting.into_iter().chain(counts.oldest_waiting).min();
+                sum.oldest_running = sum.oldest_running.into_iter().chain(counts.oldest_running).min();
+                sum.oldest_dead = sum.oldest_dead.into_iter().chain(counts.oldest_dead).min();
+            }
+            Ok(sum)
+        }
 
-    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-        operators::repair(self.stores(), repaired).await
+        async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+            self.only()?.park_batch(tx, messages).await
+        }
+
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            self.only()?.take_batch(group, take).await
+        }
+
+        async fn settle_batch(
+            &self,
+            tx: &mut RedisTx,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            self.only()?.settle_batch(tx, group, leases).await
+        }
+
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            self.only()?.renew_batch(group, leases, duration).await
+        }
+
+        /// An ordering key has a queue of its own in each shard.
+        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+            let mut queues = self
+                .each(|store| store.queues(group, ordering_key, limit))
+                .await?
+                .concat();
+            queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
+            queues.truncate(limit as usize);
+            Ok(queues)
+        }
+
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            operators::scan_pending(self.stores(), group, page).await
+        }
+
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            operators::change_batch(self.stores(), group, change, messages).await
+        }
+
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            operators::repair(self.stores(), repaired).await
+        }
     }
-}
+);

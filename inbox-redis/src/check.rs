@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use inbox_core::store::internal::Consequence;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
 use redis::{Cmd, InfoDict, Pipeline, RedisError, cmd};
 
@@ -27,12 +28,7 @@ pub(crate) async fn check(shared: &Shared, schema: &Schema, required: Fsync) -> 
         check_keys(shared, &mut health).await?;
     }
     if health.is_healthy() {
-        match check_schema(shared, schema, &mut health).await {
-            Err(error) if !error.is_retryable() => {
-                health.fault(error.to_string(), "consumers do not start until this is fixed");
-            }
-            checked => checked?,
-        }
+        Consequence::NoClaims.unless(check_schema(shared, schema, &mut health).await, &mut health)?;
     }
     match shared.run(&cmd("INFO"), "read the server's settings").await {
         Ok(info) => {

@@ -5,6 +5,7 @@
 
 use std::time::SystemTime;
 
+use inbox_core::store::internal::Consequence;
 use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Health, Key, Result, async_trait};
 use redis::RedisError;
 
@@ -53,7 +54,7 @@ impl RedisInbox {
                     .downcast_ref::<RedisError>()
                     .map_or_else(|| error.to_string(), ToString::to_string);
                 health.warning(
-                    format!("consumers work without checkpoints: {cause}"),
+                    format!("{}: {cause}", Consequence::NoCheckpoints),
                     format!(
                         "allow this user to run INFO, and to read and write all keys that start with `{}:`",
                         self.shared.keys.prefix

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::store::internal::Consequence;
 use inbox_core::store::try_rollback;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result, Transactions, blocking, try_tables};
 
@@ -17,12 +18,7 @@ const MAX_COMPARED: u32 = 10_000;
 impl SqliteInbox {
     pub(crate) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
-        match self.examine(&mut health).await {
-            Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Denied) => {
-                health.fault(error.to_string(), "messages cannot be processed until this is fixed");
-            }
-            examined => examined?,
-        }
+        Consequence::NoClaims.unless(self.examine(&mut health).await, &mut health)?;
         // A file system can hang.
         let files = Arc::clone(&self.files);
         match blocking(move || Ok(files.log_size())).await? {

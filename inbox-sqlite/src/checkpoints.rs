@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use inbox_core::store::internal::Consequence;
 use inbox_core::{
     CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, ErrorKind, Health, Key, Result, async_trait,
     from_ticks, to_ticks,
@@ -100,8 +101,9 @@ impl SqliteInbox {
         if !self.has_checkpoints().await? {
             health.warning(
                 format!(
-                    "the table {} is missing or has other columns, so consumers work without checkpoints",
-                    self.table.sql.names.checkpoints
+                    "the table {} is missing or has other columns, so {}",
+                    self.table.sql.names.checkpoints,
+                    Consequence::NoCheckpoints
                 ),
                 "call `setup` or run `inbox setup`; if another program's table has this name, rename it first",
             );

@@ -43,7 +43,7 @@ impl Patience {
         let timeout = timeout.map(|timeout| timeout.min(LONGEST));
         Self {
             connect: timeout.unwrap_or(Self::USUAL),
-            // `TimeLimited` ends the call first, with an error that names the option.
+            // `TimeLimit` ends the call first, with an error that names the option.
             request: timeout.unwrap_or_default() + Self::USUAL,
         }
     }

@@ -22,6 +22,8 @@ pub(crate) mod checkpoints;
 pub(crate) mod claim;
 pub(crate) mod enqueue;
 pub(crate) mod health;
+#[doc(hidden)]
+pub mod internal;
 pub(crate) mod ordering_key;
 pub(crate) mod pending;
 mod rollback;

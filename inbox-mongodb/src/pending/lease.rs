@@ -23,18 +23,15 @@ pub(super) enum Ending<'a> {
     Failed { error: &'a str, delay: Duration },
     Dead { error: &'a str },
     Blocking { error: &'a str },
-    Released,
-    Postponed { reason: &'a str, delay: Duration },
+    GivenBack { reason: Option<&'a str>, delay: Duration },
 }
 
 impl Ending<'_> {
     fn fields(self) -> Document {
         let blocking = || bson!({ "$cond": ["$queue", Stage::Blocking, Stage::Dead] });
         let (state, available_at, error) = match self {
-            Self::Failed { error, delay } | Self::Postponed { reason: error, delay } => {
-                (Stage::Waiting.into(), from_now(delay), Some(error))
-            }
-            Self::Released => (Stage::Waiting.into(), from_now(Duration::ZERO), None),
+            Self::Failed { error, delay } => (Stage::Waiting.into(), from_now(delay), Some(error)),
+            Self::GivenBack { reason, delay } => (Stage::Waiting.into(), from_now(delay), reason),
             Self::Dead { error } => (Stage::Dead.into(), Bson::Null, Some(error)),
             Self::Blocking { error } => (blocking(), Bson::Null, Some(error)),
         };
@@ -48,7 +45,7 @@ impl Ending<'_> {
         if let Some(error) = error {
             fields.insert("error", doc! { "$literal": stored_error(error) });
         }
-        if matches!(self, Self::Released | Self::Postponed { .. }) {
+        if matches!(self, Self::GivenBack { .. }) {
             fields.insert("attempts", doc! { "$max": [0_i64, { "$subtract": ["$attempts", 1] }] });
         }
         fields
@@ -179,6 +176,18 @@ impl MongoInbox {
     ) -> Result<Option<Vec<bool>>> {
         let fields = &doc! { "available_at": from_now(duration) };
         self.try_transact(|mut work| Box::pin(async move { work.set_where_valid(group, leases, fields).await }))
+            .await
+    }
+
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    pub(super) async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.end_leases(group, leases, Ending::GivenBack { reason, delay })
             .await
     }
 

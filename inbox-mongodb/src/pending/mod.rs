@@ -15,10 +15,11 @@ mod take;
 use std::slice;
 use std::time::Duration;
 
-use inbox_core::store::{Due, change_one};
+use inbox_core::store::Due;
+use inbox_core::store::internal::{lease_of, only, with_single_forms};
 use inbox_core::{
     Acquired, ConsumerGroup, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait,
+    PendingState, Result, Revision, ScanPage, Scanned, Take,
 };
 use mongodb::bson::{Document, doc};
 
@@ -28,19 +29,11 @@ use crate::error::During;
 use crate::record::{self, IDS_PER_COMMAND, some};
 use crate::schema::by_id;
 use crate::time::to_micros;
-use crate::work::{Work, only};
+use crate::work::Work;
 use crate::{MongoInbox, MongoTx};
 
 const READ: &str = "read pending messages";
 const WRITE: &str = "change pending messages";
-
-const fn lease_of(key: &Key, token: i64) -> Lease {
-    Lease {
-        id: key.id(),
-        token,
-        attempt: 0,
-    }
-}
 
 impl Work<'_, '_> {
     /// Returns those of some messages that are pending, in any order.
@@ -76,168 +69,119 @@ impl Work<'_, '_> {
     }
 }
 
-#[async_trait]
-impl Pending for MongoInbox {
-    async fn park(&self, tx: &mut MongoTx, message: &PendingMessage, delay: Duration) -> Result<bool> {
-        only(self.park_batch(tx, &[(message, delay)]).await?)
-    }
-
-    async fn park_batch(&self, tx: &mut MongoTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-        tx.run(self, |mut work| Box::pin(async move { work.park(messages).await }))
-            .await
-    }
-
-    async fn blocked_keys(&self, tx: &mut MongoTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-        tx.run(self, |mut work| {
-            Box::pin(async move { work.blocked_keys(group, keys).await })
-        })
-        .await
-    }
-
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.take_batch(group, Take::new(limit, lease)).await
-    }
-
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        take::take(self, group, take).await
-    }
-
-    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        self.lease(key, lease).await
-    }
-
-    async fn settle(&self, tx: &mut MongoTx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        only(self.settle_batch(tx, key.group(), &[lease_of(key, token)]).await?)
-    }
-
-    async fn settle_batch(
-        &self,
-        tx: &mut MongoTx,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-    ) -> Result<Vec<Option<PendingState>>> {
-        tx.run(self, |mut work| {
-            Box::pin(async move { work.settle(group, leases).await })
-        })
-        .await
-    }
-
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        only(self.renew_batch(key.group(), &[lease_of(key, token)], lease).await?)
-    }
-
-    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        if let Some(renewed) = self.try_renew(group, leases, duration).await? {
-            return Ok(renewed);
+with_single_forms!(
+    MongoTx,
+    impl Pending for MongoInbox {
+        async fn park_batch(&self, tx: &mut MongoTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+            tx.run(self, |mut work| Box::pin(async move { work.park(messages).await }))
+                .await
         }
-        let mut renewed = Vec::with_capacity(leases.len());
-        for lease in leases {
-            // Only a valid lease is written. So after a conflict, an open transaction has settled its message.
-            let answer = self.try_renew(group, slice::from_ref(lease), duration).await?;
-            renewed.push(answer.is_none_or(|valid| valid == [true]));
+
+        async fn blocked_keys(&self, tx: &mut MongoTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+            tx.run(self, |mut work| {
+                Box::pin(async move { work.blocked_keys(group, keys).await })
+            })
+            .await
         }
-        Ok(renewed)
-    }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let ending = retry_after.map_or(Ending::Dead { error }, |delay| Ending::Failed { error, delay });
-        only(self.end_leases(key.group(), &[lease_of(key, token)], ending).await?)
-    }
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            take::take(self, group, take).await
+        }
 
-    fn can_replace(&self) -> bool {
-        true
-    }
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            self.lease(key, lease).await
+        }
 
-    async fn replace(
-        &self,
-        tx: &mut MongoTx,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        tx.run(self, |mut work| Box::pin(async move { work.replace(key, new).await }))
+        async fn settle_batch(
+            &self,
+            tx: &mut MongoTx,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            tx.run(self, |mut work| {
+                Box::pin(async move { work.settle(group, leases).await })
+            })
             .await
-    }
+        }
 
-    fn can_block_keys(&self) -> bool {
-        true
-    }
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            if let Some(renewed) = self.try_renew(group, leases, duration).await? {
+                return Ok(renewed);
+            }
+            let mut renewed = Vec::with_capacity(leases.len());
+            for lease in leases {
+                // Only a valid lease is written. So after a conflict, an open transaction has settled its message.
+                let answer = self.try_renew(group, slice::from_ref(lease), duration).await?;
+                renewed.push(answer.is_none_or(|valid| valid == [true]));
+            }
+            Ok(renewed)
+        }
 
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let ending = Ending::Blocking { error };
-        only(self.end_leases(key.group(), &[lease_of(key, token)], ending).await?)
-    }
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            let ending = retry_after.map_or(Ending::Dead { error }, |delay| Ending::Failed { error, delay });
+            only(self.end_leases(key.group(), &[lease_of(key, token)], ending).await?)
+        }
 
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        only(self.release_batch(key.group(), &[lease_of(key, token)]).await?)
-    }
+        async fn replace(
+            &self,
+            tx: &mut MongoTx,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            tx.run(self, |mut work| Box::pin(async move { work.replace(key, new).await }))
+                .await
+        }
 
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.end_leases(group, leases, Ending::Released).await
-    }
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            let ending = Ending::Blocking { error };
+            only(self.end_leases(key.group(), &[lease_of(key, token)], ending).await?)
+        }
 
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.end_leases(group, leases, Ending::Postponed { reason, delay })
-            .await
-    }
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            self.transact(|mut work| Box::pin(async move { work.change(group, change, messages).await }))
+                .await
+        }
 
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Retry).await
-    }
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            self.transact(|mut work| Box::pin(async move { work.repair(repaired).await }))
+                .await
+        }
 
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Discard).await
-    }
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            self.require_setup().await?;
+            let rows = self.0.pending.clone_with_type::<Row>();
+            let row = rows.find_one(record::one(key)).await.during(READ)?;
+            row.map(|row| row.into_message(key.group())).transpose()
+        }
 
-    async fn change_batch(
-        &self,
-        group: &ConsumerGroup,
-        change: PendingChange,
-        messages: &[Revision],
-    ) -> Result<Vec<bool>> {
-        self.transact(|mut work| Box::pin(async move { work.change(group, change, messages).await }))
-            .await
-    }
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            let after = after.map(|last| (to_micros(last.created_at), last.message.id));
+            let page = self.scan(group, ScanPage::new(state, None, limit), after).await?;
+            Ok(page.into_iter().map(|scanned| scanned.pending).collect())
+        }
 
-    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-        self.transact(|mut work| Box::pin(async move { work.repair(repaired).await }))
-            .await
-    }
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            let after = page.after.map(|last| (last.position, last.pending.message.id));
+            self.scan(group, page, after).await
+        }
 
-    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        self.require_setup().await?;
-        let rows = self.0.pending.clone_with_type::<Row>();
-        let row = rows.find_one(record::one(key)).await.during(READ)?;
-        row.map(|row| row.into_message(key.group())).transpose()
-    }
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            self.count_by_state(group).await
+        }
 
-    async fn list_pending(
-        &self,
-        group: &ConsumerGroup,
-        state: Option<PendingState>,
-        after: Option<&PendingMessage>,
-        limit: u32,
-    ) -> Result<Vec<PendingMessage>> {
-        let after = after.map(|last| (to_micros(last.created_at), last.message.id));
-        let page = self.scan(group, ScanPage::new(state, None, limit), after).await?;
-        Ok(page.into_iter().map(|scanned| scanned.pending).collect())
+        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+            self.longest_queues(group, ordering_key, limit).await
+        }
     }
-
-    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-        let after = page.after.map(|last| (last.position, last.pending.message.id));
-        self.scan(group, page, after).await
-    }
-
-    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        self.count_by_state(group).await
-    }
-
-    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-        self.longest_queues(group, ordering_key, limit).await
-    }
-}
+);

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use inbox_core::store::internal::only;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, PendingState, Result};
 use mongodb::bson::{DateTime, doc};
 use serde::Deserialize;
@@ -13,7 +14,7 @@ use crate::error::During;
 use crate::record::{IDS_PER_COMMAND, some};
 use crate::schema::by_id;
 use crate::time::{later, to_micros};
-use crate::work::{Work, only};
+use crate::work::Work;
 
 /// What the store has of some messages before it writes them.
 pub(super) struct Before {

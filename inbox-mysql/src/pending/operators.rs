@@ -4,14 +4,13 @@ use std::collections::{HashMap, HashSet};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    ConsumerGroup, Key, KeyQueue, MessageId, PendingChange, PendingMessage, Result, Revision, ScanPage, Scanned,
+    ConsumerGroup, KeyQueue, MessageId, PendingChange, PendingMessage, Result, Revision, ScanPage, Scanned,
     Transactions, stored_ordering_key,
 };
 
 use super::ordering::Queues;
-use crate::row::Entry;
 use crate::script::{get, parse};
-use crate::sql::{Statements, bind_key, for_ids, keyed, query};
+use crate::sql::{Statements, bind_key, for_ids, query};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
 use crate::{error, row};
@@ -48,18 +47,6 @@ pub(super) async fn change_batch(
     let changed = change_in(&mut tx, &store.sql, group, change, messages).await?;
     store.commit(tx).await?;
     Ok(changed)
-}
-
-pub(super) async fn discard(store: &MySqlInbox, key: &Key) -> Result<bool> {
-    let (sql, mut tx) = (&store.sql, store.begin().await?);
-    let is_discarded = tx.change(keyed(&sql.pending.discard, key)).await?;
-    if is_discarded {
-        let found = Entry::select(&mut tx, vec![sql.queue.find(key.group(), key.id().as_uuid())]).await?;
-        let keys = found.into_iter().filter_map(|entry| entry.ordering_key).collect();
-        Queues::new(&mut tx, sql, key.group()).hand_over(keys).await?;
-    }
-    store.commit(tx).await?;
-    Ok(is_discarded)
 }
 
 pub(super) async fn repair(store: &MySqlInbox, repaired: &PendingMessage) -> Result<bool> {

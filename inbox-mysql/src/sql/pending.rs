@@ -60,8 +60,6 @@ pub(crate) struct Pending {
     pub(crate) find_any_lease: SqlStr,
     pub(crate) fail: SqlStr,
     pub(crate) block: SqlStr,
-    pub(crate) retry: SqlStr,
-    pub(crate) discard: SqlStr,
     pub(crate) forget_discarded: SqlStr,
     pub(crate) find: SqlStr,
     pub(crate) list: SqlStr,
@@ -98,14 +96,6 @@ impl Pending {
                 "UPDATE {row} SET error = {BYTES}, available_at = NULL, token = {next_token}, \
                      state = IF(ordering_key IS NULL, 'dead', ?) \
                  WHERE {IS_KEY} AND token = ? AND {IS_LEASED}"
-            )),
-            retry: shared(format!(
-                "UPDATE {row} SET state = 'waiting', attempts = 0, available_at = {NOW}, is_behind = FALSE \
-                 WHERE {IS_KEY} AND {STATE} IN ('waiting', 'dead', 'discarded')"
-            )),
-            discard: shared(format!(
-                "UPDATE {row} SET state = 'discarded', available_at = {NOW} \
-                 WHERE {IS_KEY} AND {STATE} IN ('waiting', 'dead')"
             )),
             forget_discarded: shared(format!("DELETE p FROM {row} WHERE {IS_KEY} AND state = 'discarded'")),
             find: shared(format!("SELECT {columns}, headers, payload FROM {row} WHERE {IS_KEY}")),

@@ -14,12 +14,12 @@ mod take;
 use std::collections::HashSet;
 use std::time::Duration;
 
-use inbox_core::store::{Blocker, Due, change_one};
+use inbox_core::store::internal::with_single_forms;
+use inbox_core::store::{Blocker, Due};
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, Transactions, async_trait,
-    duration_to_micros,
+    PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, Transactions, duration_to_micros,
 };
 
 pub(crate) use self::count::CountStarts;
@@ -29,217 +29,173 @@ use crate::driver::{Pool, Query, Row};
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
-/// Each method for batches runs one or two statements, however many messages there are.
-#[async_trait]
-impl<P: Pool> Pending for PostgresInbox<P> {
-    async fn park(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<bool> {
-        Ok(self.park_batch(tx, &[(message, delay)]).await? == [true])
-    }
+// Each method for batches runs one or two statements, however many messages there are.
+with_single_forms!(
+    PostgresTx<P>,
+    impl<P: Pool> Pending for PostgresInbox<P> {
+        async fn park_batch(
+            &self,
+            tx: &mut PostgresTx<P>,
+            messages: &[(&PendingMessage, Duration)],
+        ) -> Result<Vec<bool>> {
+            let (conn, identity) = tx.parts();
+            let parked = self.park_all(conn, identity, messages).await;
+            let parked = tx.close_if_broken(parked)?;
+            let ids = messages.iter().map(|(pending, _)| pending.message.id.as_uuid());
+            Ok(ids.map(|id| parked.contains(&id)).collect())
+        }
 
-    async fn park_batch(&self, tx: &mut PostgresTx<P>, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-        let (conn, identity) = tx.parts();
-        let parked = self.park_all(conn, identity, messages).await;
-        let parked = tx.close_if_broken(parked)?;
-        let ids = messages.iter().map(|(pending, _)| pending.message.id.as_uuid());
-        Ok(ids.map(|id| parked.contains(&id)).collect())
-    }
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            self.take_due(group, take).await
+        }
 
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.take_due(group, Take::new(limit, lease)).await
-    }
-
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        self.take_due(group, take).await
-    }
-
-    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        let mut tx = self.begin_read_committed().await?;
-        self.remember_session(&mut tx).await?;
-        let leased = tx
-            .rows(
-                self.on_message(&self.sql.pending.acquire, key)
-                    .bind(duration_to_micros(lease)),
-            )
-            .await?;
-        // This needs a separate statement, to see records that were committed while the first one waited.
-        let ids = vec![key.id().as_uuid()];
-        if let Some(found) = self.find_durable(tx.conn(), key.group(), ids).await?.pop() {
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            let mut tx = self.begin_read_committed().await?;
+            self.remember_session(&mut tx).await?;
+            let leased = tx
+                .rows(
+                    self.on_message(&self.sql.pending.acquire, key)
+                        .bind(duration_to_micros(lease)),
+                )
+                .await?;
+            // This needs a separate statement, to see records that were committed while the first one waited.
+            let ids = vec![key.id().as_uuid()];
+            if let Some(found) = self.find_durable(tx.conn(), key.group(), ids).await?.pop() {
+                self.rollback(tx).await?;
+                return Ok(Acquired::Duplicate(found.processed));
+            }
+            if let Some(mut row) = leased.into_iter().next() {
+                let lease = Lease {
+                    id: key.id(),
+                    token: row.take(1)?,
+                    attempt: attempt(row.take(0)?),
+                };
+                self.commit(tx).await?;
+                return Ok(Acquired::Leased(lease));
+            }
+            let remaining = tx.rows(self.on_message(&self.sql.pending.remaining, key)).await?;
             self.rollback(tx).await?;
-            return Ok(Acquired::Duplicate(found.processed));
+            let remaining: Option<i64> = remaining.into_iter().next().map_or(Ok(None), |mut row| row.take(0))?;
+            Ok(Acquired::InFlight(match remaining {
+                Some(micros @ 1..) => InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())),
+                // The lease has ended, but its holder is committing.
+                _ => InFlight::new(),
+            }))
         }
-        if let Some(mut row) = leased.into_iter().next() {
-            let lease = Lease {
-                id: key.id(),
-                token: row.take(1)?,
-                attempt: attempt(row.take(0)?),
-            };
-            self.commit(tx).await?;
-            return Ok(Acquired::Leased(lease));
+
+        async fn settle_batch(
+            &self,
+            tx: &mut PostgresTx<P>,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            self.settle_all(tx, group, leases).await
         }
-        let remaining = tx.rows(self.on_message(&self.sql.pending.remaining, key)).await?;
-        self.rollback(tx).await?;
-        let remaining: Option<i64> = remaining.into_iter().next().map_or(Ok(None), |mut row| row.take(0))?;
-        Ok(Acquired::InFlight(match remaining {
-            Some(micros @ 1..) => InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())),
-            // The lease has ended, but its holder is committing.
-            _ => InFlight::new(),
-        }))
-    }
 
-    async fn settle(&self, tx: &mut PostgresTx<P>, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        self.settle_one(tx, key, token).await
-    }
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            let renew = self
+                .on_leases(&self.sql.pending.renew, group, leases)
+                .bind(duration_to_micros(duration));
+            were_returned(leases, self.run_urgently(renew).await?)
+        }
 
-    async fn settle_batch(
-        &self,
-        tx: &mut PostgresTx<P>,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-    ) -> Result<Vec<Option<PendingState>>> {
-        self.settle_all(tx, group, leases).await
-    }
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            let fail = self.on_message(&self.sql.pending.fail, key).bind(token);
+            self.change(fail.bind(text(error)).bind(retry_after.map(duration_to_micros)))
+                .await
+        }
 
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        Ok(self.renew_batch(key.group(), &only(key, token), lease).await? == [true])
-    }
+        /// Takes one round trip, and one more for a message with an ordering key.
+        async fn replace(
+            &self,
+            tx: &mut PostgresTx<P>,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            let previous = self.replace_on(tx.conn(), key, new).await;
+            tx.close_if_broken(previous)
+        }
 
-    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        let renew = self
-            .on_leases(&self.sql.pending.renew, group, leases)
-            .bind(duration_to_micros(duration));
-        were_returned(leases, self.run_urgently(renew).await?)
-    }
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            let block = self.on_message(&self.sql.pending.block, key).bind(token);
+            let block = block.bind(text(error)).bind(None::<i64>);
+            self.change(block.bind(text(Blocker::state_for(error).as_str()))).await
+        }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let fail = self.on_message(&self.sql.pending.fail, key).bind(token);
-        self.change(fail.bind(text(error)).bind(retry_after.map(duration_to_micros)))
-            .await
-    }
+        async fn blocked_keys(
+            &self,
+            tx: &mut PostgresTx<P>,
+            group: &ConsumerGroup,
+            keys: &[String],
+        ) -> Result<Vec<String>> {
+            let texts: Vec<String> = keys.iter().map(|key| stored_key(key)).collect();
+            let rows = tx
+                .rows(self.on_pending(&self.sql.pending.blocked_keys, group).bind(texts))
+                .await?;
+            let blocked: HashSet<String> = rows.into_iter().map(|mut row| row.take(0)).collect::<Result<_>>()?;
+            Ok(keys
+                .iter()
+                .filter(|key| blocked.contains(&stored_key(key)))
+                .cloned()
+                .collect())
+        }
 
-    fn can_replace(&self) -> bool {
-        true
-    }
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            let rows = self.inspect(self.on_message(&self.sql.pending.find, key)).await?;
+            rows.into_iter().next().map(|row| read(row, key.group())).transpose()
+        }
 
-    /// Takes one round trip, and one more for a message with an ordering key.
-    async fn replace(
-        &self,
-        tx: &mut PostgresTx<P>,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        let previous = self.replace_on(tx.conn(), key, new).await;
-        tx.close_if_broken(previous)
-    }
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            let states = state.map_or(PendingState::ALL.to_vec(), |state| vec![state]);
+            let states: Vec<String> = states.iter().map(|state| state.as_str().to_owned()).collect();
+            let (time, id) = after.map_or((0, Uuid::nil()), |last| {
+                (ticks(last.created_at), last.message.id.as_uuid())
+            });
+            let list = self
+                .on_pending(&self.sql.pending.list, group)
+                .bind(states)
+                .bind(time)
+                .bind(id);
+            let rows = self.inspect_page(list.bind(i64::from(limit))).await?;
+            rows.into_iter().map(|row| read(row, group)).collect()
+        }
 
-    fn can_block_keys(&self) -> bool {
-        true
-    }
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            self.count_all(group).await
+        }
 
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let block = self.on_message(&self.sql.pending.block, key).bind(token);
-        let block = block.bind(text(error)).bind(None::<i64>);
-        self.change(block.bind(text(Blocker::state_for(error).as_str()))).await
-    }
+        async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+            self.listen_for(group, wake).await
+        }
 
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        Ok(self.release_batch(key.group(), &only(key, token)).await? == [true])
-    }
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            operators::scan_pending(self, group, page).await
+        }
 
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.give_back(group, leases, None, Duration::ZERO).await
-    }
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            operators::change_batch(self, group, change, messages).await
+        }
 
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.give_back(group, leases, Some(reason), delay).await
-    }
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            operators::repair(self, repaired).await
+        }
 
-    async fn blocked_keys(
-        &self,
-        tx: &mut PostgresTx<P>,
-        group: &ConsumerGroup,
-        keys: &[String],
-    ) -> Result<Vec<String>> {
-        let texts: Vec<String> = keys.iter().map(|key| stored_key(key)).collect();
-        let rows = tx
-            .rows(self.on_pending(&self.sql.pending.blocked_keys, group).bind(texts))
-            .await?;
-        let blocked: HashSet<String> = rows.into_iter().map(|mut row| row.take(0)).collect::<Result<_>>()?;
-        Ok(keys
-            .iter()
-            .filter(|key| blocked.contains(&stored_key(key)))
-            .cloned()
-            .collect())
+        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+            operators::queues(self, group, ordering_key, limit).await
+        }
     }
-
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Retry).await
-    }
-
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Discard).await
-    }
-
-    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        let rows = self.inspect(self.on_message(&self.sql.pending.find, key)).await?;
-        rows.into_iter().next().map(|row| read(row, key.group())).transpose()
-    }
-
-    async fn list_pending(
-        &self,
-        group: &ConsumerGroup,
-        state: Option<PendingState>,
-        after: Option<&PendingMessage>,
-        limit: u32,
-    ) -> Result<Vec<PendingMessage>> {
-        let states = state.map_or(PendingState::ALL.to_vec(), |state| vec![state]);
-        let states: Vec<String> = states.iter().map(|state| state.as_str().to_owned()).collect();
-        let (time, id) = after.map_or((0, Uuid::nil()), |last| {
-            (ticks(last.created_at), last.message.id.as_uuid())
-        });
-        let list = self
-            .on_pending(&self.sql.pending.list, group)
-            .bind(states)
-            .bind(time)
-            .bind(id);
-        let rows = self.inspect_page(list.bind(i64::from(limit))).await?;
-        rows.into_iter().map(|row| read(row, group)).collect()
-    }
-
-    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        self.count_all(group).await
-    }
-
-    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-        self.listen_for(group, wake).await
-    }
-
-    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-        operators::scan_pending(self, group, page).await
-    }
-
-    async fn change_batch(
-        &self,
-        group: &ConsumerGroup,
-        change: PendingChange,
-        messages: &[Revision],
-    ) -> Result<Vec<bool>> {
-        operators::change_batch(self, group, change, messages).await
-    }
-
-    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-        operators::repair(self, repaired).await
-    }
-
-    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-        operators::queues(self, group, ordering_key, limit).await
-    }
-}
+);
 
 impl<P: Pool> PostgresInbox<P> {
     /// Creates a query on the pending messages of a group.
@@ -301,15 +257,6 @@ impl<P: Pool> PostgresInbox<P> {
         self.rollback(tx).await?;
         Ok(rows)
     }
-}
-
-/// Returns a batch of one lease. Its attempt does not matter.
-fn only(key: &Key, token: i64) -> [Lease; 1] {
-    [Lease {
-        id: key.id(),
-        token,
-        attempt: 0,
-    }]
 }
 
 /// Returns for each lease whether one of the rows has its id.

@@ -12,12 +12,7 @@ use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
 impl<P: Pool> PostgresInbox<P> {
-    pub(super) async fn settle_one(
-        &self,
-        tx: &mut PostgresTx<P>,
-        key: &Key,
-        token: i64,
-    ) -> Result<Option<PendingState>> {
+    async fn settle_one(&self, tx: &mut PostgresTx<P>, key: &Key, token: i64) -> Result<Option<PendingState>> {
         let settle = self.on_message(&self.sql.settle.one, key).bind(token);
         let Some(mut row) = tx.rows(settle).await?.pop() else {
             return Ok(None);

@@ -30,10 +30,11 @@ mod replace;
 use std::slice;
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_core::store::{Due, change_one};
+use inbox_core::store::Due;
+use inbox_core::store::internal::with_single_forms;
 use inbox_core::{
     Acquired, ConsumerGroup, Error, ErrorKind, InFlight, Key, Lease, Message, MessageId, Pending, PendingChange,
-    PendingCounts, PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait, from_ticks,
+    PendingCounts, PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, from_ticks,
 };
 use redis::{FromRedisValue, cmd};
 
@@ -46,240 +47,185 @@ use crate::script::{self, Call};
 use crate::store::RedisInbox;
 use crate::tx::{Change, RedisTx};
 
-#[async_trait]
-impl Pending for RedisInbox {
-    async fn park(&self, tx: &mut RedisTx, pending: &PendingMessage, delay: Duration) -> Result<bool> {
-        Ok(self.park_batch(tx, &[(pending, delay)]).await? == [true])
-    }
-
-    async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-        let Some((PendingMessage { group, .. }, _)) = messages.first() else {
-            return Ok(Vec::new());
-        };
-        self.check_size(messages).await?;
-        let leases = messages
-            .iter()
-            .map(|(pending, _)| lease_of(pending.message.id, pending.message.token));
-        let leases: Vec<Lease> = leases.collect();
-        let is_taken = self.shared.script(&script::IS_TAKEN, group);
-        let is_taken: Vec<bool> = self.watch(tx, group, &leases, is_taken).await?;
-        let free = messages.iter().zip(&is_taken).filter(|(_, is_taken)| !**is_taken);
-        self.park_at_commit(tx, &free.map(|(message, _)| *message).collect::<Vec<_>>());
-        Ok(is_taken.into_iter().map(|is_taken| !is_taken).collect())
-    }
-
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.take_batch(group, Take::new(limit, lease)).await
-    }
-
-    /// Takes at most 1,000 messages, because more would block the server.
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        let limit = MAX_CLAIMS.min(take.limit as usize);
-        let call = self
-            .shared
-            .script(&script::TAKE, group)
-            .arg((limit, take.per_key, micros(take.lease)))
-            .arg((take.bytes, take.isolates_interrupted));
-        let taken: Vec<Fields> = self.shared.call(&call, "take due messages").await?;
-        message::read_all(group, &taken)
-    }
-
-    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        let old_record = self.schema.old_record(&self.shared, key).await?;
-        let acquire = self
-            .shared
-            .script_for(&script::ACQUIRE, key)
-            .arg((micros(lease), old_record));
-        let (record, remaining, token, attempt): (Option<String>, u64, i64, u32) =
-            self.change_durably(key, &acquire).await?;
-        Ok(match record {
-            Some(record) => Acquired::Duplicate(record::read(&self.key(key.group(), key.id()), &record)?),
-            None if token == 0 => Acquired::InFlight(InFlight::new().retry_after(Duration::from_micros(remaining))),
-            None => Acquired::Leased(Lease {
-                id: key.id(),
-                token,
-                attempt,
-            }),
-        })
-    }
-
-    async fn settle(&self, tx: &mut RedisTx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        let mut states = self.settle_batch(tx, key.group(), &[lease_of(key.id(), token)]).await?;
-        Ok(states.pop().flatten())
-    }
-
-    async fn settle_batch(
-        &self,
-        tx: &mut RedisTx,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-    ) -> Result<Vec<Option<PendingState>>> {
-        if leases.is_empty() {
-            return Ok(Vec::new());
+with_single_forms!(
+    RedisTx,
+    impl Pending for RedisInbox {
+        async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+            let Some((PendingMessage { group, .. }, _)) = messages.first() else {
+                return Ok(Vec::new());
+            };
+            self.check_size(messages).await?;
+            let leases: Vec<Lease> = messages.iter().map(|(pending, _)| pending.message.lease()).collect();
+let is_taken = self.shared.script(&script::IS_TAKEN, group);
+            let is_taken: Vec<bool> = self.watch(tx, group, &leases, is_taken).await?;
+            let free = messages.iter().zip(&is_taken).filter(|(_, is_taken)| !**is_taken);
+            self.park_at_commit(tx, &free.map(|(message, _)| *message).collect::<Vec<_>>());
+            Ok(is_taken.into_iter().map(|is_taken| !is_taken).collect())
         }
-        let find = self.shared.script(&script::FIND_LEASED, group);
-        let (now, found): (i64, Vec<(Option<String>, Fields)>) = self.watch(tx, group, leases, find).await?;
-        let now = from_ticks(now, MICROSECOND).unwrap_or(UNIX_EPOCH);
-        let mut settle = self.shared.script(&script::SETTLE, group);
-        let mut undos = Vec::new();
-        let mut states = Vec::with_capacity(leases.len());
-        for (record, fields) in found {
-            let pending = message::read(group, &fields)?;
-            states.push(pending.as_ref().map(|pending| pending.state));
-            let Some(pending) = pending else { continue };
-            tx.pending.insert(pending.key(), None);
-            let mut new_record = String::new();
-            // A running message has a record since it was parked. A leased one needs no undo: the broker still has it,
-            // and its redelivery is new without the record.
-            if pending.state == PendingState::Running {
-                new_record.extend(record.map(|record| record::with_time(&record, now)));
-                let undo = self
-                    .shared
-                    .script_for(&script::UNDO_SETTLE, &pending.key())
-                    .arg(&new_record);
-                let undo = message::write(undo, &pending, Duration::ZERO, Some(pending.created_at));
-                undos.push((pending.key(), undo));
+
+        /// Takes at most 1,000 messages, because more would block the server.
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            let limit = MAX_CLAIMS.min(take.limit as usize);
+            let call = self
+                .shared
+                .script(&script::TAKE, group)
+                .arg((limit, take.per_key, micros(take.lease)))
+                .arg((take.bytes, take.isolates_interrupted));
+            let taken: Vec<Fields> = self.shared.call(&call, "take due messages").await?;
+            message::read_all(group, &taken)
+        }
+
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            let old_record = self.schema.old_record(&self.shared, key).await?;
+            let acquire = self
+                .shared
+                .script_for(&script::ACQUIRE, key)
+                .arg((micros(lease), old_record));
+            let (record, remaining, token, attempt): (Option<String>, u64, i64, u32) =
+                self.change_durably(key, &acquire).await?;
+            Ok(match record {
+                Some(record) => Acquired::Duplicate(record::read(&self.key(key.group(), key.id()), &record)?),
+                None if token == 0 => Acquired::InFlight(InFlight::new().retry_after(Duration::from_micros(remaining))),
+                None => Acquired::Leased(Lease {
+                    id: key.id(),
+                    token,
+                    attempt,
+                }),
+            })
+        }
+
+        async fn settle_batch(
+            &self,
+            tx: &mut RedisTx,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            if leases.is_empty() {
+                return Ok(Vec::new());
             }
-            settle = settle.arg((pending.message.id.to_string(), new_record));
+            let find = self.shared.script(&script::FIND_LEASED, group);
+            let (now, found): (i64, Vec<(Option<String>, Fields)>) = self.watch(tx, group, leases, find).await?;
+            let now = from_ticks(now, MICROSECOND).unwrap_or(UNIX_EPOCH);
+            let mut settle = self.shared.script(&script::SETTLE, group);
+            let mut undos = Vec::new();
+            let mut states = Vec::with_capacity(leases.len());
+            for (record, fields) in found {
+                let pending = message::read(group, &fields)?;
+                states.push(pending.as_ref().map(|pending| pending.state));
+                let Some(pending) = pending else { continue };
+                tx.pending.insert(pending.key(), None);
+                let mut new_record = String::new();
+                // A running message has a record since it was parked. A leased one needs no undo: the broker still has it,
+                // and its redelivery is new without the record.
+                if pending.state == PendingState::Running {
+                    new_record.extend(record.map(|record| record::with_time(&record, now)));
+                    let undo = self
+                        .shared
+                        .script_for(&script::UNDO_SETTLE, &pending.key())
+                        .arg(&new_record);
+                    let undo = message::write(undo, &pending, Duration::ZERO, Some(pending.created_at));
+                    undos.push((pending.key(), undo));
+                }
+                settle = settle.arg((pending.message.id.to_string(), new_record));
+            }
+            if states.iter().any(Option::is_some) {
+                let command = settle.with_text();
+                tx.changes.push(Change { command, undos });
+            }
+            Ok(states)
         }
-        if states.iter().any(Option::is_some) {
-            let command = settle.with_text();
-            tx.changes.push(Change { command, undos });
+
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            let renew = self.shared.script(&script::RENEW, group).arg(micros(duration));
+            let renew = self.with_leases(renew, group, leases).await?;
+            self.shared.call(&renew, "renew leases").await
         }
-        Ok(states)
-    }
 
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        Ok(self
-            .renew_batch(key.group(), &[lease_of(key.id(), token)], lease)
-            .await?
-            == [true])
-    }
-
-    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        let renew = self.shared.script(&script::RENEW, group).arg(micros(duration));
-        let renew = self.with_leases(renew, group, leases).await?;
-        self.shared.call(&renew, "renew leases").await
-    }
-
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let next = retry_after.map_or_else(|| PendingState::Dead.as_str().into(), |delay| micros(delay).to_string());
-        self.end_attempt(key, token, error, &next).await
-    }
-
-    fn can_replace(&self) -> bool {
-        true
-    }
-
-    async fn replace(
-        &self,
-        tx: &mut RedisTx,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        self.replace_at_commit(tx, key, new).await
-    }
-
-    fn can_block_keys(&self) -> bool {
-        true
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.end_attempt(key, token, error, message::BLOCKING).await
-    }
-
-    /// Subscribes to the channel `PREFIX:due:GROUP`, on one connection for all groups of the store. Returns `Ok` if the
-    /// server does not allow that.
-    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-        listen(&self.shared, group, wake).await
-    }
-
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        Ok(self.release_batch(key.group(), &[lease_of(key.id(), token)]).await? == [true])
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.release_all(group, leases, Duration::ZERO, None).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.release_all(group, leases, delay, Some(reason)).await
-    }
-
-    async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-        let look = self.shared.script(&script::BLOCKED_KEYS, group).arg(keys);
-        let blocked: Vec<bool> = tx.connection.call(None, &look, "look up ordering keys").await?;
-        let blocked = keys
-            .iter()
-            .zip(blocked)
-            .filter(|(key, blocked)| *blocked || tx.ordering_keys.contains(*key));
-        Ok(blocked.map(|(key, _)| key.clone()).collect())
-    }
-
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Retry).await
-    }
-
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Discard).await
-    }
-
-    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        let find = self.shared.script_for(&script::FIND, key);
-        let fields: Fields = self.shared.call(&find, "look up a pending message").await?;
-        if fields.is_empty() {
-            self.schema.require_no_old_letters(&self.shared, key.group()).await?;
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            let next = retry_after.map_or_else(|| PendingState::Dead.as_str().into(), |delay| micros(delay).to_string());
+            self.end_attempt(key, token, error, &next).await
         }
-        message::read(key.group(), &fields)
-    }
 
-    async fn list_pending(
-        &self,
-        group: &ConsumerGroup,
-        state: Option<PendingState>,
-        after: Option<&PendingMessage>,
-        limit: u32,
-    ) -> Result<Vec<PendingMessage>> {
-        operators::list_pending(slice::from_ref(self), group, state, after, limit).await
-    }
-
-    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        self.schema.require_no_old_letters(&self.shared, group).await?;
-        let count = self
-            .shared
-            .script(&script::COUNT, group)
-            .args(PendingState::ALL.map(PendingState::as_str));
-        let numbers: Vec<(u64, Option<i64>)> = self.shared.call(&count, "count pending messages").await?;
-        let mut counts = PendingCounts::default();
-        for (state, (number, oldest)) in PendingState::ALL.into_iter().zip(numbers) {
-            counts.set(state, number, oldest.and_then(|oldest| from_ticks(oldest, MICROSECOND)));
+        async fn replace(
+            &self,
+            tx: &mut RedisTx,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            self.replace_at_commit(tx, key, new).await
         }
-        Ok(counts)
-    }
 
-    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-        operators::scan_pending(slice::from_ref(self), group, page).await
-    }
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            self.end_attempt(key, token, error, message::BLOCKING).await
+        }
 
-    async fn change_batch(
-        &self,
-        group: &ConsumerGroup,
-        change: PendingChange,
-        messages: &[Revision],
-    ) -> Result<Vec<bool>> {
-        operators::change_batch(slice::from_ref(self), group, change, messages).await
-    }
+        /// Subscribes to the channel `PREFIX:due:GROUP`, on one connection for all groups of the store. Returns `Ok` if the
+        /// server does not allow that.
+        async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+            listen(&self.shared, group, wake).await
+        }
 
-    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-        operators::repair(slice::from_ref(self), repaired).await
+        async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+            let look = self.shared.script(&script::BLOCKED_KEYS, group).arg(keys);
+            let blocked: Vec<bool> = tx.connection.call(None, &look, "look up ordering keys").await?;
+            let blocked = keys
+                .iter()
+                .zip(blocked)
+                .filter(|(key, blocked)| *blocked || tx.ordering_keys.contains(*key));
+            Ok(blocked.map(|(key, _)| key.clone()).collect())
+        }
+
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            let find = self.shared.script_for(&script::FIND, key);
+            let fields: Fields = self.shared.call(&find, "look up a pending message").await?;
+            if fields.is_empty() {
+                self.schema.require_no_old_letters(&self.shared, key.group()).await?;
+            }
+            message::read(key.group(), &fields)
+        }
+
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            operators::list_pending(slice::from_ref(self), group, state, after, limit).await
+        }
+
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            self.schema.require_no_old_letters(&self.shared, group).await?;
+            let count = self
+                .shared
+                .script(&script::COUNT, group)
+                .args(PendingState::ALL.map(PendingState::as_str));
+            let numbers: Vec<(u64, Option<i64>)> = self.shared.call(&count, "count pending messages").await?;
+            let mut counts = PendingCounts::default();
+            for (state, (number, oldest)) in PendingState::ALL.into_iter().zip(numbers) {
+                counts.set(state, number, oldest.and_then(|oldest| from_ticks(oldest, MICROSECOND)));
+            }
+            Ok(counts)
+        }
+
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            operators::scan_pending(slice::from_ref(self), group, page).await
+        }
+
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            operators::change_batch(slice::from_ref(self), group, change, messages).await
+        }
+
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            operators::repair(slice::from_ref(self), repaired).await
+        }
     }
-}
+);
 
 impl RedisInbox {
     /// Makes the commit store messages of one group. The caller has watched them, and seen that nobody has a lease.
@@ -304,12 +250,12 @@ impl RedisInbox {
     }
 
     /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
-    async fn release_all(
+    pub(crate) async fn give_back(
         &self,
         group: &ConsumerGroup,
         leases: &[Lease],
-        delay: Duration,
         reason: Option<&str>,
+        delay: Duration,
     ) -> Result<Vec<bool>> {
         let arguments = (micros(delay), reason.is_some(), reason.unwrap_or_default());
         let release = self.shared.script(&script::RELEASE, group).arg(arguments);
@@ -388,11 +334,6 @@ impl RedisInbox {
         }
         Ok(())
     }
-}
-
-/// Returns a lease for the batch methods, which ignore the attempt.
-const fn lease_of(id: MessageId, token: i64) -> Lease {
-    Lease { id, token, attempt: 0 }
 }
 
 /// Copies what the answer of a later `replace` needs.

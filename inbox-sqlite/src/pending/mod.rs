@@ -5,10 +5,11 @@ mod operators;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::store::{Blocker, Due, change_one};
+use inbox_core::store::internal::with_single_forms;
+use inbox_core::store::{Blocker, Due};
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, async_trait, from_ticks, to_ticks,
+    PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, from_ticks, to_ticks,
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
 
@@ -21,221 +22,166 @@ use crate::{SqliteInbox, SqliteTable, SqliteTx};
 /// Completes the message "could not .." if a renewal fails.
 const RENEW: &str = "renew the lease";
 
-#[async_trait]
-impl Pending for SqliteInbox {
-    async fn park(&self, tx: &mut SqliteTx, parked: &PendingMessage, delay: Duration) -> Result<bool> {
-        self.table.park(tx, parked, delay)
-    }
-
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.take_batch(group, Take::new(limit, lease)).await
-    }
-
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        const ACTION: &str = "take due messages";
-        // Check first, because writing may have to wait for another consumer's handler.
-        let asked = group.clone();
-        if !self
-            .read(ACTION, move |table, connection| table.is_due(connection, &asked))
-            .await?
-        {
-            return Ok(Vec::new());
+with_single_forms!(
+    SqliteTx,
+    impl Pending for SqliteInbox {
+        async fn park_batch(&self, tx: &mut SqliteTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+            messages.iter().map(|&(message, delay)| self.table.park(tx, message, delay)).collect()
         }
-        let group = group.clone();
-        self.write(ACTION, move |table, tx| table.take(tx, &group, take)).await
-    }
 
-    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        let key = key.clone();
-        self.write("acquire a lease on the message", move |table, tx| {
-            // No other consumer can write a record until this transaction ends.
-            if let Some(processed) = table.record(tx, key.group(), key.id()).optional()? {
-                return Ok(Acquired::Duplicate(processed));
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            const ACTION: &str = "take due messages";
+            // Check first, because writing may have to wait for another consumer's handler.
+            let asked = group.clone();
+            if !self
+                .read(ACTION, move |table, connection| table.is_due(connection, &asked))
+                .await?
+            {
+                return Ok(Vec::new());
             }
-            let (id, group) = params_of(&key);
-            let leased = query(
-                tx,
-                &table.sql.pending.acquire,
-                params![id, group, new_token(), millis(lease)],
-                |row| {
-                    Ok(Lease {
-                        id: key.id(),
-                        token: row.get(0)?,
-                        attempt: row.get(1)?,
-                    })
-                },
-            )?;
-            if let [lease] = leased[..] {
-                return Ok(Acquired::Leased(lease));
-            }
-            let remaining: i64 = tx.query_row(&table.sql.pending.remaining, params![id, group], |row| row.get(0))?;
-            let remaining = Duration::from_millis(remaining.max(0).unsigned_abs());
-            Ok(Acquired::InFlight(InFlight::new().retry_after(remaining)))
-        })
-        .await
-    }
-
-    async fn settle(&self, tx: &mut SqliteTx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        error::ensure_open(tx)?;
-        let (id, group) = params_of(key);
-        let settle = || {
-            let state = query(tx, &self.table.sql.pending.settle, (id, &group, token), read_state)?.pop();
-            if state == Some(PendingState::Running) {
-                // The message has a record since it was parked.
-                execute(tx, &self.table.sql.pending.set_time, (id, &group))?;
-            }
-            Ok(state)
-        };
-        let state = settle().map_err(|error| error::of_statement("settle the message", error))?;
-        if state.is_some() {
-            self.renewals.settled((key.clone(), token));
+            let group = group.clone();
+            self.write(ACTION, move |table, tx| table.take(tx, &group, take)).await
         }
-        Ok(state)
-    }
 
-    /// Waits for the transactions of other processes, but not for those of this store.
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        Ok(self.renew_all(vec![(key.clone(), token)], millis(lease)).await? == [true])
-    }
-
-    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        self.renew_all(held(group, leases), millis(duration)).await
-    }
-
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let (id, group) = params_of(key);
-        let params = (id, group, token, error.to_owned(), retry_after.map(millis));
-        self.change("record that the message failed", |sql| &sql.pending.fail, params)
-            .await
-    }
-
-    fn can_replace(&self) -> bool {
-        true
-    }
-
-    async fn replace(
-        &self,
-        tx: &mut SqliteTx,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        self.table.replace(tx, key, new)
-    }
-
-    fn can_block_keys(&self) -> bool {
-        true
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let (id, group) = params_of(key);
-        let params = (id, group, token, error.to_owned(), Blocker::state_for(error).as_str());
-        self.change("record that the message failed", |sql| &sql.pending.block, params)
-            .await
-    }
-
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        Ok(self.release_all(vec![(key.clone(), token)], 0, None).await? == [true])
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.release_all(held(group, leases), 0, None).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.release_all(held(group, leases), millis(delay), Some(reason.to_owned()))
-            .await
-    }
-
-    async fn blocked_keys(&self, tx: &mut SqliteTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-        let find = || {
-            let mut is_blocked = tx.prepare_cached(&self.table.sql.pending.is_blocked)?;
-            let mut blocked = Vec::new();
-            for key in keys {
-                if is_blocked.exists([group.as_str(), key])? {
-                    blocked.push(key.clone());
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            let key = key.clone();
+            self.write("acquire a lease on the message", move |table, tx| {
+                // No other consumer can write a record until this transaction ends.
+                if let Some(processed) = table.record(tx, key.group(), key.id()).optional()? {
+                    return Ok(Acquired::Duplicate(processed));
                 }
-            }
-            Ok(blocked)
-        };
-        find().map_err(|error| error::of_statement("look up ordering keys", error))
-    }
-
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Retry).await
-    }
-
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        change_one(self, key, PendingChange::Discard).await
-    }
-
-    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        let (group, params) = (key.group().clone(), params_of(key));
-        let find = move |table: &SqliteTable, connection: &Connection| {
-            query(connection, &table.sql.pending.find, params, |row| {
-                read_with_content(row, &group)
+                let (id, group) = params_of(&key);
+                let leased = query(
+                    tx,
+                    &table.sql.pending.acquire,
+                    params![id, group, new_token(), millis(lease)],
+                    |row| {
+                        Ok(Lease {
+                            id: key.id(),
+                            token: row.get(0)?,
+                            attempt: row.get(1)?,
+                        })
+                    },
+                )?;
+                if let [lease] = leased[..] {
+                    return Ok(Acquired::Leased(lease));
+                }
+                let remaining: i64 = tx.query_row(&table.sql.pending.remaining, params![id, group], |row| row.get(0))?;
+                let remaining = Duration::from_millis(remaining.max(0).unsigned_abs());
+                Ok(Acquired::InFlight(InFlight::new().retry_after(remaining)))
             })
-        };
-        Ok(self.inspect("look up the pending message", find).await?.pop())
-    }
-
-    async fn list_pending(
-        &self,
-        group: &ConsumerGroup,
-        state: Option<PendingState>,
-        after: Option<&PendingMessage>,
-        limit: u32,
-    ) -> Result<Vec<PendingMessage>> {
-        let group = group.clone();
-        let after = after.map(|after| (to_ticks(after.created_at, MILLISECOND), *after.message.id.as_bytes()));
-        let (time, id) = after.unwrap_or((i64::MIN, [0; 16]));
-        self.inspect("list the pending messages", move |table, connection| {
-            let params = params![group.as_str(), state.map(PendingState::as_str), time, id, limit];
-            query(connection, &table.sql.pending.list, params, |row| read(row, &group))
-        })
-        .await
-    }
-
-    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        let group = group.as_str().to_owned();
-        let count = move |table: &SqliteTable, connection: &Connection| {
-            query(connection, &table.sql.pending.count, [group], |row| {
-                Ok((read_state(row)?, row.get::<_, i64>(1)?, row.get(2)?))
-            })
-        };
-        let mut counts = PendingCounts::default();
-        for (state, count, oldest) in self.inspect("count the pending messages", count).await? {
-            counts.set(state, count.unsigned_abs(), from_ticks(oldest, MILLISECOND));
+            .await
         }
-        Ok(counts)
-    }
 
-    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-        operators::scan_pending(self, group, page).await
-    }
+        async fn settle_batch(&self, tx: &mut SqliteTx, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<Option<PendingState>>> {
+            held(group, leases).iter().map(|(key, token)| self.settle_one(tx, key, *token)).collect()
+        }
 
-    async fn change_batch(
-        &self,
-        group: &ConsumerGroup,
-        change: PendingChange,
-        messages: &[Revision],
-    ) -> Result<Vec<bool>> {
-        operators::change_batch(self, group, change, messages).await
-    }
+        /// Waits for the transactions of other processes, but not for those of this store.
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            self.renew_all(held(group, leases), millis(duration)).await
+        }
 
-    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-        operators::repair(self, repaired).await
-    }
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            let (id, group) = params_of(key);
+            let params = (id, group, token, error.to_owned(), retry_after.map(millis));
+            self.change("record that the message failed", |sql| &sql.pending.fail, params)
+                .await
+        }
 
-    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-        operators::queues(self, group, ordering_key, limit).await
+        async fn replace(
+            &self,
+            tx: &mut SqliteTx,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            self.table.replace(tx, key, new)
+        }
+
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            let (id, group) = params_of(key);
+            let params = (id, group, token, error.to_owned(), Blocker::state_for(error).as_str());
+            self.change("record that the message failed", |sql| &sql.pending.block, params)
+                .await
+        }
+
+        async fn blocked_keys(&self, tx: &mut SqliteTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+            let find = || {
+                let mut is_blocked = tx.prepare_cached(&self.table.sql.pending.is_blocked)?;
+                let mut blocked = Vec::new();
+                for key in keys {
+                    if is_blocked.exists([group.as_str(), key])? {
+                        blocked.push(key.clone());
+                    }
+                }
+                Ok(blocked)
+            };
+            find().map_err(|error| error::of_statement("look up ordering keys", error))
+        }
+
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            let (group, params) = (key.group().clone(), params_of(key));
+            let find = move |table: &SqliteTable, connection: &Connection| {
+                query(connection, &table.sql.pending.find, params, |row| {
+                    read_with_content(row, &group)
+                })
+            };
+            Ok(self.inspect("look up the pending message", find).await?.pop())
+        }
+
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            let group = group.clone();
+            let after = after.map(|after| (to_ticks(after.created_at, MILLISECOND), *after.message.id.as_bytes()));
+            let (time, id) = after.unwrap_or((i64::MIN, [0; 16]));
+            self.inspect("list the pending messages", move |table, connection| {
+                let params = params![group.as_str(), state.map(PendingState::as_str), time, id, limit];
+                query(connection, &table.sql.pending.list, params, |row| read(row, &group))
+            })
+            .await
+        }
+
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            let group = group.as_str().to_owned();
+            let count = move |table: &SqliteTable, connection: &Connection| {
+                query(connection, &table.sql.pending.count, [group], |row| {
+                    Ok((read_state(row)?, row.get::<_, i64>(1)?, row.get(2)?))
+                })
+            };
+            let mut counts = PendingCounts::default();
+            for (state, count, oldest) in self.inspect("count the pending messages", count).await? {
+                counts.set(state, count.unsigned_abs(), from_ticks(oldest, MILLISECOND));
+            }
+            Ok(counts)
+        }
+
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            operators::scan_pending(self, group, page).await
+        }
+
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            operators::change_batch(self, group, change, messages).await
+        }
+
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            operators::repair(self, repaired).await
+        }
+
+        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+            operators::queues(self, group, ordering_key, limit).await
+        }
     }
-}
+);
 
 impl SqliteInbox {
     /// Like [`read`](Self::read), but fails if dead letters of version 1 would be missing from the result.
@@ -253,8 +199,33 @@ impl SqliteInbox {
         }
     }
 
+    fn settle_one(&self, tx: &mut SqliteTx, key: &Key, token: i64) -> Result<Option<PendingState>> {
+        error::ensure_open(tx)?;
+        let (id, group) = params_of(key);
+        let settle = || {
+            let state = query(tx, &self.table.sql.pending.settle, (id, &group, token), read_state)?.pop();
+            if state == Some(PendingState::Running) {
+                // The message has a record since it was parked.
+                execute(tx, &self.table.sql.pending.set_time, (id, &group))?;
+            }
+            Ok(state)
+        };
+        let state = settle().map_err(|error| error::of_statement("settle the message", error))?;
+        if state.is_some() {
+            self.renewals.settled((key.clone(), token));
+        }
+        Ok(state)
+    }
+
     /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
-    async fn release_all(&self, leases: Vec<Held>, delay_millis: i64, reason: Option<String>) -> Result<Vec<bool>> {
+    async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let (leases, delay_millis, reason) = (held(group, leases), millis(delay), reason.map(str::to_owned));
         self.write("release the leases", move |table, tx| {
             let release = |(key, token): &Held| {
                 let params = (*key.id().as_bytes(), key.group().as_str(), token, delay_millis, &reason);

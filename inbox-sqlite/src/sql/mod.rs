@@ -26,9 +26,7 @@ pub(crate) struct Statements {
     pub(crate) operators: operators::Operators,
     pub(crate) take: Take,
     pub(crate) upkeep: upkeep::Upkeep,
-    /// Separate from `purge_all`, because SQLite uses the index only if the condition always compares the group.
-    pub(crate) purge_group: upkeep::Purge,
-    pub(crate) purge_all: upkeep::Purge,
+    pub(crate) purge: upkeep::Purge,
 }
 
 impl Statements {
@@ -41,8 +39,7 @@ impl Statements {
             operators: operators::Operators::new(&names),
             take: Take::new(&names),
             upkeep: upkeep::Upkeep::new(&names),
-            purge_group: upkeep::Purge::of_group(&names),
-            purge_all: upkeep::Purge::of_all(&names),
+            purge: upkeep::Purge::new(&names),
             names,
         }
     }

@@ -175,7 +175,7 @@ async fn failed_change_is_explained() {
         error: Some(ErrorKind::Denied),
         has_groups: false,
     };
-    let router = inbox_ui::router(Inbox::new(store, "billing").unwrap());
+    let router = store.router().await;
     let answer = post(&router, "/retry", "group=billing&message=1&back=").await;
     assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(answer.body.contains("lacks a privilege") && answer.body.contains("repeating a change is safe"));

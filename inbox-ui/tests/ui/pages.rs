@@ -266,7 +266,7 @@ async fn unusable_store_is_explained() {
         (Some(ErrorKind::Schema), false, "The inbox's tables are missing"),
         (Some(ErrorKind::Denied), false, "The database user lacks a privilege"),
     ] {
-        let router = inbox_ui::router(Inbox::new(Down { error, has_groups }, "billing").unwrap());
+        let router = Down { error, has_groups }.router().await;
         for page in [
             "/groups",
             "/group?name=billing",
@@ -294,7 +294,7 @@ async fn search_does_not_count() {
         error: None,
         has_groups: true,
     };
-    let router = inbox_ui::router(Inbox::new(store, "billing").unwrap());
+    let router = store.router().await;
     let start = Instant::now();
     let answer = get(&router, "/search?id=1").await;
     assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);

@@ -1,0 +1,262 @@
+//! [`Hooked`], the one wrapper for everything that only surrounds a store's calls, such as time limits and injected faults.
+
+#![deny(
+    clippy::missing_trait_methods,
+    reason = "a default would silently replace what the store does"
+)]
+
+use std::error::Error as StdError;
+use std::num::NonZeroUsize;
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+
+use crate::store::{Due, UnfinishedEnqueues};
+use crate::{
+    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
+    Health, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
+    PendingState, Purge, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion,
+    SetupProgress, Take, Transactions, Upkeep,
+};
+
+/// A store whose asynchronous methods all run through a [`Hook`].
+#[derive(Debug, Clone)]
+pub struct Hooked<S, H> {
+    /// The store that does the work.
+    pub store: S,
+    /// What surrounds each call.
+    pub hook: H,
+}
+
+/// What happens around each call of a [`Hooked`] store.
+pub trait Hook<S>: Send + Sync + 'static {
+    /// Returns the result of `work`, which is the `call` of `store`, or another one in its place.
+    fn around<T: Send>(
+        &self,
+        store: &S,
+        call: Call,
+        work: impl Future<Output = Result<T>> + Send,
+    ) -> impl Future<Output = Result<T>> + Send;
+}
+
+/// A method of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Call {
+    /// Its name in the trait.
+    pub name: &'static str,
+    /// What it means to give up on it.
+    pub kind: CallKind,
+}
+
+/// How long a [`Call`] takes, and what it leaves if it is cancelled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallKind {
+    /// It reads, or writes in an open transaction.
+    Plain,
+    /// It may have committed something.
+    Commit,
+    /// It can take any time, because it migrates tables.
+    Setup,
+    /// It does not return while it works.
+    Listen,
+}
+
+impl<S: InboxStore, H: Hook<S>> Hooked<S, H> {
+    async fn run<T: Send>(&self, call: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        self.hook.around(&self.store, call, work).await
+    }
+
+    fn rows(&self) -> Result<&dyn Checkpoints> {
+        let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
+        self.store.checkpoints().ok_or_else(unsupported)
+    }
+}
+
+/// The checkpoints of one shard.
+struct Shard<'s, S, H> {
+    of: &'s Hooked<S, H>,
+    rows: Box<dyn Checkpoints + 's>,
+}
+
+impl<S: InboxStore, H: Hook<S>> Shard<'_, S, H> {
+    async fn run<T: Send>(&self, call: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        self.of.run(call, work).await
+    }
+}
+
+/// Implements a trait with calls to `inner` that go through the hook, and with other `items`.
+macro_rules! forward {
+    (
+        impl[$($generics:tt)*] $trait:ident for $type:ty, |$this:ident| $inner:expr;
+        { $($kind:ident $name:ident($($argument:ident: $argument_type:ty),*) -> $result:ty;)* }
+        $($items:tt)*
+    ) => {
+        #[async_trait]
+        impl<$($generics)*, H: Hook<S>> $trait for $type {
+            $($items)*
+
+            $(async fn $name(&self, $($argument: $argument_type),*) -> Result<$result> {
+                let ($this, call) = (self, Call { name: stringify!($name), kind: CallKind::$kind });
+                self.run(call, $inner.$name($($argument),*)).await
+            })*
+        }
+    };
+}
+
+forward! {
+    impl[S: InboxStore] InboxStore for Hooked<S, H>, |this| this.store; {
+        Plain try_claim(tx: &mut S::Tx, group: &ConsumerGroup, delivery: Delivery) -> Claim;
+        Plain try_claim_batch(tx: &mut S::Tx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<Claim>;
+        Plain write_answer(tx: &mut S::Tx, key: &Key, answer: &[u8]) -> ();
+        Plain find_answer(key: &Key) -> Option<Vec<u8>>;
+    }
+
+    type Tx = S::Tx;
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        self.store.checkpoints()?;
+        Some(self)
+    }
+}
+
+/// Implements [`Checkpoints`] with calls to `rows`, and with other `items`.
+macro_rules! forward_checkpoints {
+    ($type:ty, |$this:ident| $rows:expr; $($items:tt)*) => {
+        forward! {
+            impl[S: InboxStore] Checkpoints for $type, |$this| $rows; {
+                Plain read_checkpoints(group: &ConsumerGroup, prefix: &str) -> CheckpointRows;
+                Plain may_have_records(group: &ConsumerGroup, ids: &[MessageId]) -> Vec<MessageId>;
+                Commit swap_checkpoint(group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> bool;
+                Commit redate_record(key: &Key, expected: SystemTime, new: SystemTime) -> Option<SystemTime>;
+            }
+
+            $($items)*
+        }
+    };
+}
+
+forward_checkpoints! {
+    Hooked<S, H>, |this| this.rows()?;
+
+    fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
+        let shards = self.rows().map(Checkpoints::per_shard).unwrap_or_default();
+        shards.into_iter().map(|rows| Box::new(Shard { of: self, rows }) as _).collect()
+    }
+}
+
+forward_checkpoints! {
+    Shard<'_, S, H>, |this| this.rows;
+
+    fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
+        Vec::new()
+    }
+}
+
+forward! {
+    impl[S: Transactions + Pending] Transactions for Hooked<S, H>, |this| this.store; {
+        Plain ready() -> ();
+        Plain begin() -> S::Tx;
+        Plain begin_with_claim(group: &ConsumerGroup, delivery: Delivery) -> (S::Tx, bool);
+        Plain enqueue(tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Enqueued;
+        Plain enqueue_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;
+        Plain rollback(tx: S::Tx) -> ();
+        Commit commit(tx: S::Tx) -> ();
+        Commit mark_processed(group: &ConsumerGroup, deliveries: &[Delivery]) -> ();
+        Commit finish_batch(group: &ConsumerGroup, leases: &[Lease]) -> ();
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut S::Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.store.unfinished_enqueues(tx)
+    }
+
+    fn limit_statements(&self, tx: &mut S::Tx, limit: Duration) {
+        self.store.limit_statements(tx, limit);
+    }
+
+    fn can_begin_early(&self) -> bool {
+        self.store.can_begin_early()
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.store.pool_size()
+    }
+
+    #[allow(deprecated, reason = "every method is forwarded")]
+    fn max_transactions(&self) -> Option<NonZeroUsize> {
+        self.store.max_transactions()
+    }
+
+    fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+        self.store.classify(error)
+    }
+
+    fn longest_wait(&self) -> Duration {
+        self.store.longest_wait()
+    }
+
+    fn retention(&self) -> Option<Duration> {
+        self.store.retention()
+    }
+
+    fn pending(&self) -> Option<&dyn Pending<Tx = S::Tx>> {
+        Some(self)
+    }
+}
+
+forward! {
+    impl[S: Upkeep] Upkeep for Hooked<S, H>, |this| this.store; {
+        Plain schema_version() -> Option<SchemaVersion>;
+        Plain check() -> Health;
+        Plain find(key: &Key) -> Option<Record>;
+        Plain groups() -> Vec<ConsumerGroup>;
+        Plain count_records(group: &ConsumerGroup) -> RecordCounts;
+        Plain count_old(group: &ConsumerGroup, older_than: Duration) -> u64;
+        Plain record_ages(group: &ConsumerGroup) -> RecordAges;
+        Commit keep_records_for(group: &ConsumerGroup, retention: Duration) -> ();
+        Commit forget(key: &Key) -> bool;
+        Commit purge(purge: &Purge) -> Purged;
+        Setup setup() -> ();
+        Setup setup_with_progress(progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> ();
+    }
+}
+
+forward! {
+    impl[S: Pending] Pending for Hooked<S, H>, |this| this.store; {
+        Plain park(tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> bool;
+        Plain park_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
+        Plain settle(tx: &mut S::Tx, key: &Key, token: i64) -> Option<PendingState>;
+        Plain settle_batch(tx: &mut S::Tx, group: &ConsumerGroup, leases: &[Lease]) -> Vec<Option<PendingState>>;
+        Plain replace(tx: &mut S::Tx, key: &Key, new: Option<(&PendingMessage, Due)>) -> Option<PendingMessage>;
+        Plain blocked_keys(tx: &mut S::Tx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
+        Plain find_pending(key: &Key) -> Option<PendingMessage>;
+        Plain list_pending(
+            group: &ConsumerGroup, state: Option<PendingState>, after: Option<&PendingMessage>, limit: u32
+        ) -> Vec<PendingMessage>;
+        Plain scan_pending(group: &ConsumerGroup, page: ScanPage<'_>) -> Vec<Scanned>;
+        Plain count_pending(group: &ConsumerGroup) -> PendingCounts;
+        Plain queues(group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Vec<KeyQueue>;
+        Commit take(group: &ConsumerGroup, limit: u32, lease: Duration) -> Vec<PendingMessage>;
+        Commit take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
+        Commit acquire(key: &Key, lease: Duration) -> Acquired;
+        Commit renew(key: &Key, token: i64, lease: Duration) -> bool;
+        Commit renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
+        Commit fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
+        Commit release(key: &Key, token: i64) -> bool;
+        Commit release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
+        Commit retry(key: &Key) -> bool;
+        Commit discard(key: &Key) -> bool;
+        Commit change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
+        Commit repair(repaired: &PendingMessage) -> bool;
+        Commit postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
+        Commit block(key: &Key, token: i64, error: &str) -> bool;
+        Listen listen(group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> ();
+    }
+
+    fn can_replace(&self) -> bool {
+        self.store.can_replace()
+    }
+
+    fn can_block_keys(&self) -> bool {
+        self.store.can_block_keys()
+    }
+}

@@ -1,0 +1,12 @@
+//! What the stores and tools of this project share. It is no contract: any version may change it.
+
+mod hooked;
+mod purge;
+mod single_forms;
+mod trial;
+
+pub use self::hooked::{Call, CallKind, Hook, Hooked};
+pub use self::purge::purge_in_steps;
+pub use self::single_forms::{lease_of, only};
+pub use self::trial::{Consequence, answered};
+pub use crate::with_single_forms;

@@ -1,0 +1,45 @@
+//! Builds every form of [`Upkeep::purge`] on the one that [`Inbox`](crate::Inbox) uses.
+
+use crate::{ConsumerGroup, Purge, PurgeCursor, Purged, Result, Upkeep};
+
+/// Implements [`Upkeep::purge`] with `step`, which looks at one page of a group's records, beginning at a cursor.
+///
+/// # Errors
+///
+/// Returns the errors of `step` and of [`Upkeep::groups`].
+pub async fn purge_in_steps<F: Future<Output = Result<Purged>>>(
+    store: &impl Upkeep,
+    purge: &Purge,
+    step: impl Fn(ConsumerGroup, Option<PurgeCursor>) -> F,
+) -> Result<Purged> {
+    match &purge.group {
+        Some(group) if purge.follows_cursors => step(group.clone(), purge.cursor).await,
+        Some(group) => until_deleted(group, purge.cursor, &step).await,
+        None => {
+            // A cursor has no room for a group.
+            for group in store.groups().await?.iter().chain([&ConsumerGroup::internal()]) {
+                let removed = until_deleted(group, None, &step).await?.removed;
+                if removed > 0 {
+                    return Ok(Purged::new(removed, true));
+                }
+            }
+            Ok(Purged::default())
+        }
+    }
+}
+
+/// Goes on until it has deleted a record, or there is none.
+async fn until_deleted<F: Future<Output = Result<Purged>>>(
+    group: &ConsumerGroup,
+    mut cursor: Option<PurgeCursor>,
+    step: impl Fn(ConsumerGroup, Option<PurgeCursor>) -> F,
+) -> Result<Purged> {
+    loop {
+        let purged = step(group.clone(), cursor).await?;
+        let advances = purged.cursor.is_some() && purged.cursor != cursor;
+        if purged.removed > 0 || !purged.more || !advances {
+            return Ok(purged);
+        }
+        cursor = purged.cursor;
+    }
+}
