@@ -32,6 +32,40 @@ fn tokens(leases: &[Lease]) -> Vec<(MessageId, i64)> {
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
+    async fn lease(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        // Without a lock first, because that would wait for the holder's handler.
+        let (now, keys) = (self.clock(None).await?.now, Keys(key.group()));
+        match self.peek_pending(keys, key.id(), Part::Renewal).await? {
+            Some(held) if held.state == Leased && !is_due(&held, now) => {
+                let rest = held.available_at.and_then(|end| end.duration_since(now).ok());
+                Ok(Acquired::InFlight(
+                    InFlight::new().retry_after(rest.unwrap_or_default()),
+                ))
+            }
+            _ => alone!(self, key.group(), |work| work.acquire(key.id(), lease).await?),
+        }
+    }
+
+    async fn keys_with_a_queue(
+        &self,
+        tx: &mut KeyValueTx<K::Tx>,
+        group: &ConsumerGroup,
+        keys: &[String],
+    ) -> Result<Vec<String>> {
+        let mut blocked = Vec::new();
+        for key in keys {
+            let queue = Keys(group).queue(&queue_of(key));
+            let mut is_blocked = tx.queued.range(queue.clone()).any(|(_, is_queued)| *is_queued);
+            let mut pages = self.pages(queue, 2);
+            while !is_blocked {
+                let Some(page) = pages.next().await? else { break };
+                is_blocked = page.iter().any(|(place, _)| !tx.queued.contains_key(place));
+            }
+            blocked.extend(is_blocked.then(|| key.clone()));
+        }
+        Ok(blocked)
+    }
+
     async fn settle_all(
         &self,
         tx: &mut KeyValueTx<K::Tx>,
@@ -204,17 +238,7 @@ with_single_forms!(
         }
 
         async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            // Without a lock first, because that would wait for the holder's handler.
-            let (now, keys) = (self.clock(None).await?.now, Keys(key.group()));
-            match self.peek_pending(keys, key.id(), Part::Renewal).await? {
-                Some(held) if held.state == Leased && !is_due(&held, now) => {
-                    let rest = held.available_at.and_then(|end| end.duration_since(now).ok());
-                    Ok(Acquired::InFlight(
-                        InFlight::new().retry_after(rest.unwrap_or_default()),
-                    ))
-                }
-                _ => alone!(self, key.group(), |work| work.acquire(key.id(), lease).await?),
-            }
+            self.lease(key, lease).await
         }
 
         async fn settle_batch(
@@ -249,18 +273,7 @@ with_single_forms!(
         }
 
         async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-            let mut blocked = Vec::new();
-            for key in keys {
-                let queue = Keys(group).queue(&queue_of(key));
-                let mut is_blocked = tx.queued.range(queue.clone()).any(|(_, is_queued)| *is_queued);
-                let mut pages = self.pages(queue, 2);
-                while !is_blocked {
-                    let Some(page) = pages.next().await? else { break };
-                    is_blocked = page.iter().any(|(place, _)| !tx.queued.contains_key(place));
-                }
-                blocked.extend(is_blocked.then(|| key.clone()));
-            }
-            Ok(blocked)
+            self.keys_with_a_queue(tx, group, keys).await
         }
 
         async fn replace(

@@ -1,6 +1,7 @@
 //! Tests of the suite itself: it accepts correct stores, and finds the mistakes of broken ones.
 
 mod checkpoints;
+mod database;
 mod key_value;
 mod memory;
 mod pending;

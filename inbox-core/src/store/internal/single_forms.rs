@@ -18,9 +18,9 @@ use crate::{Error, ErrorKind, Key, Lease, Result};
 #[doc(hidden)]
 #[macro_export]
 macro_rules! with_single_forms {
-    ($tx:ty, impl $(<$generic:ident: $bound:ident>)? Pending for $store:ty { $($method:tt)* }) => {
+    ($tx:ty, impl $(<$generic:ident: $bound:ident>)? $pending:ident for $store:ty { $($method:tt)* }) => {
         #[$crate::async_trait]
-        impl $(<$generic: $bound>)? $crate::Pending for $store {
+        impl $(<$generic: $bound>)? $pending for $store {
             $($method)*
 
             async fn park(

@@ -1,0 +1,120 @@
+//! A database in memory for the small trait, which finds conflicts at the commit, and can have one mistake.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use inbox_conformance::KeyValueFixture;
+use inbox_key_value::{Entry, Error, ErrorKind, KeyValue, Result, Scan, Write, async_trait};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Embedded,
+    Server,
+    /// Several processes take turns.
+    OneWriter,
+    ReadCommitted,
+    SnapshotIsolation,
+    MissesAbsentKeys,
+    SwallowsConflicts,
+    CallsConflictsOutages,
+    OrdersWithSign,
+}
+
+/// For each key, the number of the commit that has last written it, and its value.
+type Map = BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>;
+
+#[derive(Clone)]
+struct Database(Arc<Mutex<(u64, Map)>>, Kind, Arc<tokio::sync::Mutex<()>>);
+
+#[derive(Default)]
+struct Tx {
+    _turn: Option<tokio::sync::OwnedMutexGuard<()>>,
+    /// The commit that each lock has seen.
+    reads: BTreeMap<Vec<u8>, Option<u64>>,
+    writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+}
+
+impl Database {
+    fn state(&self) -> MutexGuard<'_, (u64, Map)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[async_trait]
+impl KeyValue for Database {
+    type Tx = Tx;
+
+    async fn begin(&self) -> Result<Tx> {
+        let turn = if self.1 == Kind::OneWriter {
+            Some(Arc::clone(&self.2).lock_owned().await)
+        } else {
+            None
+        };
+        Ok(Tx {
+            _turn: turn,
+            ..Tx::default()
+        })
+    }
+
+    async fn lock(&self, tx: &mut Tx, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        tokio::task::yield_now().await;
+        let stored = self.state().1.get(key).cloned();
+        tx.reads
+            .entry(key.into())
+            .or_insert(stored.as_ref().map(|(commit, _)| *commit));
+        Ok(tx
+            .writes
+            .get(key)
+            .cloned()
+            .unwrap_or(stored.and_then(|(_, value)| value)))
+    }
+
+    async fn write(&self, tx: &mut Tx, writes: Vec<Write>) -> Result<()> {
+        tx.writes.extend(writes);
+        Ok(())
+    }
+
+    async fn commit(&self, tx: Tx) -> Result<()> {
+        let (commits, map) = &mut *self.state();
+        let mut changed = tx
+            .reads
+            .iter()
+            .filter(|(key, seen)| map.get(*key).map(|(commit, _)| *commit) != **seen);
+        let has_conflict = changed.any(|(key, seen)| match self.1 {
+            Kind::ReadCommitted => false,
+            Kind::SnapshotIsolation => tx.writes.contains_key(key),
+            Kind::MissesAbsentKeys => seen.is_some(),
+            _ => true,
+        });
+        match self.1 {
+            _ if !has_conflict => {}
+            Kind::SwallowsConflicts => return Ok(()),
+            Kind::CallsConflictsOutages => return Err(Error::new(ErrorKind::Unavailable, "a conflict")),
+            _ => return Err(Error::new(ErrorKind::Conflict, "a conflict")),
+        }
+        *commits += 1;
+        map.extend(tx.writes.into_iter().map(|(key, value)| (key, (*commits, value))));
+        Ok(())
+    }
+
+    async fn scan(&self, scan: Scan) -> Result<Vec<Entry>> {
+        tokio::task::yield_now().await;
+        let state = self.state();
+        let entries = state.1.range(scan.keys.clone());
+        let mut entries = scan.select(entries.filter_map(|(key, (_, value))| Some((key.clone(), value.clone()?))));
+        if self.1 == Kind::OrdersWithSign && !scan.is_descending {
+            entries.sort_by_key(|(key, _)| key.iter().map(|byte| byte ^ 128).collect::<Vec<_>>());
+        }
+        Ok(entries)
+    }
+
+    fn is_embedded(&self) -> bool {
+        self.1 == Kind::Embedded
+    }
+}
+
+pub(crate) fn fixture(kind: Kind) -> KeyValueFixture {
+    let database = Database(Arc::default(), kind, Arc::default());
+    KeyValueFixture::new(move || ready(Ok(database.clone())))
+}
