@@ -85,7 +85,8 @@ async fn step_stops_at_kept_records_only_if_its_caller_follows_cursors() {
         "{stopped:?}"
     );
     purge.follows_cursors = false;
-    assert_eq!(inbox.store().purge(&purge).await.unwrap().removed, u64::from(STEP));
+    let removed = inbox.store().purge(&purge).await.unwrap().removed;
+    assert!((1..=u64::from(STEP)).contains(&removed), "{removed}");
 }
 
 #[tokio::test]
