@@ -184,7 +184,7 @@ impl Filter {
 #[derive(Args)]
 #[command(after_help = LIST)]
 pub(crate) struct List {
-    /// Count the dead letters by error. A `*` replaces ids, numbers, addresses and quoted values
+    /// Count the dead letters, or the messages in the state that you name, by error. A `*` replaces ids, numbers, addresses and quoted values
     #[arg(long)]
     pub(crate) by_error: bool,
 
