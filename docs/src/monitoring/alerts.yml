@@ -1,4 +1,5 @@
-# Alert rules for Prometheus. The page "Monitoring" of the guide explains the metrics.
+# Alert rules for Prometheus. The page "Monitoring" of the guide explains the metrics. The annotation `runbook` names the
+# page of the guide that has the steps for an alert.
 #
 # Every process reports the pending messages of its whole group, so the rules take the maximum.
 #
@@ -13,6 +14,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/dead-letters.md
           summary: "{{ $labels.messaging_consumer_group_name }}: there are dead letters ({{ $value }})"
           description: >-
             These messages are not retried any more. First, find out why they failed:
@@ -25,6 +27,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/messages-fail.md
           summary: "{{ $labels.messaging_consumer_group_name }}: more and more messages wait for a retry"
           description: >-
             Messages fail faster than their retries succeed. First, look for the most frequent error in the
@@ -48,6 +51,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook: runbooks/messages-fail.md
           summary: "{{ $labels.messaging_consumer_group_name }}: every message fails"
           description: >-
             No message was processed for ten minutes, although there were attempts. First, check whether a new version
@@ -62,6 +66,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/repeated-effect.md
           summary: "{{ $labels.messaging_consumer_group_name }}: consumers lost the lease on their messages"
           description: >-
             Another consumer may have repeated calls to other services, such as payments. First, check whether a
@@ -77,6 +82,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/not-stored.md
           summary: "{{ $labels.messaging_consumer_group_name }}: the store refuses a failed message"
           description: >-
             The broker keeps the message, and later ones with its ordering key wait. First, read the consumer's errors
@@ -91,6 +97,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/out-of-order.md
           summary: "{{ $labels.messaging_consumer_group_name }}: messages may be out of order"
           description: >-
             No effect is lost or repeated. First, read the consumer's warnings "the message may be processed out of
@@ -103,6 +110,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook: runbooks/store-unavailable.md
           summary: "{{ $labels.messaging_consumer_group_name }}: the store is unavailable"
           description: >-
             Consumers wait and lose nothing, but process nothing either. First, run "inbox check", and read the
@@ -115,6 +123,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook: runbooks/broker-unavailable.md
           summary: "{{ $labels.messaging_consumer_group_name }}: the broker is unavailable"
           description: >-
             No messages arrive, or those of an outbox wait in the store. First, read the warnings "the broker is
@@ -127,6 +136,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/pause.md
           summary: "{{ $labels.messaging_consumer_group_name }}: paused for an hour"
           description: >-
             Its messages wait, and the broker may delete old ones. First, ask who has paused it. If the reason is gone,
@@ -143,6 +153,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook: runbooks/not-published.md
           summary: "{{ $labels.messaging_consumer_group_name }}: messages are not published"
           description: >-
             The oldest message of the outbox is {{ $value | humanizeDuration }} old, and no relay runs. Nothing is lost.
@@ -157,6 +168,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/id-conflicts.md
           summary: "{{ $labels.messaging_consumer_group_name }}: different messages have the same id"
           description: >-
             The later ones were not enqueued or sent. First, read the warnings "dropping a message whose id is taken".
@@ -174,6 +186,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/old-records.md
           summary: "{{ $labels.messaging_consumer_group_name }}: old records are not deleted"
           description: >-
             The oldest record has outlived the retention by {{ $value | humanizeDuration }}, so the table grows. First,
@@ -189,6 +202,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook: restore.md
           summary: "{{ $labels.messaging_consumer_group_name }}: the database has lost commits, and their messages run again"
           description: >-
             This follows a restore or a failover. The consumer writes the effects in the database again, and may repeat
@@ -203,10 +217,11 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook: runbooks/missing-effects.md
           summary: "{{ $labels.messaging_consumer_group_name }}: effects may be missing"
           description: >-
             The broker counts messages as acknowledged that the consumer cannot account for. First, read its errors "cannot
-            read up to". If the database was restored or has failed over, the producers must send these messages again.
+            read up to". If the database was restored or has failed over, their field "reason" decides what to do.
 
       - alert: InboxReplaySkipped
         expr: >-
@@ -217,16 +232,18 @@ groups:
         labels:
           severity: info
         annotations:
+          runbook: runbooks/replay.md
           summary: "{{ $labels.messaging_consumer_group_name }}: the broker replays finished messages, which are skipped"
           description: >-
             No effect is repeated. First, find out who has rewound the subscription, or why the broker has lost its position.
-            If the messages should be processed again, see "On call" in the guide.
+            If the messages should be processed again, see "Messages must run again" in the guide.
 
       - alert: InboxTimerLate
         expr: max by (messaging_consumer_group_name) (inbox_timers_lateness_seconds) > 600
         labels:
           severity: warning
         annotations:
+          runbook: runbooks/late-timer.md
           summary: "{{ $labels.messaging_consumer_group_name }}: a timer or a scheduled run is late"
           description: >-
             It was not processed {{ $value | humanizeDuration }} after its time. After an outage, this ends by itself.
