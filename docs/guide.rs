@@ -7,7 +7,7 @@
 macro_rules! pages {
     ($($name:ident: $file:literal,)*) => {
         #[cfg(test)]
-        const PAGES: &[&str] = &[$($file),*];
+        const COMPILED: &[&str] = &[$($file),*];
 
         $(
             #[cfg(all(doctest, feature = "programs"))]
@@ -17,48 +17,48 @@ macro_rules! pages {
     };
 }
 
+// The pages that have Rust code.
 pages! {
-    Introduction: "introduction.md",
     GettingStarted: "getting-started.md",
     Service: "service.md",
+    Testing: "testing.md",
     Consumer: "consumer.md",
-    Kafka: "brokers/kafka.md",
-    RabbitMq: "brokers/rabbitmq.md",
-    Nats: "brokers/nats.md",
-    Processing: "processing.md",
-    OwnTransaction: "own-transaction.md",
+    Order: "order.md",
+    Throughput: "throughput.md",
+    SlowWork: "slow-work.md",
     Ids: "ids.md",
     Payloads: "payloads.md",
+    Cloudevents: "cloudevents.md",
     Outbox: "outbox.md",
+    OutboxTransactions: "outbox-transactions.md",
+    Enqueue: "enqueue.md",
     Timers: "timers.md",
-    Concurrency: "concurrency.md",
+    Schedules: "schedules.md",
+    RateLimits: "rate-limits.md",
     Http: "http.md",
-    Testing: "testing.md",
+    Webhooks: "webhooks.md",
+    Processing: "processing.md",
+    OwnTransaction: "own-transaction.md",
+    Pending: "pending.md",
+    WebPage: "web-page.md",
     Migrating: "migrating.md",
     Deploying: "deploying.md",
-    Stores: "stores.md",
-    Postgres: "stores/postgres.md",
-    MySql: "stores/mysql.md",
-    Sqlite: "stores/sqlite.md",
-    Redis: "stores/redis.md",
-    MongoDb: "stores/mongodb.md",
-    Replication: "replication.md",
-    Checkpoints: "checkpoints.md",
+    Monitoring: "monitoring.md",
     Restore: "restore.md",
     Retention: "retention.md",
-    Monitoring: "monitoring.md",
-    OnCall: "on-call.md",
-    Pending: "pending.md",
-    Upgrading: "upgrading.md",
-    UpgradingFromTheFirst: "upgrading-from-0.1.0.md",
-    Command: "command.md",
-    Reference: "reference.md",
-    Limits: "limits.md",
-    Failures: "failures.md",
-    Performance: "performance.md",
-    Architecture: "architecture.md",
+    StoresPostgres: "stores/postgres.md",
+    StoresPostgresDrivers: "stores/postgres-drivers.md",
+    StoresPostgresTables: "stores/postgres-tables.md",
+    StoresRedis: "stores/redis.md",
+    StoresRedisCluster: "stores/redis-cluster.md",
+    StoresMongodb: "stores/mongodb.md",
+    StoresMongodbTransactions: "stores/mongodb-transactions.md",
+    StoresMongodbSharding: "stores/mongodb-sharding.md",
+    BrokersKafka: "brokers/kafka.md",
+    BrokersRabbitmq: "brokers/rabbitmq.md",
+    Concurrency: "concurrency.md",
     WritingAStore: "writing-a-store.md",
-    WritingAFastStore: "writing-a-fast-store.md",
+    InternalsStoreTests: "internals/store-tests.md",
     WritingABroker: "writing-a-broker.md",
 }
 
@@ -72,7 +72,7 @@ mod tests {
     use std::fs;
     use std::path::{Path, PathBuf};
 
-    use super::PAGES;
+    use super::COMPILED;
     use super::markdown::{anchors, targets};
 
     fn read(page: &str) -> String {
@@ -83,9 +83,43 @@ mod tests {
         Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/src"))
     }
 
+    fn pages() -> Vec<String> {
+        targets(&read("SUMMARY.md"))
+    }
+
     #[test]
-    fn summary_lists_the_tested_pages() {
-        assert_eq!(targets(&read("SUMMARY.md")), PAGES);
+    fn summary_lists_all_pages() {
+        let listed = pages().into_iter().chain(["SUMMARY.md".into()]);
+        let listed: BTreeSet<PathBuf> = listed.map(|page| source().join(page)).collect();
+        assert_eq!(listed, files(source(), &["md"]).into_iter().collect());
+    }
+
+    #[test]
+    fn each_page_with_rust_code_is_compiled() {
+        let mut with_code = pages();
+        with_code.retain(|page| read(page).contains("```rust"));
+        assert_eq!(with_code, COMPILED);
+    }
+
+    #[test]
+    fn stores_and_brokers_have_the_same_headings() {
+        let headings = |page: &str| -> Vec<String> {
+            let text = read(page);
+            text.lines()
+                .filter(|line| line.starts_with("## "))
+                .map(Into::into)
+                .collect()
+        };
+        for store in ["mysql", "sqlite", "redis", "mongodb"] {
+            assert_eq!(
+                headings(&format!("stores/{store}.md")),
+                headings("stores/postgres.md"),
+                "{store}"
+            );
+        }
+        for broker in pages().iter().filter(|page| page.starts_with("brokers/")) {
+            assert_eq!(headings(broker), headings("brokers/kafka.md"), "{broker}");
+        }
     }
 
     /// Returns the files of the repository with one of these extensions.
@@ -111,10 +145,10 @@ mod tests {
 
     #[test]
     fn links_of_all_pages_lead_to_files_and_headings() {
-        let pages = files(repository(), &["md"]);
-        assert!(pages.len() > PAGES.len());
+        let all = files(repository(), &["md"]);
+        assert!(all.len() > pages().len());
         let mut broken = Vec::new();
-        for page in pages {
+        for page in all {
             for target in targets(&fs::read_to_string(&page).unwrap()) {
                 if !target.starts_with("https://") && !exists(&page, &target) {
                     broken.push(format!("{}: {target}", page.display()));
@@ -164,7 +198,7 @@ mod tests {
 
     #[test]
     fn every_picture_is_used() {
-        let pictures: BTreeSet<String> = PAGES
+        let pictures: BTreeSet<String> = pages()
             .iter()
             .flat_map(|page| targets(&read(page)))
             .filter_map(|target| Some(target.split_once("images/")?.1.to_owned()))
@@ -181,8 +215,8 @@ mod tests {
     fn code_blocks_name_a_known_language() {
         let known =
             "rs rust rust,no_run rust,compile_fail,E0277 ini js python sh sql text toml yaml console".split(' ');
-        for &page in PAGES {
-            let text = read(page);
+        for page in pages() {
+            let text = read(&page);
             let fences = text.lines().filter_map(|line| line.strip_prefix("```"));
             for language in fences.step_by(2) {
                 assert!(
@@ -198,8 +232,8 @@ mod tests {
     fn copies_from_the_examples_are_up_to_date() {
         let examples = files(&repository().join("examples"), &["rs"]);
         let examples: Vec<_> = examples.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
-        for &page in PAGES.iter().chain(&["../../README.md"]) {
-            for rest in read(page).split("```rs\n").skip(1) {
+        for page in pages().into_iter().chain(["../../README.md".into()]) {
+            for rest in read(&page).split("```rs\n").skip(1) {
                 let copy = rest.split_once("\n```").unwrap().0;
                 let is_current = examples.iter().any(|example| example.contains(copy));
                 assert!(is_current, "no example has this block of {page}:\n{copy}");
@@ -210,8 +244,8 @@ mod tests {
     /// Rustdoc hides lines that begin with `#`, but GitHub shows them.
     #[test]
     fn code_blocks_have_no_hidden_lines() {
-        for &page in PAGES {
-            let text = read(page);
+        for page in pages() {
+            let text = read(&page);
             let blocks = text
                 .split("```rust")
                 .skip(1)
