@@ -196,7 +196,7 @@ async fn replace(site: &Site, newest: SystemTime) -> Result<()> {
         group = %key.group(), newest = %humantime::format_rfc3339_seconds(newest),
         "the group's records are gone, up to its newest. After a purge or an expiry, all is well. If they were restored \
          from a backup without the checkpoints, effects are missing and a replay would skip them: run `inbox checkpoints \
-         reset` for this group, and rewind it to the time of the backup"
+         reset` for this group, and rewind it to the oldest message that was unprocessed at the time of the backup"
     );
     site.store.record(key.id()).await?;
     // The clock may have gone back, which must not look like a restore.
@@ -212,7 +212,8 @@ fn report_restore(site: &Site, newest: SystemTime) -> Result<(), Failure> {
     if site.mode == Checkpointing::StopAtLoss {
         let text = format!(
             "the database was restored without the checkpoints of the group {group}, and has lost commits up to {newest}; \
-             run `inbox checkpoints reset`, and rewind the group to the time of the backup to process these messages again"
+             run `inbox checkpoints reset`, and rewind the group to the oldest message that was unprocessed at the time of \
+             the backup, to process these messages again"
         );
         return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
     }
@@ -220,7 +221,8 @@ fn report_restore(site: &Site, newest: SystemTime) -> Result<(), Failure> {
     tracing::error!(
         %group, %newest,
         "the records are older than the checkpoints, so the database was restored without its checkpoints; they begin \
-         again. Rewind the group to the time of the backup, and the missing messages are processed"
+         again. Rewind the group to the oldest message that was unprocessed at the time of the backup, and the missing \
+         messages are processed"
     );
     Ok(())
 }
