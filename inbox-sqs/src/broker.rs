@@ -1,0 +1,165 @@
+//! [`Sqs`], the [`Broker`] for a queue.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use aws_sdk_sqs::Client;
+use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
+use inbox_core::Result;
+
+use crate::delivery::Bodies;
+use crate::format::ID_HEADER;
+use crate::polls::Polls;
+use crate::queue::{Queue, QueueUrl, is_fifo, seconds};
+use crate::receipt::{LONGEST_HIDING, Receipt};
+use crate::settings::SettingsCheck;
+use crate::visibility::Visibility;
+
+/// A standard or FIFO queue of SQS, for a [`Consumer`](inbox_consumer::Consumer). Any number of processes can share it.
+///
+/// An ack deletes the message. The client needs `sqs:ReceiveMessage`, `sqs:DeleteMessage` and
+/// `sqs:ChangeMessageVisibility`. With `sqs:GetQueueAttributes`, the first fetch also warns of settings that lose messages.
+///
+/// A request receives up to ten messages, but only if the consumer has room for them. So give it a
+/// [batch size](inbox_consumer::Consumer::batch) or [prefetch](inbox_consumer::Consumer::prefetch) of ten or more. An idle
+/// consumer sends three requests per minute.
+///
+/// To keep the order of a FIFO queue's message groups, call
+/// [`in_order_of_keys`](inbox_consumer::Consumer::in_order_of_keys). SQS has no log, so there are no checkpoints.
+pub struct Sqs {
+    queue: Arc<Queue>,
+    visibility: Arc<Visibility>,
+    polls: Polls,
+    settings: SettingsCheck,
+    ids: IdSource,
+    bodies: Bodies,
+    visibility_timeout: Duration,
+}
+
+impl Sqs {
+    /// Creates a broker for the queue with this URL. It sends no request before the consumer runs.
+    ///
+    /// The client's credentials, region and retries apply. Its time limits do not apply to receives, which wait for up to
+    /// 20 seconds.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the URL is not that of a queue.
+    pub fn new(client: Client, queue_url: impl Into<String>) -> Result<Self> {
+        let queue = Arc::new(Queue::new(client, QueueUrl::new(queue_url.into())?));
+        let visibility = Arc::new(Visibility::new(Arc::clone(&queue)));
+        Ok(Self {
+            polls: Polls::new(Arc::clone(&queue), Arc::clone(&visibility)),
+            queue,
+            visibility,
+            settings: SettingsCheck::default(),
+            ids: IdSource::header(ID_HEADER),
+            bodies: Bodies::Payloads,
+            visibility_timeout: Duration::from_secs(30),
+        })
+    }
+
+    /// Sets where the id of a message is. The default is the attribute [`Message-Id`](ID_HEADER).
+    ///
+    /// If the producer sets no id, see [`SQS_ID_HEADER`](crate::SQS_ID_HEADER) and [`SNS_ID_HEADER`](crate::SNS_ID_HEADER).
+    #[must_use]
+    pub fn ids(mut self, ids: impl Into<IdSource>) -> Self {
+        self.ids = ids.into();
+        self
+    }
+
+    /// Takes each message out of the envelope in which SNS delivers it. Call this if the queue's subscriptions do not have
+    /// raw message delivery. A message without an envelope then becomes a dead letter.
+    ///
+    /// The envelope's fields become the headers [`Sns-Message-Id`](crate::SNS_ID_HEADER), `Sns-Topic-Arn` and `Sns-Subject`.
+    /// Its signature is not checked, so let only the topic send to the queue.
+    #[must_use]
+    pub const fn unwrap_sns(mut self) -> Self {
+        self.bodies = Bodies::Envelopes;
+        self
+    }
+
+    /// Sets how long the messages of a crashed process stay hidden. The default is 30 seconds, whatever the queue's setting.
+    /// It is rounded up to whole seconds, and limited to between one second and 12 hours.
+    ///
+    /// Handlers may take longer, because the consumer extends this time.
+    #[must_use]
+    pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
+        let timeout = timeout.clamp(Duration::from_secs(1), LONGEST_HIDING);
+        self.visibility_timeout = Duration::from_secs(seconds(timeout).unsigned_abs().into());
+        self
+    }
+}
+
+#[async_trait]
+impl Broker for Sqs {
+    type Receipt = Receipt;
+
+    async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<Receipt>>> {
+        self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
+    }
+
+    async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        self.settings.run_once(&self.queue).await;
+        let deliveries = self.polls.fetch(limit, self.visibility_timeout).await?.into_iter();
+        let converted = deliveries.map(|delivery| delivery.convert(self.queue.name(), self.bodies, &self.ids));
+        Ok(converted.collect())
+    }
+
+    async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
+        self.ack_batch(vec![delivery]).await.into_iter().collect()
+    }
+
+    async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
+        let receipts: Vec<&Receipt> = deliveries.iter().map(Committed::receipt).collect();
+        self.queue.delete(&receipts).await
+    }
+
+    async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
+        self.visibility.change(delivery, delay).await
+    }
+
+    async fn extend(&self, delivery: &Receipt) -> Result<()> {
+        self.visibility.extend(delivery, self.visibility_timeout).await
+    }
+
+    fn ack_deadline(&self) -> Option<Duration> {
+        Some(self.visibility_timeout)
+    }
+
+    fn keep_order(&self) -> DeliveryOrder {
+        let queue = self.queue.name();
+        if is_fifo(queue) {
+            return DeliveryOrder::Kept;
+        }
+        tracing::warn!(
+            queue,
+            "a standard queue delivers in any order, so messages with one ordering key can overtake each other; use a \
+             FIFO queue"
+        );
+        DeliveryOrder::Unknown
+    }
+
+    /// Not the URL, because one queue has several.
+    fn source(&self) -> Option<String> {
+        Some(format!("SQS queue {:?}", self.queue.name()))
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.queue.ping().await
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.polls.close().await
+    }
+}
+
+impl fmt::Debug for Sqs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sqs")
+            .field("queue", &self.queue.name())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,158 @@
+//! What the errors of AWS mean, by their codes.
+
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
+use inbox_core::{BoxError, Error, ErrorKind};
+use tokio::time::timeout;
+
+/// The time limit for an answer, including the SDK's own retries.
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The credentials are valid, but no policy allows the action.
+    Permission,
+    Credentials,
+    EncryptionKey,
+    /// The queue or topic does not exist.
+    Missing,
+    Throttled,
+    /// AWS refuses what a message contains, or its size.
+    Content,
+    /// SNS has one code for a wrong topic and a wrong message.
+    Parameter,
+    Other,
+}
+
+impl Cause {
+    /// SQS has two names for most errors: that of its JSON protocol, and an older one.
+    fn of(code: &str) -> Self {
+        match code.strip_prefix("AWS.SimpleQueueService.").unwrap_or(code) {
+            "AccessDenied" | "AccessDeniedException" | "AuthorizationError" | "NotAuthorized" => Self::Permission,
+            "ExpiredToken"
+            | "ExpiredTokenException"
+            | "IncompleteSignature"
+            | "InvalidClientTokenId"
+            | "InvalidSecurity"
+            | "InvalidSignatureException"
+            | "MissingAuthenticationToken"
+            | "SignatureDoesNotMatch"
+            | "UnrecognizedClientException" => Self::Credentials,
+            "NonExistentQueue" | "QueueDoesNotExist" | "InvalidAddress" | "NotFound" => Self::Missing,
+            "RequestThrottled"
+            | "Throttled"
+            | "Throttling"
+            | "ThrottlingException"
+            | "OverLimit"
+            | "KmsThrottled"
+            | "KMS.ThrottlingException"
+            | "KMSThrottling" => Self::Throttled,
+            "BatchRequestTooLong" | "InvalidMessageContents" | "InvalidParameterValue" | "ParameterValueInvalid" => {
+                Self::Content
+            }
+            "InvalidParameter" => Self::Parameter,
+            code if code.starts_with("KMS") || code.starts_with("Kms") => Self::EncryptionKey,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Why a request, or one entry of a batch, has failed.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) cause: Cause,
+    source: BoxError,
+}
+
+impl Failure {
+    pub(crate) fn other(source: impl Into<BoxError>) -> Self {
+        Self {
+            cause: Cause::Other,
+            source: source.into(),
+        }
+    }
+
+    /// Describes an entry that has failed in a batch whose request has worked.
+    pub(crate) fn of_entry(code: &str, text: Option<&str>) -> Self {
+        Self {
+            cause: Cause::of(code),
+            source: describe(code, text).into(),
+        }
+    }
+
+    /// Returns an error that begins with "cannot" and the action. `permission` is the action's name in IAM.
+    ///
+    /// Its kind is never `InvalidInput`, which would make a dead letter.
+    pub(crate) fn cannot(self, action: &str, permission: &str) -> Error {
+        let (kind, advice) = match self.cause {
+            Cause::Permission => (ErrorKind::Denied, &*format!("allow {permission} in the IAM policy")),
+            Cause::Credentials => (
+                ErrorKind::Denied,
+                "check the credentials, and renew them if they have expired",
+            ),
+            Cause::EncryptionKey => (ErrorKind::Denied, "check that its KMS key is enabled and may be used"),
+            Cause::Missing => (ErrorKind::Broker, "check that it exists, in the region of the client"),
+            Cause::Throttled => (
+                ErrorKind::Unavailable,
+                "a quota of AWS is used up; if this lasts, raise it",
+            ),
+            Cause::Content | Cause::Parameter => (ErrorKind::Unavailable, "AWS refuses a value in the request"),
+            Cause::Other => (
+                ErrorKind::Unavailable,
+                "if this lasts, check the network, and the client's region and credentials",
+            ),
+        };
+        Error::new(kind, format!("cannot {action}; {advice}")).with_source(self.source)
+    }
+
+    /// Returns the error of a message that AWS will never accept.
+    pub(crate) fn into_rejection(self, text: String) -> Error {
+        Error::new(ErrorKind::InvalidInput, text).with_source(self.source)
+    }
+}
+
+/// Waits at most `limit` for the answer to a request. By default, the SDK would wait for ever.
+pub(crate) async fn answer<T, E>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, SdkError<E>>>,
+) -> Result<T, Failure>
+where
+    E: ProvideErrorMetadata + StdError + Send + Sync + 'static,
+{
+    // Boxed, because the SDK's futures are large.
+    let Ok(answer) = timeout(limit, Box::pin(request)).await else {
+        return Err(Failure::other(format!("AWS did not answer within {limit:?}")));
+    };
+    answer.map_err(|error| match error.code() {
+        Some(code) => Failure::of_entry(code, error.message()),
+        None => Failure::other(error),
+    })
+}
+
+/// Returns one result per entry of a batch, whose entries have their positions as ids. Only an entry that AWS lists as
+/// successful has worked.
+pub(crate) fn by_entry<'a>(
+    count: usize,
+    successful: impl Iterator<Item = &'a str>,
+    failed: impl Iterator<Item = (&'a str, Failure)>,
+) -> Vec<Result<(), Failure>> {
+    let unlisted = |_| Err(Failure::other("the answer of AWS does not mention this message"));
+    let mut results: Vec<_> = (0..count).map(unlisted).collect();
+    let successful = successful.map(|id| (id, Ok(())));
+    for (id, result) in successful.chain(failed.map(|(id, failure)| (id, Err(failure)))) {
+        if let Some(place) = id.parse().ok().and_then(|position: usize| results.get_mut(position)) {
+            *place = result;
+        }
+    }
+    results
+}
+
+pub(crate) fn invalid(text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidInput, text.into())
+}
+
+fn describe(code: &str, text: Option<&str>) -> String {
+    text.map_or_else(|| code.into(), |text| format!("{code}: {text}"))
+}

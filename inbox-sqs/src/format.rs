@@ -1,0 +1,248 @@
+//! How a message fits into a body and ten attributes, and back. Queues hold this format, so it must not change.
+
+use std::collections::HashMap;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use inbox_core::{Headers, Message, Result};
+
+use crate::error::invalid;
+
+/// The attribute in which the publishers write the message id, and where the consumer looks for it by default.
+pub const ID_HEADER: &str = "Message-Id";
+
+/// The header in which the consumer shows the id that SQS gave a message.
+///
+/// As a [source of ids](crate::Sqs::ids), it detects redeliveries, but **not a message that is sent twice**. A producer's
+/// retry, a second delivery by SNS and a redrive from a dead-letter queue each get a new one.
+pub const SQS_ID_HEADER: &str = "Sqs-Message-Id";
+
+/// The header in which the consumer shows the id that SNS gave a message, if it [unwraps](crate::Sqs::unwrap_sns) envelopes.
+///
+/// As a [source of ids](crate::Sqs::ids), it also detects a second delivery by SNS, but **not a producer's retry**.
+pub const SNS_ID_HEADER: &str = "Sns-Message-Id";
+
+pub(crate) const SNS_TOPIC_HEADER: &str = "Sns-Topic-Arn";
+pub(crate) const SNS_SUBJECT_HEADER: &str = "Sns-Subject";
+
+/// These describe one delivery, so they are neither sent nor accepted. A forwarded id could make a false duplicate.
+const LOCAL_HEADERS: [&str; 5] = [
+    SQS_ID_HEADER,
+    SNS_ID_HEADER,
+    SNS_TOPIC_HEADER,
+    SNS_SUBJECT_HEADER,
+    Message::REREAD_HEADER,
+];
+
+const SUBJECT: &str = "Inbox-Subject";
+/// Says how the body differs from the payload: [`BASE64`] or [`EMPTY`].
+const ENCODING: &str = "Inbox-Encoding";
+/// The headers that have no attribute of their own, as [`Headers::to_json`] writes them.
+const PACKED: &str = "Inbox-Headers";
+
+const BASE64: &str = "base64";
+/// AWS refuses an empty body, so this word is also the body.
+const EMPTY: &str = "empty";
+
+/// SQS refuses more, and SNS drops such a message for a queue with raw delivery.
+const MOST_ATTRIBUTES: usize = 10;
+
+/// A message as AWS accepts it, apart from its size.
+pub(crate) struct Encoded {
+    pub(crate) body: String,
+    pub(crate) attributes: Vec<(String, Value)>,
+}
+
+pub(crate) enum Value {
+    Text(String),
+    Binary(Vec<u8>),
+}
+
+impl Value {
+    fn new(bytes: &[u8]) -> Self {
+        as_text(bytes).map_or_else(|| Self::Binary(bytes.into()), |text| Self::Text(text.into()))
+    }
+
+    pub(crate) const fn data_type(&self) -> &'static str {
+        match self {
+            Self::Text(_) => "String",
+            Self::Binary(_) => "Binary",
+        }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Text(text) => text.as_bytes(),
+            Self::Binary(bytes) => bytes,
+        }
+    }
+}
+
+impl Encoded {
+    pub(crate) fn new(message: &Message) -> Self {
+        let (body, encoding) = match as_text(&message.payload) {
+            Some(text) => (text.into(), ""),
+            None if message.payload.is_empty() => (EMPTY.into(), EMPTY),
+            None => (BASE64_STANDARD.encode(&message.payload), BASE64),
+        };
+        let own = [
+            (ID_HEADER, &*message.original_id),
+            (SUBJECT, &message.subject),
+            (ENCODING, encoding),
+        ];
+        let own = own.into_iter().filter(|(_, value)| !value.is_empty());
+        let mut attributes: Vec<_> = own.map(|(name, value)| attribute(name, value.as_bytes())).collect();
+        add_headers(&mut attributes, &message.headers);
+        Self { body, attributes }
+    }
+
+    /// Returns the bytes that count towards AWS's limits.
+    pub(crate) fn size(&self) -> usize {
+        let size = |(name, value): &(String, Value)| name.len() + value.data_type().len() + value.bytes().len();
+        self.body.len() + self.attributes.iter().map(size).sum::<usize>()
+    }
+}
+
+/// Gives the first headers that AWS accepts an attribute each, and packs the others into one.
+fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
+    let is_sent = |(name, _): &(&str, &[u8])| !is_local(name) && !name.eq_ignore_ascii_case(ID_HEADER);
+    let headers: Vec<_> = headers.iter().filter(is_sent).collect();
+    let mut counts = HashMap::<&str, usize>::new();
+    for (name, _) in &headers {
+        *counts.entry(name).or_default() += 1;
+    }
+    let is_plain = |name: &str, value: &[u8]| counts[name] == 1 && !value.is_empty() && is_attribute_name(name);
+    let all_fit = attributes.len() + headers.len() <= MOST_ATTRIBUTES
+        && headers.iter().all(|(name, value)| is_plain(name, value));
+    let room = MOST_ATTRIBUTES - usize::from(!all_fit);
+    let mut packed = Headers::new();
+    for &(name, value) in &headers {
+        if attributes.len() < room && is_plain(name, value) {
+            attributes.push(attribute(name, value));
+        } else {
+            packed.append(name, value);
+        }
+    }
+    if !packed.is_empty() {
+        // Not as text, because JSON can contain characters that AWS refuses.
+        attributes.push((PACKED.into(), Value::Binary(packed.to_json().into_bytes())));
+    }
+}
+
+/// Restores a message whose payload is still the body, from its attributes. After an error, it has all that was readable.
+pub(crate) fn decode(message: &mut Message, mut attributes: Vec<(String, Vec<u8>)>) -> Result<()> {
+    // AWS keeps no order, and each delivery should look the same.
+    attributes.sort_unstable();
+    let mut result = Ok(());
+    for (name, value) in &attributes {
+        let decoded = match name.as_str() {
+            ENCODING => decode_payload(&mut message.payload, value),
+            PACKED => unpack(&mut message.headers, value),
+            SUBJECT => {
+                message.subject = String::from_utf8_lossy(value).into_owned();
+                continue;
+            }
+            name if is_local(name) => continue,
+            _ => {
+                message.headers.append(name, value);
+                continue;
+            }
+        };
+        if decoded.is_none() {
+            message.headers.append(name, value);
+            result = Err(invalid(format!(
+                "cannot decode the message as its attribute {name} says; only the inbox's publishers may set that \
+                 attribute, and the consumer must not be older than they are"
+            )));
+        }
+    }
+    result
+}
+
+fn decode_payload(payload: &mut Vec<u8>, encoding: &[u8]) -> Option<()> {
+    *payload = match str::from_utf8(encoding).ok()? {
+        BASE64 => BASE64_STANDARD.decode(&payload).ok()?,
+        EMPTY if payload == EMPTY.as_bytes() => Vec::new(),
+        _ => return None,
+    };
+    Some(())
+}
+
+fn unpack(headers: &mut Headers, json: &[u8]) -> Option<()> {
+    let packed = Headers::from_json(str::from_utf8(json).ok()?).ok()?;
+    for (name, value) in packed.iter().filter(|(name, _)| !is_local(name)) {
+        headers.append(name, value);
+    }
+    Some(())
+}
+
+fn attribute(name: &str, value: &[u8]) -> (String, Value) {
+    (name.into(), Value::new(value))
+}
+
+fn is_local(name: &str) -> bool {
+    LOCAL_HEADERS.iter().any(|local| local.eq_ignore_ascii_case(name))
+}
+
+/// Returns the bytes as text, if they are not blank and have only the characters of XML.
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    let is_allowed = |character| matches!(character, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..);
+    let text = str::from_utf8(bytes).ok()?;
+    (!text.trim().is_empty() && text.chars().all(is_allowed)).then_some(text)
+}
+
+fn is_attribute_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let is_of_aws = |(first, _): (&str, _)| first.eq_ignore_ascii_case("aws") || first.eq_ignore_ascii_case("amazon");
+    name.len() <= 256
+        && name
+            .split('.')
+            .all(|part| !part.is_empty() && part.bytes().all(is_allowed))
+        && !name.split_once('.').is_some_and(is_of_aws)
+        && ![SUBJECT, ENCODING, PACKED].contains(&name)
+}
+
+#[cfg(test)]
+mod tests {
+    use inbox_consumer::IdSource;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    fn bytes() -> impl Strategy<Value = Vec<u8>> {
+        prop_oneof![vec(any::<u8>(), 0..4), "(?s).{0,4}".prop_map(String::into_bytes)]
+    }
+
+    /// Keeps the order of the values of one name.
+    fn by_name(headers: &Headers) -> Vec<(&str, &[u8])> {
+        let mut headers: Vec<_> = headers.iter().collect();
+        headers.sort_by_key(|(name, _)| *name);
+        headers
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn any_message_fits_and_is_restored(
+            payload in bytes(),
+            subject in "(?s).{0,4}",
+            headers in vec(("[a-z]{1,2}|[a. ]{0,3}|AWS.a|Inbox-(Subject|Encoding|Headers)", bytes()), 0..14),
+        ) {
+            let mut sent = IdSource::unidentified(payload);
+            (sent.original_id, sent.subject, sent.headers) = ("id".into(), subject, Headers::from_iter(headers));
+            let Encoded { body, attributes } = Encoded::new(&sent);
+            prop_assert!(as_text(body.as_bytes()).is_some() && attributes.len() <= MOST_ATTRIBUTES);
+
+            let attributes: HashMap<_, _> = attributes.iter().map(|(name, value)| (name.clone(), value.bytes().to_vec())).collect();
+            prop_assert!(attributes.values().all(|value| !value.is_empty()));
+            let mut got = IdSource::unidentified(body);
+            decode(&mut got, attributes.into_iter().collect()).unwrap();
+            sent.headers.push(ID_HEADER, "id");
+            prop_assert_eq!(by_name(&got.headers), by_name(&sent.headers));
+            prop_assert_eq!((got.subject, got.payload), (sent.subject, sent.payload));
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! What the publishers for queues and topics share: routes, batches, and who is to blame for a failure.
+
+mod sns;
+mod sqs;
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_core::{Error, Message, Result};
+use tokio::time::Instant;
+
+pub use self::sns::SnsPublisher;
+pub use self::sqs::SqsPublisher;
+use crate::error::{Cause, Failure, invalid};
+use crate::format::Encoded;
+use crate::group::{deduplication_id, group_of};
+use crate::queue::{BATCH, in_parallel, is_fifo};
+
+/// The time limit of one call.
+const TIME_LIMIT: Duration = Duration::from_secs(14);
+
+/// No queue or topic accepts more bytes in a message.
+const LARGEST_MESSAGE: usize = 1 << 20;
+
+/// What a topic accepts in one request by default. A larger message is sent alone.
+const LARGEST_BATCH: usize = 256 << 10;
+
+/// A queue or a topic.
+trait Destination: Sync {
+    /// "queue" or "topic".
+    const KIND: &str;
+    /// The name of the action in IAM.
+    const PERMISSION: &str;
+
+    fn name(&self) -> &str;
+
+    /// Sends one request, and returns one result per entry unless it has failed as a whole.
+    fn send(
+        &self,
+        entries: &[Entry],
+        limit: Duration,
+    ) -> impl Future<Output = Result<Vec<Result<(), Failure>>, Failure>> + Send;
+}
+
+/// A message in a request.
+struct Entry {
+    content: Encoded,
+    /// Only for FIFO queues and topics, as is the deduplication id.
+    group: Option<String>,
+    deduplication_id: Option<String>,
+}
+
+/// The destination of each subject.
+#[derive(Debug, Clone)]
+struct Routes<D> {
+    usual: D,
+    by_subject: HashMap<String, D>,
+}
+
+impl<D: Destination> Routes<D> {
+    fn new(usual: D) -> Self {
+        Self {
+            usual,
+            by_subject: HashMap::new(),
+        }
+    }
+
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        let deadline = Instant::now() + TIME_LIMIT;
+        let mut subjects = BTreeMap::<&str, Vec<(usize, &Message)>>::new();
+        for (position, message) in messages.iter().enumerate() {
+            subjects.entry(&message.subject).or_default().push((position, message));
+        }
+        let calls = subjects.into_iter().map(|(subject, messages)| {
+            let destination = self.by_subject.get(subject).unwrap_or(&self.usual);
+            publish_to(destination, messages, deadline)
+        });
+        let mut results = join_all(calls.collect::<Vec<_>>()).await.concat();
+        results.sort_unstable_by_key(|(position, _)| *position);
+        results.into_iter().map(|(_, result)| result).collect()
+    }
+}
+
+/// Returns the result of each message with its position, in any order.
+async fn publish_to<D: Destination>(
+    destination: &D,
+    messages: Vec<(usize, &Message)>,
+    deadline: Instant,
+) -> Vec<(usize, Result<()>)> {
+    let is_fifo = is_fifo(destination.name());
+    let (mut results, mut positions, mut entries) = (Vec::new(), Vec::new(), Vec::new());
+    for (position, message) in messages {
+        let content = Encoded::new(message);
+        if content.size() > LARGEST_MESSAGE {
+            results.push((position, Err(too_large(&content))));
+            continue;
+        }
+        positions.push(position);
+        entries.push(Entry {
+            content,
+            group: is_fifo.then(|| group_of(message)),
+            deduplication_id: is_fifo.then(|| deduplication_id(message)),
+        });
+    }
+    let requests = batches(&entries).map(|batch| send(destination, batch, deadline));
+    results.extend(positions.into_iter().zip(in_parallel(requests.collect()).await));
+    results
+}
+
+fn batches(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = entries.iter().take(BATCH).take_while(|entry| {
+            bytes += entry.content.size();
+            bytes <= LARGEST_BATCH
+        });
+        entries.split_off(..fitting.count().max(1))
+    })
+}
+
+/// Sends a batch. If AWS refuses all of it because of some message, finds out which.
+async fn send<D: Destination>(destination: &D, batch: &[Entry], deadline: Instant) -> Vec<Result<()>> {
+    match request(destination, batch, deadline).await {
+        Ok(results) => results,
+        Err(failure) if batch.len() > 1 && failure.cause == Cause::Content => {
+            let alone = batch.chunks(1).map(|one| async move {
+                let results = request(destination, one, deadline).await;
+                results.unwrap_or_else(|failure| refused(destination, one, failure))
+            });
+            join_all(alone.collect::<Vec<_>>()).await.concat()
+        }
+        Err(failure) => refused(destination, batch, failure),
+    }
+}
+
+async fn request<D: Destination>(
+    destination: &D,
+    batch: &[Entry],
+    deadline: Instant,
+) -> Result<Vec<Result<()>>, Failure> {
+    let results = destination.send(batch, deadline - Instant::now()).await?;
+    let blame = |entry, failure: Failure| match failure.cause {
+        Cause::Content | Cause::Parameter => rejection(destination, entry, failure),
+        _ => outage(destination, failure),
+    };
+    let results = batch.iter().zip(results);
+    Ok((results.map(|(entry, result)| result.map_err(|failure| blame(entry, failure)))).collect())
+}
+
+/// Returns the results of a request that has failed as a whole.
+fn refused<D: Destination>(destination: &D, batch: &[Entry], failure: Failure) -> Vec<Result<()>> {
+    let error = match (batch, failure.cause) {
+        ([entry], Cause::Content) => rejection(destination, entry, failure),
+        // Only the size of a message can be wrong. If it is small, the topic's ARN is, and that can be repaired.
+        ([entry], Cause::Parameter) if entry.content.size() > LARGEST_BATCH => rejection(destination, entry, failure),
+        _ => outage(destination, failure),
+    };
+    vec![Err(error); batch.len()]
+}
+
+fn outage<D: Destination>(destination: &D, failure: Failure) -> Error {
+    failure.cannot(
+        &format!("send to the {} {}", D::KIND, destination.name()),
+        D::PERMISSION,
+    )
+}
+
+fn rejection<D: Destination>(destination: &D, entry: &Entry, failure: Failure) -> Error {
+    failure.into_rejection(format!(
+        "the {} {} refuses this message of {} bytes, with its attributes; if it is too large, raise the \
+         MaximumMessageSize there",
+        D::KIND,
+        destination.name(),
+        entry.content.size(),
+    ))
+}
+
+fn too_large(content: &Encoded) -> Error {
+    invalid(format!(
+        "the message needs {} bytes with its attributes, and AWS accepts at most {LARGEST_MESSAGE}; a payload that is \
+         not text grows by a third; store it elsewhere, and send a reference",
+        content.size()
+    ))
+}

@@ -1,0 +1,121 @@
+//! [`SnsPublisher`], the [`Publisher`] for topics.
+
+use std::fmt;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use aws_sdk_sns::Client;
+use aws_sdk_sns::error::BuildError;
+use aws_sdk_sns::primitives::Blob;
+use aws_sdk_sns::types::{MessageAttributeValue, PublishBatchRequestEntry};
+use inbox_consumer::Publisher;
+use inbox_core::{Error, Message, Result};
+
+use super::{Destination, Entry, Routes};
+use crate::error::{Failure, answer, by_entry};
+use crate::format::Value;
+use crate::queue::is_name;
+
+/// Publishes the messages of an outbox to standard or FIFO topics of SNS. The client needs `sns:Publish`.
+///
+/// Messages look like those of an [`SqsPublisher`](crate::SqsPublisher), so filter policies can select the attribute
+/// `Inbox-Subject`. A subscribed queue needs raw message delivery, or its consumer needs
+/// [`unwrap_sns`](crate::Sqs::unwrap_sns).
+///
+/// **SNS confirms a message even if no queue gets it**, for example without a subscription, or if the queue's policy refuses
+/// the topic. So subscribe before the first message, and give each subscription a dead-letter queue.
+///
+/// A message is rejected for good if it is larger than the topic allows, which is 256 KiB by default. If the topic or the
+/// permission is missing, it waits in the outbox.
+#[derive(Clone)]
+pub struct SnsPublisher(Routes<Topic>);
+
+#[derive(Clone)]
+struct Topic {
+    client: Client,
+    arn: String,
+}
+
+impl SnsPublisher {
+    /// Creates a publisher that sends all messages to the topic with this ARN. It sends no request yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the ARN is not that of a topic.
+    pub fn new(client: Client, topic_arn: impl Into<String>) -> Result<Self> {
+        Ok(Self(Routes::new(Topic::new(client, topic_arn.into())?)))
+    }
+
+    /// Sends the messages with exactly this subject to another topic instead. A later call for the subject replaces this one.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`new`](Self::new).
+    pub fn route(mut self, subject: impl Into<String>, topic_arn: impl Into<String>) -> Result<Self> {
+        let topic = Topic::new(self.0.usual.client.clone(), topic_arn.into())?;
+        self.0.by_subject.insert(subject.into(), topic);
+        Ok(self)
+    }
+}
+
+#[async_trait]
+impl Publisher for SnsPublisher {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        self.0.publish(messages).await
+    }
+}
+
+impl fmt::Debug for SnsPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SnsPublisher")
+            .field("topic", &self.0.usual.name())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Topic {
+    fn new(client: Client, arn: String) -> Result<Self> {
+        if matches!(arn.split(':').collect::<Vec<_>>()[..], ["arn", _, "sns", _, _, name] if is_name(name)) {
+            return Ok(Self { client, arn });
+        }
+        let why = "it must look like arn:aws:sns:REGION:ACCOUNT:NAME";
+        Err(Error::invalid("topic ARN", &arn, why))
+    }
+}
+
+impl Destination for Topic {
+    const KIND: &str = "topic";
+    const PERMISSION: &str = "sns:Publish";
+
+    fn name(&self) -> &str {
+        self.arn.rsplit(':').next().unwrap_or_default()
+    }
+
+    async fn send(&self, entries: &[Entry], limit: Duration) -> Result<Vec<Result<(), Failure>>, Failure> {
+        let mut request = self.client.publish_batch().topic_arn(&self.arn);
+        for (position, entry) in entries.iter().enumerate() {
+            request = request.publish_batch_request_entries(convert(position, entry).map_err(Failure::other)?);
+        }
+        let sent = answer(limit, request.send()).await?;
+        let successful = sent.successful().iter().filter_map(|entry| entry.id());
+        let failed = (sent.failed().iter()).map(|entry| (entry.id(), Failure::of_entry(entry.code(), entry.message())));
+        Ok(by_entry(entries.len(), successful, failed))
+    }
+}
+
+fn convert(position: usize, entry: &Entry) -> Result<PublishBatchRequestEntry, BuildError> {
+    let mut converted = PublishBatchRequestEntry::builder()
+        .id(position.to_string())
+        .message(&entry.content.body)
+        .set_message_group_id(entry.group.clone())
+        .set_message_deduplication_id(entry.deduplication_id.clone());
+    for (name, value) in &entry.content.attributes {
+        let attribute = MessageAttributeValue::builder().data_type(value.data_type());
+        let attribute = match value {
+            Value::Text(text) => attribute.string_value(text),
+            Value::Binary(bytes) => attribute.binary_value(Blob::new(bytes.clone())),
+        };
+        converted = converted.message_attributes(name, attribute.build()?);
+    }
+    converted.build()
+}

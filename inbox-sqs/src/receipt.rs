@@ -1,0 +1,58 @@
+//! [`Receipt`].
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::error::TIME_LIMIT;
+
+/// SQS hides a message for at most this long after a receive. It refuses a request that would pass that time.
+pub(crate) const LONGEST_HIDING: Duration = Duration::from_hours(12);
+
+/// Identifies one delivery of a message from [`Sqs`](crate::Sqs).
+#[derive(Clone)]
+pub struct Receipt {
+    handle: Arc<str>,
+    /// No later than the receive.
+    asked_at: Instant,
+    _count: Receipts,
+}
+
+impl Receipt {
+    pub(crate) fn handle(&self) -> &str {
+        &self.handle
+    }
+
+    /// Returns for how long a request that is sent now can still hide the message, in whole seconds.
+    pub(crate) fn hiding_left(&self) -> Duration {
+        let left = LONGEST_HIDING.saturating_sub(self.asked_at.elapsed() + TIME_LIMIT);
+        Duration::from_secs(left.as_secs())
+    }
+}
+
+/// Omits the handle, which is long and lets its reader delete the message.
+impl fmt::Debug for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Receipt").finish_non_exhaustive()
+    }
+}
+
+/// Issues receipts, and knows whether any of them still exists.
+#[derive(Clone, Default)]
+pub(crate) struct Receipts(Arc<()>);
+
+impl Receipts {
+    pub(crate) fn issue(&self, handle: &str, asked_at: Instant) -> Receipt {
+        Receipt {
+            handle: handle.into(),
+            asked_at,
+            _count: self.clone(),
+        }
+    }
+
+    pub(crate) fn any(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+}
