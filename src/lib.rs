@@ -65,6 +65,7 @@
 //! | `kafka-tls` | `kafka` with TLS |
 //! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ |
 //! | `rabbitmq-tls` | `rabbitmq` with TLS |
+//! | `sqs` | `sqs`, which connects it to Amazon SQS, and publishes to SQS and SNS |
 //! | `ui` | `ui`, a web page for operators |
 //! | `cron` | no module; `Schedule::cron`, for recurring messages with a time zone |
 //! | `json` | no module; `Json`, for the payloads of [`Routes`] |
@@ -144,6 +145,11 @@ pub use inbox_redis as redis;
 #[cfg(feature = "sqlite")]
 #[doc(inline)]
 pub use inbox_sqlite as sqlite;
+
+/// Connects the [`Consumer`] to Amazon SQS, and the [`Outbox`] to SQS and SNS.
+#[cfg(feature = "sqs")]
+#[doc(inline)]
+pub use inbox_sqs as sqs;
 
 /// A web page for operators.
 #[cfg(feature = "ui")]

@@ -1,4 +1,4 @@
-//! What the benchmarks of Kafka and RabbitMQ share. Each program writes one row per message to PostgreSQL.
+//! What the benchmarks of Kafka, RabbitMQ and SQS share. Each program writes one row per message to PostgreSQL.
 //!
 //! The cases are `pipeline`, `replay`, `order` and `memory`. The programs of a comparison take turns on the same servers, and each
 //! figure is the median over all rounds. The variable `ROUNDS` sets their number.
@@ -55,6 +55,11 @@ pub(crate) trait Bench {
 
     /// By hand: passes one message after the other to [`Database::write_slowly`], and acknowledges it.
     async fn sequential(&self, backlog: &str, messages: u32, database: &Database) -> Duration;
+
+    /// Returns the number of requests of the programs since the last call, if they cost money.
+    fn requests(&self) -> Option<u32> {
+        None
+    }
 }
 
 /// Returns a message whose payload is its number. It has one of 1,000 keys.
@@ -129,6 +134,7 @@ enum Program {
 async fn compare(bench: &impl Bench, database: &Database, rounds: usize, programs: [(Program, u32); 2]) {
     let rounds = std::env::var("ROUNDS").map_or(rounds, |rounds| rounds.parse().unwrap());
     let (mut whole, mut warm) = (vec![[0.0; 2]; rounds], vec![[0.0; 2]; rounds]);
+    let mut requests = [Vec::new(), Vec::new()];
     for round in 0..rounds {
         for which in [round % 2, 1 - round % 2] {
             let (program, messages) = programs[which];
@@ -144,6 +150,7 @@ async fn compare(bench: &impl Bench, database: &Database, rounds: usize, program
                 Program::OrderedConsumer => in_order(bench.broker(&backlog).await, messages, database).await,
             };
             database.check_and_clear(messages).await;
+            requests[which].extend(bench.requests().map(|count| f64::from(count) / f64::from(messages)));
             whole[round][which] = f64::from(messages) / time.as_secs_f64();
             warm[round][which] = warm_rate(&std::mem::take(&mut *WRITES.lock().unwrap()));
         }
@@ -152,6 +159,14 @@ async fn compare(bench: &impl Bench, database: &Database, rounds: usize, program
     if !matches!(programs[1].0, Program::Replay) {
         println!("without the first tenth:");
         report(&programs, &warm);
+    }
+    for ((program, _), requests) in programs
+        .iter()
+        .zip(requests)
+        .filter(|(_, requests)| !requests.is_empty())
+    {
+        let [least, median, most] = spread(requests.into_iter());
+        println!("{program:?} sends {median:.3} requests per message ({least:.3} to {most:.3})");
     }
 }
 

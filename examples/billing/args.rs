@@ -57,17 +57,23 @@ pub(crate) struct Args {
     #[arg(long, value_name = "URL", group = "broker")]
     pub(crate) amqp: Option<String>,
 
+    /// Reads an SQS queue in the same way, with the region and credentials of the usual `AWS_` variables. Ids are in the
+    /// attribute `Message-Id`, and subjects in the attribute `Subject`
+    #[arg(long, value_name = "QUEUE_URL", group = "broker")]
+    pub(crate) sqs: Option<String>,
+
     /// With a broker: publishes an event for each new invoice through the outbox, and ends only after all are confirmed.
-    /// The program creates a stream, topic or queue for them if there is none
+    /// The program creates a stream, topic or queue for them if there is none. With --sqs, this is the name of a queue, or
+    /// the ARN of an existing SNS topic
     #[arg(long, value_name = "SUBJECT", requires = "broker")]
     pub(crate) emit: Option<String>,
 
-    /// With a broker: the name of the stream, topic or queue
+    /// With a broker: the name of the stream, topic or queue. SQS needs none
     #[arg(long, value_name = "NAME", default_value = "ORDERS", requires = "broker")]
     pub(crate) stream: String,
 
     /// With a broker: the name of JetStream's durable consumer or Kafka's consumer group. The program creates it if it
-    /// does not exist. RabbitMQ needs none
+    /// does not exist. RabbitMQ and SQS need none
     #[arg(long, value_name = "NAME", default_value = "billing", requires = "broker")]
     pub(crate) durable: String,
 

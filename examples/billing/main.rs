@@ -7,6 +7,7 @@
 //! cargo run --example billing --features nats -- --nats nats://localhost   # from a JetStream stream
 //! cargo run --example billing --features kafka -- --kafka localhost:9092   # from a Kafka topic
 //! cargo run --example billing --features rabbitmq -- --amqp amqp://localhost --emit invoice.created
+//! cargo run --example billing --features sqs -- --sqs https://sqs.eu-west-1.amazonaws.com/123456789012/orders
 //! cargo run --example billing --features nats,metrics -- --nats nats://localhost --follow --metrics 127.0.0.1:9000
 //! cargo run --example billing -- --help
 //! ```
@@ -23,7 +24,7 @@ use crate::ledger::{Ledger, Money, OldRecords};
 mod args;
 mod file;
 mod ledger;
-#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq"))]
+#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "sqs"))]
 mod live;
 #[cfg(feature = "metrics")]
 mod metrics;
@@ -130,6 +131,10 @@ async fn process<L: Ledger>(ledger: &L, inboxes: &[Inbox<L::Inbox>], args: &Args
         }
         #[cfg(not(feature = "rabbitmq"))]
         Args { amqp: Some(_), .. } => Err(support::built_without("RabbitMQ")),
+        #[cfg(feature = "sqs")]
+        Args { sqs: Some(url), .. } => live::bill(live::sqs::Orders::find(url).await?, ledger, inboxes, args).await,
+        #[cfg(not(feature = "sqs"))]
+        Args { sqs: Some(_), .. } => Err(support::built_without("SQS")),
         _ => file::bill(ledger, inboxes, args).await.map(|()| OldRecords::Kept),
     }
 }

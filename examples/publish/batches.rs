@@ -1,4 +1,4 @@
-//! Publishes to Kafka or RabbitMQ, through the library's [`Publisher`].
+//! Publishes to Kafka, RabbitMQ or SQS, through the library's [`Publisher`].
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -4,14 +4,15 @@
 //! cargo run --example publish --features nats -- --create
 //! cargo run --example publish --features kafka -- --create --kafka localhost:9092
 //! cargo run --example publish --features rabbitmq -- --create --amqp amqp://localhost
+//! cargo run --example publish --features sqs -- --create --sqs https://sqs.eu-west-1.amazonaws.com/123456789012/orders
 //! ```
 
 #![cfg_attr(
-    not(any(feature = "kafka", feature = "nats", feature = "rabbitmq")),
+    not(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "sqs")),
     allow(dead_code, clippy::unused_async, reason = "it only says which feature it needs")
 )]
 
-#[cfg(any(feature = "kafka", feature = "rabbitmq"))]
+#[cfg(any(feature = "kafka", feature = "rabbitmq", feature = "sqs"))]
 mod batches;
 #[cfg(feature = "nats")]
 mod nats;
@@ -28,7 +29,7 @@ use serde_json::value::RawValue;
 /// The maximum number of messages that the server has not confirmed yet.
 const UNCONFIRMED: usize = 256;
 
-/// Publishes the deliveries of a file to a JetStream stream, a Kafka topic or a RabbitMQ queue.
+/// Publishes the deliveries of a file to a JetStream stream, a Kafka topic, or a queue of RabbitMQ or SQS.
 #[derive(Parser)]
 #[command(after_help = r#"Each line of the file is a delivery in JSON:
   {"subject": "order.created", "headers": {"Nats-Msg-Id": "..."}, "payload": {...}}
@@ -50,11 +51,15 @@ struct Args {
     #[arg(long, value_name = "URL", group = "broker")]
     amqp: Option<String>,
 
-    /// The name of the stream, topic or queue
+    /// Publishes to SQS instead, with the region and credentials of the usual `AWS_` variables
+    #[arg(long, value_name = "QUEUE_URL", group = "broker")]
+    sqs: Option<String>,
+
+    /// The name of the stream, topic or queue. SQS needs none
     #[arg(long, value_name = "NAME", default_value = "ORDERS")]
     stream: String,
 
-    /// Creates the stream for the subjects `order.>`, the topic or a quorum queue, if it does not exist
+    /// Creates the stream for the subjects `order.>`, the topic or the queue, if it does not exist
     #[arg(long)]
     create: bool,
 }
@@ -73,6 +78,18 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> Result<(), BoxError> {
+    match &args.sqs {
+        None => {}
+        #[cfg(feature = "sqs")]
+        Some(url) => {
+            let client = inbox::sqs::aws_sdk_sqs::Client::new(&support::sqs::config().await?);
+            let publisher = inbox::sqs::SqsPublisher::new(client.clone(), url)?;
+            support::sqs::require_queue(&client, url, args.create).await?;
+            return batches::publish(publisher, &args).await;
+        }
+        #[cfg(not(feature = "sqs"))]
+        Some(_) => return Err(support::built_without("SQS")),
+    }
     match (&args.kafka, &args.amqp) {
         #[cfg(feature = "kafka")]
         (Some(address), _) => {

@@ -7,13 +7,15 @@ pub(crate) mod input;
 pub(crate) mod kafka;
 #[cfg(feature = "rabbitmq")]
 pub(crate) mod rabbitmq;
+#[cfg(feature = "sqs")]
+pub(crate) mod sqs;
 
 use inbox::BoxError;
 
-/// On Kafka and RabbitMQ, all events share one topic or queue. This header has their subject, such as `order.created`.
+/// Except on JetStream, all events share one topic or queue. This header has their subject, such as `order.created`.
 pub(crate) const SUBJECT_HEADER: &str = "Subject";
 
-/// Numbers the events from 1. Positions cannot do that on Kafka and RabbitMQ, because these keep duplicates.
+/// Numbers the events from 1. Positions can do that only on JetStream, because the other brokers keep duplicates.
 pub(crate) const NUMBER_HEADER: &str = "Event-Number";
 
 pub(crate) fn built_without(broker: &str) -> BoxError {

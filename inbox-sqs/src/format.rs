@@ -55,6 +55,7 @@ pub(crate) struct Encoded {
 
 pub(crate) enum Value {
     Text(String),
+    /// Only for an id or a subject with characters that AWS refuses.
     Binary(Vec<u8>),
 }
 
@@ -103,7 +104,7 @@ impl Encoded {
     }
 }
 
-/// Gives the first headers that AWS accepts an attribute each, and packs the others into one.
+/// Gives the first headers that AWS accepts as text an attribute each, and packs the others into one.
 fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
     let is_sent = |(name, _): &(&str, &[u8])| !is_local(name) && !name.eq_ignore_ascii_case(ID_HEADER);
     let headers: Vec<_> = headers.iter().filter(is_sent).collect();
@@ -111,7 +112,7 @@ fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
     for (name, _) in &headers {
         *counts.entry(name).or_default() += 1;
     }
-    let is_plain = |name: &str, value: &[u8]| counts[name] == 1 && !value.is_empty() && is_attribute_name(name);
+    let is_plain = |name: &str, value: &[u8]| counts[name] == 1 && as_text(value).is_some() && is_attribute_name(name);
     let all_fit = attributes.len() + headers.len() <= MOST_ATTRIBUTES
         && headers.iter().all(|(name, value)| is_plain(name, value));
     let room = MOST_ATTRIBUTES - usize::from(!all_fit);
@@ -124,8 +125,9 @@ fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
         }
     }
     if !packed.is_empty() {
-        // Not as text, because JSON can contain characters that AWS refuses.
-        attributes.push((PACKED.into(), Value::Binary(packed.to_json().into_bytes())));
+        // Of the characters that AWS refuses, JSON leaves only these as they are.
+        let json = packed.to_json().replace('\u{fffe}', r"\ufffe").replace('\u{ffff}', r"\uffff");
+        attributes.push(attribute(PACKED, json.as_bytes()));
     }
 }
 

@@ -171,6 +171,21 @@ fn examples_compile_the_clients_of_kafka_and_rabbitmq_only_with_their_features()
     }
 }
 
+/// Its crates also need a newer Rust than the others.
+#[test]
+fn only_the_feature_sqs_builds_the_sdk_of_aws() {
+    let (facade, _) = published()
+        .into_iter()
+        .find(|(package, _)| package["name"] == "inbox-pattern")
+        .unwrap();
+    let features = facade["features"].as_object().unwrap().keys().map(String::as_str);
+    let others: Vec<&str> = features.filter(|feature| *feature != "sqs").collect();
+    for (features, expected) in [("", false), (&others.join(","), false), ("sqs", true)] {
+        let found = built_with(features).iter().any(|line| line.starts_with("aws-"));
+        assert_eq!(found, expected, "{features:?}");
+    }
+}
+
 #[test]
 fn only_the_feature_mongodb_builds_its_driver() {
     let (facade, _) = published()

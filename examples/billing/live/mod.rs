@@ -10,6 +10,8 @@ pub(crate) mod nats;
 #[cfg(feature = "rabbitmq")]
 pub(crate) mod rabbitmq;
 mod source;
+#[cfg(feature = "sqs")]
+pub(crate) mod sqs;
 mod stop;
 
 use std::sync::Arc;

@@ -14,6 +14,7 @@ use inbox::postgres::{PostgresInbox, deadpool_postgres, sqlx};
 use inbox::rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher, lapin};
 use inbox::redis::{RedisInbox, redis};
 use inbox::sqlite::{SqliteInbox, SqliteTable, rusqlite};
+use inbox::sqs::{SnsPublisher, Sqs, aws_sdk_sns, aws_sdk_sqs};
 use inbox::{
     BoxError, Broker, Consumer, ConsumerGroup, Inbox, MemoryInbox, MessageId, Outcome, Publisher, Transactions,
 };
@@ -130,6 +131,14 @@ pub async fn rabbitmq(url: &str, tls: lapin::tcp::OwnedTLSConfig) -> inbox::Resu
     let endpoint = Endpoint::new(url)?.tls(tls);
     let broker = RabbitMq::connect(endpoint.clone(), Queue::quorum("billing")).await?;
     Ok((broker, RabbitMqPublisher::new(endpoint)))
+}
+
+/// Consumes from a queue of SQS, and publishes to a topic of SNS.
+pub fn sqs(
+    (sqs, queue_url): (aws_sdk_sqs::Client, &str),
+    (sns, topic_arn): (aws_sdk_sns::Client, &str),
+) -> inbox::Result<(impl Broker, impl Publisher)> {
+    Ok((Sqs::new(sqs, queue_url)?, SnsPublisher::new(sns, topic_arn)?))
 }
 
 /// Mounts the page for operators in the application's own service.

@@ -143,6 +143,23 @@ pub(crate) enum Broker {
     RabbitmqClassic,
     RabbitmqQuorum,
     RabbitmqCluster,
+    /// Standard queues of SQS, on ElasticMQ. They keep no order, so the test checks none.
+    Sqs,
+    /// FIFO queues of SQS, on ElasticMQ.
+    SqsFifo,
+}
+
+impl Broker {
+    pub(crate) const fn has_log(self) -> bool {
+        matches!(
+            self,
+            Self::Jetstream | Self::JetstreamCluster | Self::Kafka | Self::KafkaCluster
+        )
+    }
+
+    pub(crate) const fn keeps_order(self) -> bool {
+        !matches!(self, Self::Sqs)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]

@@ -101,6 +101,7 @@ impl<S: Ledger> Member<S> {
                 Subscription::JetStream(broker) => self.consume(broker).boxed_local(),
                 Subscription::Kafka(broker) => self.consume(broker).boxed_local(),
                 Subscription::RabbitMq(broker) => self.consume(broker).boxed_local(),
+                Subscription::Sqs(broker) => self.consume(broker).boxed_local(),
             },
         ];
         for outbox in &self.handler.outboxes {

@@ -35,6 +35,7 @@ impl Process {
             .args(std::env::args_os().skip(1))
             .args(["consumer", &number.to_string(), &store_url, &broker_url])
             .arg(journal)
+            .env("AWS_EC2_METADATA_DISABLED", "true")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(journal::open(journal)?);

@@ -10,7 +10,7 @@ use fastrand::Rng;
 use inbox::{BoxError, MessageId};
 use tokio::runtime::Handle;
 
-use crate::arguments::{Arguments, Broker, Fault, name};
+use crate::arguments::{Arguments, Fault, name};
 use crate::check::{Violation, check, check_chain};
 use crate::faults::{SetPaused, System};
 use crate::ledger::{Ledger, Settings, inboxes};
@@ -26,12 +26,8 @@ use crate::{broker, journal, timers};
 const EXPLAINED: usize = 3;
 
 pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, BoxError> {
-    let has_log = !matches!(
-        arguments.broker,
-        Broker::RabbitmqClassic | Broker::RabbitmqQuorum | Broker::RabbitmqCluster
-    );
-    if arguments.needs_checkpoints() && !has_log {
-        return Err("this run needs checkpoints, and RabbitMQ has none".into());
+    if arguments.needs_checkpoints() && !arguments.broker.has_log() {
+        return Err("this run needs checkpoints, and RabbitMQ and SQS have none".into());
     }
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     println!(
@@ -168,6 +164,7 @@ async fn test<S: Ledger>(
     for group in arguments.groups() {
         let observed = traffic.drain(group, end).await?;
         let mut found = check(&traffic.published(), &observed);
+        found.retain(|_, violation| arguments.broker.keeps_order() || !matches!(violation, Violation::OvertakenBy(_)));
         dead_letters += observed.dead_letters.len();
         if let Some(billing) = &billing {
             found.extend(check_chain(billing, &observed.effects));

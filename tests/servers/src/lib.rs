@@ -13,6 +13,7 @@
 //! Each server runs in a temporary folder on a free port. It stops when the test process ends, even if that is killed.
 //! If a program is not installed, the test panics with the name of the package to install.
 
+mod aws;
 mod backup;
 mod browser;
 mod cancel;
@@ -43,6 +44,7 @@ mod redis_sentinel;
 mod shell;
 mod warnings;
 
+pub use aws::{ElasticMq, Moto, aws_environment};
 pub use backup::Backup;
 pub use browser::Browser;
 pub use cancel::cancel_at;

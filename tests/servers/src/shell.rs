@@ -52,16 +52,22 @@ pub(crate) struct Folder {
 
 impl Folder {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::Builder::new()
-            .prefix("inbox-test-")
-            .tempdir()
-            .unwrap_or_else(|error| panic!("cannot create a temporary folder: {error}"));
+        let folder = Self::of_this_user().own;
         let user = User::unprivileged(folder.path());
         if let Some(user) = user {
             std::os::unix::fs::chown(folder.path(), Some(user.uid), Some(user.gid))
                 .unwrap_or_else(|error| panic!("{}: {error}", folder.path().display()));
         }
         Self { own: folder, user }
+    }
+
+    /// For a server whose program may be in this user's home folder, as Python often is.
+    pub(crate) fn of_this_user() -> Self {
+        let own = tempfile::Builder::new()
+            .prefix("inbox-test-")
+            .tempdir()
+            .unwrap_or_else(|error| panic!("cannot create a temporary folder: {error}"));
+        Self { own, user: None }
     }
 
     pub(crate) fn path(&self) -> &Path {

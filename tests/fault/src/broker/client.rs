@@ -44,4 +44,5 @@ pub(crate) enum Subscription {
     JetStream(inbox::nats::JetStream),
     Kafka(inbox::kafka::Kafka),
     RabbitMq(inbox::rabbitmq::RabbitMq),
+    Sqs(inbox::sqs::Sqs),
 }

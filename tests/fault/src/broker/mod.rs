@@ -5,6 +5,7 @@ mod jetstream;
 mod kafka;
 mod rabbitmq;
 mod servers;
+mod sqs;
 
 use inbox::BoxError;
 use inbox::rabbitmq::Queue;
@@ -22,5 +23,7 @@ pub(crate) async fn connect(broker: Broker, url: &str) -> Result<Box<dyn Client>
         Broker::RabbitmqQuorum | Broker::RabbitmqCluster => {
             Box::new(rabbitmq::Queues::new(url, |name| Queue::quorum(name))?)
         }
+        Broker::Sqs => Box::new(sqs::Queues::new(url, "")?),
+        Broker::SqsFifo => Box::new(sqs::Queues::new(url, ".fifo")?),
     })
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use fastrand::Rng;
-use inbox_test_servers::{Kafka, Nats, Proxy, RabbitMq, RabbitMqCluster};
+use inbox_test_servers::{ElasticMq, Kafka, Nats, Proxy, RabbitMq, RabbitMqCluster};
 
 use super::kafka::{PARTITIONS, server_settings};
 use crate::arguments::Broker;
@@ -17,6 +17,8 @@ pub(crate) enum Servers {
     KafkaCluster(Kafka),
     RabbitMq(RabbitMq),
     RabbitMqCluster(Box<RabbitMqCluster>),
+    /// All clients use the proxy, because a server that is starting answers that its queues do not exist.
+    Sqs(ElasticMq, Proxy),
 }
 
 impl Servers {
@@ -28,16 +30,21 @@ impl Servers {
             Broker::KafkaCluster => Self::KafkaCluster(with_topics(Kafka::cluster())),
             Broker::RabbitmqClassic | Broker::RabbitmqQuorum => Self::RabbitMq(RabbitMq::start()),
             Broker::RabbitmqCluster => Self::RabbitMqCluster(Box::new(RabbitMqCluster::start())),
+            Broker::Sqs | Broker::SqsFifo => {
+                let server = ElasticMq::durable();
+                let proxy = Proxy::before(HOST, server.port());
+                Self::Sqs(server, proxy)
+            }
         }
     }
 
     /// Returns whether the test knows which acks are final. The new leader of a NATS cluster can deliver a message again
-    /// minutes after its ack, and RabbitMQ does not show acks.
+    /// minutes after its ack, RabbitMQ does not show acks, and SQS only counts them.
     pub(crate) fn remembers_acks(&self) -> bool {
         match self {
             Self::Nats(nodes) => nodes.len() == 1,
             Self::Kafka(_) | Self::KafkaCluster(_) => true,
-            Self::RabbitMq(_) | Self::RabbitMqCluster(_) => false,
+            Self::RabbitMq(_) | Self::RabbitMqCluster(_) | Self::Sqs(..) => false,
         }
     }
 
@@ -47,6 +54,7 @@ impl Servers {
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => nodes.address(),
             Self::RabbitMq(server) => server.url(),
             Self::RabbitMqCluster(nodes) => nodes.urls().join(","),
+            Self::Sqs(_, proxy) => format!("{HOST}:{}", proxy.port()),
         }
     }
 
@@ -54,6 +62,7 @@ impl Servers {
     pub(crate) fn log(&self) -> Option<String> {
         match self {
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => Some(nodes.log()),
+            Self::Sqs(server, _) => Some(server.log()),
             _ => None,
         }
     }
@@ -65,6 +74,7 @@ impl Servers {
             Self::Nats(nodes) => before(nodes[process % nodes.len()].port()),
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => before_each(nodes),
             Self::RabbitMq(server) => before(server.port()),
+            Self::Sqs(_, proxy) => before(proxy.port()),
             // Each process prefers another node.
             Self::RabbitMqCluster(nodes) => (process..process + RabbitMqCluster::NODES)
                 .flat_map(|node| before(nodes.node(node % RabbitMqCluster::NODES).port()))
@@ -109,6 +119,12 @@ impl Servers {
                 let node = rng.usize(..RabbitMqCluster::NODES);
                 nodes.kill(node);
                 nodes.start_again(node);
+            }
+            Self::Sqs(server, proxy) => {
+                server.kill();
+                proxy.refuse(true);
+                server.start_again();
+                proxy.refuse(false);
             }
         }
     }

@@ -1,0 +1,11 @@
+//! Tests with ElasticMQ and moto. `scripts/test-sqs` runs them.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+#[path = "../../../tests/support/aws.rs"]
+mod aws;
+mod conformance;
+mod messages;
+mod order;
+mod support;
+mod topics;

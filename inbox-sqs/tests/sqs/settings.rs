@@ -1,0 +1,120 @@
+//! The warnings about settings that lose messages or their order.
+
+use std::time::Duration;
+
+use inbox_consumer::{Broker, DeliveryOrder};
+use inbox_core::ErrorKind;
+use inbox_sqs::{SnsPublisher, Sqs};
+use inbox_test_servers::{Warnings, collect_logs};
+use tokio::time::sleep;
+
+use crate::endpoint::{Endpoint, SETTINGS, URL};
+use crate::support::{DENIED, EXPIRED, Running, broker, drained};
+
+/// Processes a message, runs for some minutes, and returns the warnings.
+async fn warnings_of(endpoint: &Endpoint, meanwhile: impl FnOnce()) -> Warnings {
+    let warnings = Warnings::default();
+    let _logs = collect_logs(warnings.clone());
+    endpoint.add(["a"]);
+    let consumer = Running::start(broker(endpoint));
+    drained(endpoint).await;
+    meanwhile();
+    sleep(Duration::from_mins(2)).await;
+    assert_eq!(consumer.stop().await.processed, 1);
+    warnings
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_setting_that_loses_messages_is_named_once() {
+    for (setting, value, words) in [
+        (
+            "MessageRetentionPeriod",
+            "3600",
+            "after 1h, even if they were not processed; raise its MessageRetentionPeriod",
+        ),
+        ("RedrivePolicy", r#"{"maxReceiveCount": 5}"#, "after 5 receives"),
+        ("RedrivePolicy", r#"{"maxReceiveCount": "10"}"#, "raise maxReceiveCount"),
+        (
+            "ContentBasedDeduplication",
+            "true",
+            "turn ContentBasedDeduplication off",
+        ),
+    ] {
+        let endpoint = Endpoint::default();
+        endpoint.state().settings.insert(setting, value);
+        let warnings = warnings_of(&endpoint, || {}).await;
+        assert_eq!((warnings.count(words), warnings.count("")), (1, 1), "{warnings:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn safe_settings_cause_no_warning() {
+    let endpoint = Endpoint::default();
+    endpoint.state().settings.extend([
+        ("MessageRetentionPeriod", "345600"),
+        ("RedrivePolicy", r#"{"maxReceiveCount": 100}"#),
+        ("ContentBasedDeduplication", "false"),
+    ]);
+    assert_eq!(warnings_of(&endpoint, || {}).await.count(""), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_permission_to_read_them_it_warns_once_and_works() {
+    let endpoint = Endpoint::default();
+    endpoint.state().replies.insert(SETTINGS, DENIED);
+    let warnings = warnings_of(&endpoint, || {}).await;
+    assert_eq!(
+        (warnings.count("allow sqs:GetQueueAttributes"), warnings.count("")),
+        (1, 1)
+    );
+    assert_eq!(endpoint.requests(SETTINGS), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_another_failure_they_are_read_later() {
+    let endpoint = Endpoint::default();
+    endpoint.state().replies.insert(SETTINGS, EXPIRED);
+    endpoint.state().settings.insert("MessageRetentionPeriod", "60");
+    let warnings = warnings_of(&endpoint, || endpoint.state().replies.clear()).await;
+    assert_eq!(
+        (warnings.count("deletes messages after 1m"), warnings.count("")),
+        (1, 1)
+    );
+}
+
+#[tokio::test]
+async fn only_a_fifo_queue_promises_an_order() {
+    let warnings = Warnings::default();
+    let _logs = collect_logs(warnings.clone());
+    let order = |url| Sqs::new(Endpoint::default().sqs(), url).unwrap().keep_order();
+    assert_eq!(
+        (order(format!("{URL}.fifo")), warnings.count("")),
+        (DeliveryOrder::Kept, 0)
+    );
+    assert_eq!(
+        (order(URL.into()), warnings.count("use a FIFO queue")),
+        (DeliveryOrder::Unknown, 1)
+    );
+}
+
+#[tokio::test]
+async fn a_name_is_no_url_and_a_url_is_no_arn() {
+    let endpoint = Endpoint::default();
+    for wrong in [
+        "",
+        "orders",
+        "arn:aws:sqs:eu-west-1:1:orders",
+        "http://127.0.0.1",
+        "http://127.0.0.1/1/orders/",
+    ] {
+        let errors = [
+            Sqs::new(endpoint.sqs(), wrong).unwrap_err(),
+            SnsPublisher::new(endpoint.sns(), wrong).unwrap_err(),
+        ];
+        assert_eq!(
+            errors.map(|error| error.kind()),
+            [ErrorKind::InvalidInput; 2],
+            "{wrong}"
+        );
+    }
+}
