@@ -126,7 +126,10 @@ fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
     }
     if !packed.is_empty() {
         // Of the characters that AWS refuses, JSON leaves only these as they are.
-        let json = packed.to_json().replace('\u{fffe}', r"\ufffe").replace('\u{ffff}', r"\uffff");
+        let json = packed
+            .to_json()
+            .replace('\u{fffe}', r"\ufffe")
+            .replace('\u{ffff}', r"\uffff");
         attributes.push(attribute(PACKED, json.as_bytes()));
     }
 }
