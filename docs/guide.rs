@@ -25,6 +25,7 @@ pages! {
     Kafka: "brokers/kafka.md",
     RabbitMq: "brokers/rabbitmq.md",
     Nats: "brokers/nats.md",
+    Sqs: "brokers/sqs.md",
     Processing: "processing.md",
     OwnTransaction: "own-transaction.md",
     Ids: "ids.md",
