@@ -32,7 +32,7 @@
 //! message group.
 //!
 //! The publishers send text as it is. Another payload is sent in base64, with the attribute `Inbox-Encoding`. Headers that
-//! cannot be attributes share the attribute `Inbox-Headers`. [`Sqs`] reverses both.
+//! cannot be attributes of text share the attribute `Inbox-Headers`. [`Sqs`] reverses both.
 
 mod broker;
 mod delivery;

@@ -123,7 +123,7 @@ fn batches(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
 async fn send<D: Destination>(destination: &D, batch: &[Entry], deadline: Instant) -> Vec<Result<()>> {
     match request(destination, batch, deadline).await {
         Ok(results) => results,
-        Err(failure) if batch.len() > 1 && failure.cause == Cause::Content => {
+        Err(failure) if batch.len() > 1 && matches!(failure.cause, Cause::Content | Cause::Parameter) => {
             let alone = batch.chunks(1).map(|one| async move {
                 let results = request(destination, one, deadline).await;
                 results.unwrap_or_else(|failure| refused(destination, one, failure))
@@ -152,7 +152,7 @@ async fn request<D: Destination>(
 fn refused<D: Destination>(destination: &D, batch: &[Entry], failure: Failure) -> Vec<Result<()>> {
     let error = match (batch, failure.cause) {
         ([entry], Cause::Content) => rejection(destination, entry, failure),
-        // Only the size of a message can be wrong. If it is small, the topic's ARN is, and that can be repaired.
+        // The encoding meets all rules but the size. So with a small message, suspect the topic's ARN, which can be repaired.
         ([entry], Cause::Parameter) if entry.content.size() > LARGEST_BATCH => rejection(destination, entry, failure),
         _ => outage(destination, failure),
     };
