@@ -53,6 +53,7 @@ pages! {
     StoresMongodbSharding: "stores/mongodb-sharding.md",
     BrokersKafka: "brokers/kafka.md",
     BrokersRabbitmq: "brokers/rabbitmq.md",
+    BrokersSqs: "brokers/sqs.md",
     WritingAStore: "writing-a-store.md",
     InternalsStoreTests: "internals/store-tests.md",
     WritingABroker: "writing-a-broker.md",
