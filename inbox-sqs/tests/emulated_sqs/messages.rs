@@ -1,12 +1,14 @@
 //! What the publisher for queues sends, and what arrives.
 
-use inbox_consumer::{IdSource, Publisher};
+use inbox_consumer::IdSource;
 use inbox_core::{ErrorKind, Message};
 use inbox_sqs::{SQS_ID_HEADER, SqsPublisher};
 use inbox_test_servers::ElasticMq;
 
 use crate::aws;
-use crate::support::{FIFO, Orders, STANDARD, assert_arrive_unchanged, awkward_messages, message, publish, receive};
+use crate::support::{
+    FIFO, Orders, STANDARD, assert_arrive_unchanged, awkward_messages, message, publish, receive, relay,
+};
 
 #[tokio::test]
 async fn any_payload_headers_and_key_arrive_unchanged() {
@@ -62,7 +64,7 @@ async fn large_messages_share_no_batch_and_one_that_cannot_fit_says_why() {
     let sent = ["a", "b", "c"].map(|id| message(id, vec![b'x'; 1_000_000]));
     let too_large = message("d", vec![0xff; 800_000]);
     let batch = [&sent[0], &too_large, &sent[1], &sent[2]];
-    let results = orders.publisher().publish(&batch).await;
+    let results = relay(&orders.publisher(), &batch).await;
     let [Ok(()), Err(error), Ok(()), Ok(())] = &results[..] else {
         panic!("{results:?}");
     };
@@ -100,7 +102,7 @@ async fn subjects_follow_their_routes_and_a_missing_queue_makes_no_dead_letter()
         message.subject = subject.into();
         message
     });
-    let results = publisher.publish(&sent.each_ref()).await;
+    let results = relay(&publisher, &sent.each_ref()).await;
     let [Ok(()), Err(error), Ok(())] = &results[..] else {
         panic!("{results:?}");
     };

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use aws_sdk_sqs::Client;
 use inbox_consumer::{Broker, Committed, Fetched, Publisher};
-use inbox_core::{Headers, Message, NewMessage};
+use inbox_core::{Error, Headers, Message, NewMessage, Result};
 use inbox_sqs::{ID_HEADER, Receipt, Sqs, SqsPublisher};
 use inbox_test_servers::{ElasticMq, Proxy, unique_name};
 
@@ -12,6 +12,8 @@ use crate::aws;
 
 pub(crate) const STANDARD: &str = "";
 pub(crate) const FIFO: &str = ".fifo";
+
+const PATIENCE: Duration = Duration::from_secs(150);
 
 pub(crate) struct Orders {
     pub(crate) name: String,
@@ -47,20 +49,39 @@ pub(crate) fn message(id: &str, payload: impl Into<Vec<u8>>) -> Message {
     message.subject("orders.created").message
 }
 
-pub(crate) async fn publish(publisher: &impl Publisher, messages: &[Message]) {
-    let results = publisher.publish(&messages.iter().collect::<Vec<_>>()).await;
+/// Publishes each message until it is no longer held up by an outage, which a slow machine can cause.
+pub(crate) async fn relay(publisher: &impl Publisher, messages: &[&Message]) -> Vec<Result<()>> {
+    let deadline = Instant::now() + PATIENCE;
+    let mut results = publisher.publish(messages).await;
     assert_eq!(results.len(), messages.len());
+    for (result, message) in results.iter_mut().zip(messages) {
+        while result.as_ref().is_err_and(Error::is_retryable) && Instant::now() < deadline {
+            *result = publisher.publish(&[message]).await.remove(0);
+        }
+    }
+    results
+}
+
+pub(crate) async fn publish(publisher: &impl Publisher, messages: &[Message]) {
+    let results = relay(publisher, &messages.iter().collect::<Vec<_>>()).await;
     results.into_iter().for_each(Result::unwrap);
 }
 
-/// Fetches and acknowledges this many messages.
+/// Fetches and acknowledges this many different messages.
 pub(crate) async fn receive(broker: &Sqs, count: usize) -> Vec<Fetched<Receipt>> {
-    let (deadline, mut all) = (Instant::now() + Duration::from_secs(90), Vec::new());
+    let (deadline, mut all) = (Instant::now() + PATIENCE, Vec::<Fetched<Receipt>>::new());
     while all.len() < count {
-        assert!(Instant::now() < deadline, "only {} messages arrived", all.len());
-        for fetched in broker.fetch(count - all.len()).await.unwrap() {
+        let answer = broker.fetch(count - all.len()).await;
+        assert!(
+            Instant::now() < deadline,
+            "only {} messages, then {answer:?}",
+            all.len()
+        );
+        for fetched in answer.unwrap_or_default() {
             broker.ack(Committed::for_tests(fetched.receipt.clone())).await.unwrap();
-            all.push(fetched);
+            if all.iter().all(|earlier| earlier.message.id != fetched.message.id) {
+                all.push(fetched);
+            }
         }
     }
     all

@@ -1,12 +1,12 @@
 //! From the publisher for topics, through a subscription, to the consumer.
 
-use inbox_consumer::{IdSource, Publisher};
+use inbox_consumer::IdSource;
 use inbox_core::ErrorKind;
 use inbox_sqs::{SNS_ID_HEADER, SnsPublisher, Sqs};
 use inbox_test_servers::{Moto, unique_name};
 
 use crate::aws;
-use crate::support::{FIFO, STANDARD, assert_arrive_unchanged, awkward_messages, message, publish, receive};
+use crate::support::{FIFO, STANDARD, assert_arrive_unchanged, awkward_messages, message, publish, receive, relay};
 
 const RAW: bool = true;
 const WRAPPED: bool = false;
@@ -79,7 +79,7 @@ async fn the_id_of_sns_can_be_chosen() {
 async fn a_message_above_the_limit_of_the_topic_is_rejected_alone() {
     let (publisher, broker) = subscription(STANDARD, RAW).await;
     let sent = [message("a", "1"), message("b", vec![b'x'; 300_000])];
-    let results = publisher.publish(&sent.each_ref()).await;
+    let results = relay(&publisher, &sent.each_ref()).await;
     let [Ok(()), Err(error)] = &results[..] else {
         panic!("{results:?}");
     };

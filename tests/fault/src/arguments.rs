@@ -145,7 +145,7 @@ pub(crate) enum Broker {
     RabbitmqCluster,
     /// Standard queues of SQS, on ElasticMQ. They keep no order, so the test checks none.
     Sqs,
-    /// FIFO queues of SQS, on ElasticMQ.
+    /// FIFO queues of SQS, on ElasticMQ. Instead of crashing, which would change its order, it refuses connections.
     SqsFifo,
 }
 

@@ -1,5 +1,6 @@
 //! Emulators of AWS: ElasticMQ for SQS, and moto for SNS.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpStream;
 use std::sync::OnceLock;
@@ -7,8 +8,8 @@ use std::sync::OnceLock;
 use crate::programs::find;
 use crate::shell::{Folder, Shell, free_port};
 
-/// ElasticMQ logs this when it has restored its queues. It accepts requests before that.
-const STARTED: &str = ") started in ";
+/// ElasticMQ logs this when it accepts requests. It restores its queues only after that.
+const LISTENS: &str = "Started SQS rest server";
 
 /// By default, H2 writes a commit up to half a second later.
 const STORAGE: &str = r#"messages-storage { enabled = true, uri = "jdbc:h2:./messages;WRITE_DELAY=0" }"#;
@@ -45,7 +46,7 @@ impl ElasticMq {
         Self::launch("")
     }
 
-    /// Starts a server whose messages survive a [kill](Self::kill).
+    /// Starts a server whose messages survive a [kill](Self::kill). Those of a FIFO queue lose their order in it.
     pub fn durable() -> Self {
         Self::launch(STORAGE)
     }
@@ -85,15 +86,25 @@ impl ElasticMq {
 
     /// Starts the killed server again, and waits until it has its queues.
     pub fn start_again(&mut self) {
-        let starts = self.log().matches(STARTED).count();
+        let earlier = self.log();
         self.shell.send("start");
-        (self.shell).wait_until("ElasticMQ", || self.log().matches(STARTED).count() > starts);
+        self.shell.wait_until("ElasticMQ", || {
+            let log = self.log();
+            let log = log.get(earlier.len()..).unwrap_or_default();
+            log.contains(LISTENS) && queues(log).is_superset(&queues(&earlier))
+        });
     }
 
     /// Returns the server's log.
     pub fn log(&self) -> String {
         fs::read_to_string(self.shell.folder().join("log")).unwrap_or_default()
     }
+}
+
+/// Returns the queues that a log shows as created or restored.
+fn queues(log: &str) -> BTreeSet<&str> {
+    let rests = log.split("Creating queue CreateQueueData(").skip(1);
+    rests.filter_map(|rest| rest.split(',').next()).collect()
 }
 
 /// A private moto on a loopback port. The folder that `scripts/program moto` prints must be on the `PATH`.

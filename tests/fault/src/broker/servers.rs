@@ -1,6 +1,8 @@
 //! The broker's servers, and what can happen to them.
 
 use std::net::SocketAddr;
+use std::thread::sleep;
+use std::time::Duration;
 
 use fastrand::Rng;
 use inbox_test_servers::{ElasticMq, Kafka, Nats, Proxy, RabbitMq, RabbitMqCluster};
@@ -19,6 +21,8 @@ pub(crate) enum Servers {
     RabbitMqCluster(Box<RabbitMqCluster>),
     /// All clients use the proxy, because a server that is starting answers that its queues do not exist.
     Sqs(ElasticMq, Proxy),
+    /// ElasticMQ restores the messages of a FIFO queue in another order. So instead of a crash, the proxy refuses all clients.
+    SqsFifo(ElasticMq, Proxy),
 }
 
 impl Servers {
@@ -30,7 +34,12 @@ impl Servers {
             Broker::KafkaCluster => Self::KafkaCluster(with_topics(Kafka::cluster())),
             Broker::RabbitmqClassic | Broker::RabbitmqQuorum => Self::RabbitMq(RabbitMq::start()),
             Broker::RabbitmqCluster => Self::RabbitMqCluster(Box::new(RabbitMqCluster::start())),
-            Broker::Sqs | Broker::SqsFifo => {
+            Broker::SqsFifo => {
+                let server = ElasticMq::start();
+                let proxy = Proxy::before(HOST, server.port());
+                Self::SqsFifo(server, proxy)
+            }
+            Broker::Sqs => {
                 let server = ElasticMq::durable();
                 let proxy = Proxy::before(HOST, server.port());
                 Self::Sqs(server, proxy)
@@ -44,7 +53,7 @@ impl Servers {
         match self {
             Self::Nats(nodes) => nodes.len() == 1,
             Self::Kafka(_) | Self::KafkaCluster(_) => true,
-            Self::RabbitMq(_) | Self::RabbitMqCluster(_) | Self::Sqs(..) => false,
+            Self::RabbitMq(_) | Self::RabbitMqCluster(_) | Self::Sqs(..) | Self::SqsFifo(..) => false,
         }
     }
 
@@ -54,7 +63,7 @@ impl Servers {
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => nodes.address(),
             Self::RabbitMq(server) => server.url(),
             Self::RabbitMqCluster(nodes) => nodes.urls().join(","),
-            Self::Sqs(_, proxy) => format!("{HOST}:{}", proxy.port()),
+            Self::Sqs(_, proxy) | Self::SqsFifo(_, proxy) => format!("{HOST}:{}", proxy.port()),
         }
     }
 
@@ -62,7 +71,7 @@ impl Servers {
     pub(crate) fn log(&self) -> Option<String> {
         match self {
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => Some(nodes.log()),
-            Self::Sqs(server, _) => Some(server.log()),
+            Self::Sqs(server, _) | Self::SqsFifo(server, _) => Some(server.log()),
             _ => None,
         }
     }
@@ -74,7 +83,7 @@ impl Servers {
             Self::Nats(nodes) => before(nodes[process % nodes.len()].port()),
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => before_each(nodes),
             Self::RabbitMq(server) => before(server.port()),
-            Self::Sqs(_, proxy) => before(proxy.port()),
+            Self::Sqs(_, proxy) | Self::SqsFifo(_, proxy) => before(proxy.port()),
             // Each process prefers another node.
             Self::RabbitMqCluster(nodes) => (process..process + RabbitMqCluster::NODES)
                 .flat_map(|node| before(nodes.node(node % RabbitMqCluster::NODES).port()))
@@ -124,6 +133,11 @@ impl Servers {
                 server.kill();
                 proxy.refuse(true);
                 server.start_again();
+                proxy.refuse(false);
+            }
+            Self::SqsFifo(_, proxy) => {
+                proxy.refuse(true);
+                sleep(Duration::from_millis(rng.u64(1000..8000)));
                 proxy.refuse(false);
             }
         }
