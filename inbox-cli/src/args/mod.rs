@@ -118,7 +118,7 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) table: Option<String>,
 
-    /// Only this consumer group [default: all groups; for exec, the group exec]
+    /// Only this consumer group. Without it, exec uses the group exec [default: all groups]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) group: Option<ConsumerGroup>,
 
