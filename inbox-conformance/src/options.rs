@@ -54,7 +54,7 @@ impl Options {
     }
 
     /// Sets how long a law may run before it fails. After the same time, the suite gives up measuring. The laws `timers`,
-    /// `races`, `model` and `random_takes` have many steps, and get four times as long.
+    /// `races`, `model`, `random_takes` and `bad_input` have many steps, and get four times as long.
     pub const fn time_limit(mut self, limit: Duration) -> Self {
         self.time_limit = limit;
         self

@@ -115,7 +115,10 @@ where
 
 async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Outcome {
     let cx = Context::new(fixture, options.heavy);
-    let is_long = matches!(law, Law::Timers | Law::Races | Law::Model | Law::RandomTakes);
+    let is_long = matches!(
+        law,
+        Law::BadInput | Law::Timers | Law::Races | Law::Model | Law::RandomTakes
+    );
     let time_limit = options.time_limit.saturating_mul(if is_long { 4 } else { 1 });
     let checked = within(time_limit, &cx, |cx| async move {
         match laws::excuse(law, &cx) {
