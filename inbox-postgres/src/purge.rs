@@ -4,8 +4,7 @@
 //! minute that earlier steps have kept or deleted. But the records of a busy minute lie close together in the table. So
 //! steps follow them there, and return to the index when they run out. The index finds whatever they have missed.
 
-use inbox_core::store::internal::purge_in_steps;
-use inbox_core::{ConsumerGroup, Purge, PurgeCursor, Purged, Result, Transactions};
+use inbox_core::{Purge, PurgeCursor, Purged, Result, Transactions};
 
 use crate::connection::one;
 use crate::driver::{Pool, Query};
@@ -102,46 +101,48 @@ impl<P: Pool> PostgresInbox<P> {
             return Ok(Purged::default());
         };
         let size = purge.step.get();
-        purge_in_steps(self, purge, |group, cursor| async move {
-            self.purge_page(&group, age, size, cursor).await
-        })
-        .await
-    }
-
-    async fn purge_page(
-        &self,
-        group: &ConsumerGroup,
-        age: i64,
-        size: u32,
-        cursor: Option<PurgeCursor>,
-    ) -> Result<Purged> {
+        let Some(group) = &purge.group else {
+            let Some(mut row) = self.run(self.query(&self.sql.purge.find_group).bind(age)).await?.pop() else {
+                return Ok(Purged::default());
+            };
+            let group: String = row.take(0)?;
+            let purged = self
+                .purge_anywhere(Step {
+                    group: &group,
+                    age,
+                    size,
+                })
+                .await?;
+            return Ok(Purged::new(purged.removed, true));
+        };
         let step = Step {
             group: group.as_str(),
             age,
             size,
         };
-        let first_minute = match cursor {
+        let first_minute = match purge.cursor {
             None => self.first_minute(group).await?,
             Some(_) => None,
         };
         let mut tx = self.begin_in_index_order().await?;
-        if cursor.is_none() && !self.has_purge_index(&mut tx).await? {
+        if purge.cursor.is_none() && !self.has_purge_index(&mut tx).await? {
             self.rollback(tx).await?;
             return self.purge_anywhere(step).await;
         }
-        let (removed, next) = match cursor.map_or(Next::Start { round: 0 }, Next::from) {
+        let look_at = purge.follows_cursors.then_some(size);
+        let (removed, next) = match purge.cursor.map_or(Next::Start { round: 0 }, Next::from) {
             Next::Start { round } => {
                 let messages = tx.rows(step.query(&self.sql.purge.pending)).await?.len();
                 let first_minute = first_minute.filter(|_| messages == 0);
-                let (removed, next) = self.purge_by_index(&mut tx, step, first_minute).await?;
-                let is_unfinished = step.is_full(messages as u64);
+                let (removed, next) = self.purge_by_index(&mut tx, step, first_minute, look_at).await?;
+                let is_unfinished = step.is_full(messages as u64) && (purge.follows_cursors || removed > 0);
                 // The records of further discarded messages can be anywhere.
                 let again = Next::Start {
                     round: round.wrapping_add(1),
                 };
                 (removed, is_unfinished.then_some(again).or(next))
             }
-            Next::Index { minute } => self.purge_by_index(&mut tx, step, Some(minute)).await?,
+            Next::Index { minute } => self.purge_by_index(&mut tx, step, Some(minute), look_at).await?,
             Next::Table { minute, after } => self.purge_by_place(&mut tx, step, minute, after).await?,
         };
         self.commit(tx).await?;
@@ -170,8 +171,12 @@ impl<P: Pool> PostgresInbox<P> {
         tx: &mut PostgresTx<P>,
         step: Step<'_>,
         first_minute: Option<i64>,
+        look_at: Option<u32>,
     ) -> Result<(u64, Option<Next>)> {
-        let query = step.query(&self.sql.purge.by_index).bind(first_minute);
+        let query = step
+            .query(&self.sql.purge.by_index)
+            .bind(first_minute)
+            .bind(look_at.map(i64::from));
         let mut row = one(tx.rows(query).await?)?;
         let removed = row.take::<i64>(0)?.unsigned_abs();
         if !step.is_full(removed) {

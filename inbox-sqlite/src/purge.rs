@@ -1,82 +1,97 @@
 //! One step of a purge.
 
-use inbox_core::store::internal::purge_in_steps;
-use inbox_core::{Purge, PurgeCursor, Purged, Result};
+use inbox_core::{ConsumerGroup, Purge, PurgeCursor, Purged, Result};
 use rusqlite::types::Value;
 use rusqlite::{Connection, Row};
 
 use crate::row::query;
 use crate::upkeep::age_in_millis;
-use crate::{SqliteInbox, SqliteTable};
+use crate::{SqliteInbox, SqliteTable, sql};
 
-/// The id of a record. Other programs may have written values that are not valid here.
-type RowId = Value;
+/// The id and the group of a record. Other programs may have written values that are not valid here.
+type RowKey = (Value, Value);
 
 impl SqliteInbox {
     pub(crate) async fn purge_step(&self, purge: &Purge) -> Result<Purged> {
-        let (age, size) = (age_in_millis(purge.older_than), purge.step.get());
+        const WHAT: &str = "purge old records";
+        let asked = purge.clone();
         // With a cursor, the search is short. Under the write lock, purges that run at once then never find the same records.
-        purge_in_steps(self, purge, |group, after| {
-            self.write("purge old records", move |table, tx| {
-                let step = Step {
-                    group: group.as_str(),
-                    age,
-                    size,
-                };
-                let (ids, cursors): (Vec<_>, Vec<_>) = table.find_old(tx, step, after)?.into_iter().unzip();
-                let removed = table.delete_old(tx, step, &ids)?;
-                let mut purged = Purged::new(removed.into(), cursors.len() == size as usize || removed == size);
-                purged.cursor = cursors.last().copied().unwrap_or(after);
-                Ok(purged)
-            })
+        let found = if is_continued(purge) {
+            None
+        } else {
+            Some(
+                self.read(WHAT, move |table, connection| table.find_old(connection, &asked))
+                    .await?,
+            )
+        };
+        let purge = purge.clone();
+        self.write(WHAT, move |table, tx| {
+            let found = found.map_or_else(|| table.find_old(tx, &purge), Ok)?;
+            let (keys, cursors): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+            let (removed, step) = (table.delete_old(tx, &purge, &keys)?, purge.step.get());
+            let mut purged = Purged::new(removed.into(), cursors.len() == step as usize || removed == step);
+            purged.cursor = cursors.last().copied().unwrap_or(purge.cursor);
+            Ok(purged)
         })
         .await
     }
 }
 
-#[derive(Clone, Copy)]
-struct Step<'g> {
-    group: &'g str,
-    /// In milliseconds.
-    age: i64,
-    size: u32,
+/// Returns whether the next step begins where this one ends. Otherwise, this one must read past all records that are kept.
+const fn is_continued(purge: &Purge) -> bool {
+    purge.group.is_some() && purge.follows_cursors
 }
 
 impl SqliteTable {
+    const fn purge_sql(&self, purge: &Purge) -> &sql::upkeep::Purge {
+        match purge.group {
+            Some(_) => &self.sql.purge_group,
+            None => &self.sql.purge_all,
+        }
+    }
+
     /// Returns the next old records, each with the cursor that continues after it.
-    fn find_old(
-        &self,
-        tx: &Connection,
-        step: Step<'_>,
-        after: Option<PurgeCursor>,
-    ) -> rusqlite::Result<Vec<(RowId, Option<PurgeCursor>)>> {
+    fn find_old(&self, connection: &Connection, purge: &Purge) -> rusqlite::Result<Vec<(RowKey, Option<PurgeCursor>)>> {
+        let group = purge.group.as_ref().map(ConsumerGroup::as_str);
+        let after = group.and(purge.cursor);
         let (time, id) = after.map(|after| (after.time, after.position.to_be_bytes())).unzip();
-        let params = (step.group, step.age, step.size, time, id);
-        query(tx, &self.sql.purge.records, params, |row| {
-            Ok((row.get(0)?, cursor_of(row)))
+        let params = (
+            group,
+            age_in_millis(purge.older_than),
+            purge.step.get(),
+            time,
+            id,
+            is_continued(purge),
+        );
+        query(connection, &self.purge_sql(purge).records, params, |row| {
+            Ok((key_of(row)?, cursor_of(row)))
         })
     }
 
     /// Deletes the records that can be deleted, fills the step with discarded messages, and returns the number of records.
-    fn delete_old(&self, tx: &Connection, Step { group, age, size }: Step<'_>, ids: &[RowId]) -> rusqlite::Result<u32> {
+    fn delete_old(&self, tx: &Connection, purge: &Purge, keys: &[RowKey]) -> rusqlite::Result<u32> {
+        let age = age_in_millis(purge.older_than);
         let mut statement = tx.prepare_cached(&self.sql.upkeep.delete_old)?;
-        let mut delete = |ids: &[RowId]| -> rusqlite::Result<u32> {
-            ids.iter()
-                .map(|id| Ok(u32::from(statement.execute((id, group, age))? == 1)))
-                .sum()
+        let mut delete = |keys: &[RowKey]| -> rusqlite::Result<u32> {
+            let delete = |(id, group): &RowKey| Ok(u32::from(statement.execute((id, group, age))? == 1));
+            keys.iter().map(delete).sum()
         };
-        let removed = delete(ids)?;
+        let removed = delete(keys)?;
+        let group = purge.group.as_ref().map(ConsumerGroup::as_str);
+        let params = (group, age, purge.step.get() - removed);
         // Their records go with them, because the cursor may have passed those.
-        let ended = query(tx, &self.sql.purge.pending, (group, age, size - removed), |row| {
-            row.get(0)
-        })?;
+        let ended = query(tx, &self.purge_sql(purge).pending, params, key_of)?;
         Ok(removed + delete(&ended)?)
     }
 }
 
+fn key_of(row: &Row<'_>) -> rusqlite::Result<RowKey> {
+    Ok((row.get(0)?, row.get(1)?))
+}
+
 fn cursor_of(row: &Row<'_>) -> Option<PurgeCursor> {
     Some(PurgeCursor {
-        time: row.get(1).ok()?,
+        time: row.get(2).ok()?,
         position: u128::from_be_bytes(row.get(0).ok()?),
     })
 }

@@ -15,11 +15,13 @@ const SAMPLE: u32 = 1_000;
 pub(crate) struct PurgeSql {
     /// Returns whether the table has the index for purging. The table of another library may not.
     pub(crate) has_index: String,
+    /// Takes only the age, and returns a group with records to delete.
+    pub(crate) find_group: String,
     /// Returns the ids of the deleted messages.
     pub(crate) pending: String,
     /// Works on every table, and returns the number of deleted records.
     pub(crate) anywhere: String,
-    /// Takes the first minute or NULL. Looks at one step of records, but always finishes a minute.
+    /// Takes the first minute or NULL, and how many records to look at, or NULL for all. Always finishes a minute.
     ///
     /// Returns the number of deleted records, their last minute, and the last minute that it has looked at unless that is
     /// the end. If all records are from one minute, and the server can read a range of rows, also returns their last `ctid`.
@@ -65,6 +67,15 @@ impl PurgeSql {
                          LIKE '%btree (consumer_group, date_trunc(''minute''%')::text",
                 regclass(table)
             ),
+            find_group: format!(
+                "SELECT consumer_group FROM {table} AS record WHERE processed_at < now() - $1 * interval '1 microsecond'
+                     AND NOT EXISTS (SELECT FROM {pending} AS pending
+                                     WHERE pending.event_id = record.event_id
+                                         AND pending.consumer_group = record.consumer_group
+                                       AND (state <> 'discarded'
+                                           OR available_at >= now() - $1 * interval '1 microsecond'))
+                 LIMIT 1 FOR UPDATE SKIP LOCKED"
+            ),
             // Deletes discarded messages, whose records can then be deleted, too. After them, deletes leases of
             // messages that were never redelivered.
             pending: format!(
@@ -92,8 +103,8 @@ impl PurgeSql {
             by_index: format!(
                 "WITH bound AS (
                      SELECT {MINUTE} AS minute FROM {table}
-                     WHERE {from_minute} AND {MINUTE} <= {last_old_minute}
-                     ORDER BY {MINUTE} OFFSET $3 LIMIT 1
+                     WHERE $5 IS NOT NULL AND {from_minute} AND {MINUTE} <= {last_old_minute}
+                     ORDER BY {MINUTE} OFFSET $5 LIMIT 1
                  ), {delete}
                  SELECT (SELECT count(*) FROM removed), {last_minute}, (SELECT {bound} FROM bound),
                      CASE WHEN min({MINUTE}) = max({MINUTE}) AND current_setting('server_version_num')::int >= 140000

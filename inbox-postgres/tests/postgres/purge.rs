@@ -85,8 +85,7 @@ async fn step_stops_at_kept_records_only_if_its_caller_follows_cursors() {
         "{stopped:?}"
     );
     purge.follows_cursors = false;
-    let removed = inbox.store().purge(&purge).await.unwrap().removed;
-    assert!((1..=u64::from(STEP)).contains(&removed), "{removed}");
+    assert_eq!(inbox.store().purge(&purge).await.unwrap().removed, u64::from(STEP));
 }
 
 #[tokio::test]

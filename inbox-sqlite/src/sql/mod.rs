@@ -26,7 +26,9 @@ pub(crate) struct Statements {
     pub(crate) operators: operators::Operators,
     pub(crate) take: Take,
     pub(crate) upkeep: upkeep::Upkeep,
-    pub(crate) purge: upkeep::Purge,
+    /// Separate from `purge_all`, because SQLite uses the index only if the condition always compares the group.
+    pub(crate) purge_group: upkeep::Purge,
+    pub(crate) purge_all: upkeep::Purge,
 }
 
 impl Statements {
@@ -39,7 +41,8 @@ impl Statements {
             operators: operators::Operators::new(&names),
             take: Take::new(&names),
             upkeep: upkeep::Upkeep::new(&names),
-            purge: upkeep::Purge::new(&names),
+            purge_group: upkeep::Purge::of_group(&names),
+            purge_all: upkeep::Purge::of_all(&names),
             names,
         }
     }

@@ -83,32 +83,51 @@ impl Upkeep {
 pub(crate) struct Purge {
     /// Deletes discarded messages. After them, deletes leases of messages that were never redelivered.
     pub(crate) pending: String,
-    /// Also takes the time and the id of a cursor.
+    /// Also takes the time and the id of a cursor, and whether to include records that must be kept.
     pub(crate) records: String,
 }
 
 impl Purge {
-    pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
+    pub(super) fn of_group(names: &Names) -> Self {
+        let (table, is_not_pending) = (&names.table, is_not_pending(names));
         Self {
-            pending: format!(
-                "DELETE FROM {pending} WHERE position IN (
-                     SELECT position FROM {pending}
-                     WHERE consumer_group = ?1 AND state IN ('discarded', 'leased') AND available_at < {NOW} - ?2
-                     ORDER BY state LIMIT ?3)
-                 RETURNING event_id"
-            ),
+            pending: delete_ended(names, "consumer_group = ?1"),
             // The index ends with the id, because that is the primary key. The rest of the cursor's millisecond is a query
             // of its own, so that both begin with a seek, however many records have the same time.
             records: format!(
-                "SELECT event_id, processed_at FROM {table}
+                "SELECT event_id, consumer_group, processed_at FROM {table}
                  WHERE consumer_group = ?1 AND processed_at = ?4 AND event_id > ?5
                  UNION ALL
-                 SELECT event_id, processed_at FROM {table}
+                 SELECT event_id, consumer_group, processed_at FROM {table} record
                  WHERE consumer_group = ?1 AND processed_at > coalesce(?4, -1e19) AND processed_at < {NOW} - ?2
+                     AND (?6 OR {is_not_pending})
                  ORDER BY processed_at, event_id LIMIT ?3"
             ),
         }
     }
+
+    pub(super) fn of_all(names: &Names) -> Self {
+        let (table, is_not_pending) = (&names.table, is_not_pending(names));
+        Self {
+            pending: delete_ended(names, "?1 IS NULL"),
+            // A cursor has no room for a group.
+            records: format!(
+                "SELECT event_id, consumer_group, NULL FROM {table} record
+                 WHERE coalesce(?1, ?4, ?5) IS NULL AND processed_at < {NOW} - ?2 AND (?6 OR {is_not_pending})
+                 LIMIT ?3"
+            ),
+        }
+    }
+}
+
+fn delete_ended(Names { pending, .. }: &Names, of_group: &str) -> String {
+    format!(
+        "DELETE FROM {pending} WHERE position IN (
+             SELECT position FROM {pending}
+             WHERE {of_group} AND state IN ('discarded', 'leased') AND available_at < {NOW} - ?2
+             ORDER BY state LIMIT ?3)
+         RETURNING event_id, consumer_group"
+    )
 }
 
 /// Returns a condition on the row `record`.

@@ -60,12 +60,11 @@ async fn caller_that_ignores_the_cursor_gets_past_dead_letters() {
         let inbox = crowded(&database, 120, &Arc::default()).await;
         let mut purge = in_small_steps();
         purge.group = is_of_group.then(|| inbox.group().clone());
-        let (mut removed, mut more) = (0, true);
-        while more {
+        let mut steps = Vec::new();
+        for _ in 0..5 {
             let step = inbox.store().purge(&purge).await.unwrap();
-            assert!(step.removed <= 50 && (step.removed > 0 || !step.more), "{step:?}");
-            (removed, more) = (removed + step.removed, step.more);
+            steps.push((step.removed, step.more));
         }
-        assert_eq!(removed, 240);
+        assert_eq!(steps, [(50, true), (50, true), (50, true), (50, true), (40, false)]);
     }
 }
