@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aws_sdk_sqs::Client;
-use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, Message};
+use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, Message, MessageSystemAttributeName};
 use futures_util::{StreamExt, stream};
 use inbox::Publisher;
 use inbox::sqs::{ID_HEADER, Sqs, SqsPublisher};
@@ -30,8 +30,9 @@ use self::broker::{BATCH, Bench, CONCURRENCY, Database, PREFETCH, order};
 
 const LATENCY: Duration = Duration::from_millis(10);
 
-/// The most receives and the most deletes at a time, as in the library.
-const PARALLEL: usize = 32;
+/// The most requests at a time, as in the library.
+const RECEIVES: usize = 32;
+const DELETES: usize = 64;
 
 #[tokio::main]
 async fn main() {
@@ -99,7 +100,7 @@ impl Bench for Queues {
         let (start, client) = (Instant::now(), self.client());
         let (sender, mut received) = mpsc::channel(PREFETCH);
         let (mut polls, mut deletes) = (JoinSet::new(), JoinSet::new());
-        for _ in 0..PARALLEL {
+        for _ in 0..RECEIVES {
             let (client, url, sender) = (client.clone(), backlog.to_owned(), sender.clone());
             polls.spawn(async move {
                 loop {
@@ -115,7 +116,7 @@ impl Bench for Queues {
         };
         let all = stream::poll_fn(|context| received.poll_recv(context)).take(messages as usize);
         let mut committed = all.chunks(BATCH).map(write).buffer_unordered(CONCURRENCY);
-        let turns = Arc::new(Semaphore::new(PARALLEL));
+        let turns = Arc::new(Semaphore::new(DELETES));
         while let Some(batch) = committed.next().await {
             for ten in batch.chunks(10) {
                 let (turn, request) = (Arc::clone(&turns).acquire_owned(), delete(&client, backlog, ten));
@@ -154,6 +155,9 @@ async fn receive(client: &Client, url: &str) -> Vec<Message> {
     let request = (client.receive_message().queue_url(url))
         .max_number_of_messages(10)
         .wait_time_seconds(20)
+        // As in the library, which needs them to notice a message that crashes it, or that is older than its retention.
+        .message_system_attribute_names(MessageSystemAttributeName::ApproximateReceiveCount)
+        .message_system_attribute_names(MessageSystemAttributeName::SentTimestamp)
         .message_attribute_names("All");
     Box::pin(request.send()).await.unwrap().messages.unwrap_or_default()
 }

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::delivery::Delivery;
-use crate::queue::{BATCH, PARALLEL, Queue};
+use crate::queue::{BATCH, PARALLEL_RECEIVES, Queue};
 use crate::receipt::{Receipt, Receipts};
 use crate::visibility::Visibility;
 
@@ -33,6 +33,9 @@ const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a fetch waits for a message.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
+
+/// How long a fetch collects answers from a backlog. With one answer per fetch, each transaction would have ten messages.
+const GATHERING: Duration = Duration::from_millis(30);
 
 pub(crate) struct Polls {
     shared: Arc<Shared>,
@@ -91,8 +94,8 @@ impl Polls {
 
     /// Waits briefly for messages, which are hidden for `hiding`. Cancel safe.
     pub(crate) async fn fetch(&self, limit: FetchLimit, hiding: Duration) -> Result<Vec<Delivery>> {
-        self.begin(limit, hiding);
         let deadline = Instant::now() + FETCH_WAIT;
+        let _ = timeout(GATHERING, self.gather(limit, hiding)).await;
         loop {
             let answered = self.shared.answered.notified();
             let is_late = Instant::now() >= deadline;
@@ -104,6 +107,18 @@ impl Polls {
             } else {
                 let _ = timeout_at(deadline, answered).await;
             }
+        }
+    }
+
+    /// Begins polls, and replaces them for as long as the queue has a backlog and the limit has room.
+    async fn gather(&self, limit: FetchLimit, hiding: Duration) {
+        loop {
+            let answered = self.shared.answered.notified();
+            self.begin(limit, hiding);
+            if !self.shared.state.lock().expects_more(limit) {
+                return;
+            }
+            answered.await;
         }
     }
 
@@ -194,6 +209,11 @@ impl State {
         (expected < wanted && self.open.len() < parallel).then_some(Poll { count, wait })
     }
 
+    fn expects_more(&self, limit: FetchLimit) -> bool {
+        let has_backlog = matches!(self.flow, Flow::Flowing(PARALLEL_RECEIVES));
+        has_backlog && !self.open.is_empty() && self.arrived.len() < limit.messages
+    }
+
     fn note(&mut self, poll: Poll, answer: Result<Vec<Delivery>>) {
         if let Some(position) = self.open.iter().position(|open| *open == poll) {
             self.open.swap_remove(position);
@@ -206,7 +226,7 @@ impl State {
             Err(error) => Flow::Failing(error.clone()),
             Ok(deliveries) if deliveries.is_empty() => Flow::Empty,
             Ok(deliveries) if deliveries.len() < poll.count => Flow::Flowing((parallel - 1).max(1)),
-            Ok(_) => Flow::Flowing((parallel * 2).min(PARALLEL)),
+            Ok(_) => Flow::Flowing((parallel * 2).min(PARALLEL_RECEIVES)),
         };
         let deliveries = answer.unwrap_or_default();
         self.largest = deliveries.iter().map(Delivery::size).max().unwrap_or(self.largest);

@@ -21,8 +21,11 @@ use crate::receipt::Receipt;
 /// The most messages in one request.
 pub(crate) const BATCH: usize = 10;
 
-/// The most requests of one kind at a time. Each needs a connection.
-pub(crate) const PARALLEL: usize = 32;
+/// The most receives at a time. Each needs a connection.
+pub(crate) const PARALLEL_RECEIVES: usize = 32;
+
+/// The most requests of another kind at a time. Deletes come in bursts, and the consumer stops fetching if they fall behind.
+const PARALLEL: usize = 2 * PARALLEL_RECEIVES;
 
 /// For this long, an answer shows that SQS can be reached. It is above the longest poll, so an idle consumer sends no pings.
 const ANSWER_COUNTS: Duration = Duration::from_secs(25);

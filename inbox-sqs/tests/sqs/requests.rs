@@ -54,6 +54,24 @@ async fn a_backlog_is_received_in_parallel_and_deleted_in_batches() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_fetch_gathers_several_rounds_of_a_backlog_but_delays_no_single_message() {
+    let endpoint = Endpoint::default();
+    let broker = broker(&endpoint);
+    endpoint.add(0..2_000);
+    let mut sizes = Vec::new();
+    while sizes.iter().sum::<usize>() < 2_000 {
+        sizes.push(broker.fetch(1_000).await.unwrap().len());
+    }
+    assert!(sizes.iter().any(|size| *size > 320), "{sizes:?}");
+
+    sleep(Duration::from_secs(5)).await;
+    endpoint.add(["single"]);
+    let start = Instant::now();
+    fetch(&broker, 1).await;
+    assert!(start.elapsed() < Duration::from_millis(30));
+}
+
+#[tokio::test(start_paused = true)]
 async fn extensions_and_nacks_share_requests() {
     let endpoint = Endpoint::default();
     endpoint.add(0..40);
