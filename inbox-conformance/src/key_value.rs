@@ -1,26 +1,22 @@
 //! [`KeyValueFixture`], the fixture of every store for the small trait.
 
-use std::any::Any;
-use std::convert::identity;
-use std::error::Error as StdError;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ErrorKind, Health, Result, async_trait};
-use inbox_key_value::{Clock, Entry, KeyValue, KeyValueInbox, KeyValueTx, Scan, Write};
+use inbox_core::{Result, async_trait};
+use inbox_key_value::{KeyValue, KeyValueInbox, KeyValueTx, Scan};
 use tokio::sync::Mutex;
 
+use crate::any_database::{AnyDatabase, AnyTx};
 use crate::{Fixture, Law};
 
 /// The first byte of the keys that the suite writes itself.
 pub(crate) const OWN_KEYS: u8 = 2;
 
-type AnyTx = Box<dyn Any + Send>;
-type Opening = Pin<Box<dyn Future<Output = Result<Box<dyn KeyValue<Tx = AnyTx>>>> + Send>>;
+type Opening = Pin<Box<dyn Future<Output = Result<AnyDatabase>> + Send>>;
 
 /// A complete [`Fixture`] for a [`KeyValue`] database. It writes the effects into the same map, and moves the clock itself.
 ///
@@ -36,7 +32,6 @@ pub struct KeyValueFixture {
     embedded: Mutex<Option<KeyValueInbox<AnyDatabase>>>,
     /// It reads the effects.
     observer: tokio::sync::OnceCell<KeyValueInbox<AnyDatabase>>,
-    millis_ahead: Arc<AtomicU64>,
     /// Last, because it may own the database's folder.
     open: Box<dyn Fn() -> Opening + Send + Sync>,
 }
@@ -48,14 +43,14 @@ impl KeyValueFixture {
     where
         F: Future<Output = Result<K>> + Send + 'static,
     {
+        let controls = Arc::default();
         let open = move || -> Opening {
-            let opening = open();
-            Box::pin(async { Ok(Box::new(Boxed(opening.await?)) as _) })
+            let (opening, controls) = (open(), Arc::clone(&controls));
+            Box::pin(async { Ok(AnyDatabase::new(opening.await?, controls)) })
         };
         Self {
             embedded: Mutex::default(),
             observer: tokio::sync::OnceCell::new(),
-            millis_ahead: Arc::default(),
             open: Box::new(open),
         }
     }
@@ -80,8 +75,7 @@ impl Fixture for KeyValueFixture {
         if let Some(store) = &*embedded {
             return Ok(store.clone());
         }
-        let (inner, millis_ahead) = ((self.open)().await?, Arc::clone(&self.millis_ahead));
-        let store = KeyValueInbox::new(AnyDatabase { inner, millis_ahead });
+        let store = KeyValueInbox::new((self.open)().await?);
         *embedded = store.database().is_embedded().then(|| store.clone());
         Ok(store)
     }
@@ -102,113 +96,12 @@ impl Fixture for KeyValueFixture {
         !matches!(law, Law::Listen | Law::EnqueueRunning)
     }
 
-    async fn advance_clock(&self, _: &Self::Store, by: Duration) -> Result<()> {
-        self.millis_ahead
-            .fetch_add(by.as_millis().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
+    async fn advance_clock(&self, store: &Self::Store, by: Duration) -> Result<()> {
+        store.database().controls().clock_ahead += by;
         Ok(())
     }
 
     async fn key_value(&self) -> Option<Result<KeyValueInbox<AnyDatabase>>> {
         Some(self.connect().await)
     }
-}
-
-/// A database of any type, whose clock can be ahead.
-#[doc(hidden)]
-pub struct AnyDatabase {
-    inner: Box<dyn KeyValue<Tx = AnyTx>>,
-    millis_ahead: Arc<AtomicU64>,
-}
-
-impl fmt::Debug for AnyDatabase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AnyDatabase").finish_non_exhaustive()
-    }
-}
-
-struct Boxed<K>(K);
-
-/// Implements the trait by calling the field `$inner`, with functions that convert the transaction and the clock.
-macro_rules! forward {
-    (impl$(<$k:ident>)? for $type:ty, $inner:tt, $wrap:expr, $borrow:expr, $unwrap:expr, $adjust:expr) => {
-        #[async_trait]
-        #[deny(clippy::missing_trait_methods)]
-        impl$(<$k: KeyValue>)? KeyValue for $type {
-            type Tx = AnyTx;
-
-            async fn begin(&self) -> Result<AnyTx> {
-                self.$inner.begin().await.map($wrap)
-            }
-
-            async fn lock(&self, tx: &mut AnyTx, key: &[u8]) -> Result<Option<Vec<u8>>> {
-                self.$inner.lock($borrow(tx), key).await
-            }
-
-            async fn try_lock(&self, tx: &mut AnyTx, key: &[u8]) -> Result<bool> {
-                self.$inner.try_lock($borrow(tx), key).await
-            }
-
-            async fn write(&self, tx: &mut AnyTx, writes: Vec<Write>) -> Result<()> {
-                self.$inner.write($borrow(tx), writes).await
-            }
-
-            async fn commit(&self, tx: AnyTx) -> Result<()> {
-                self.$inner.commit($unwrap(tx)).await
-            }
-
-            async fn rollback(&self, tx: AnyTx) -> Result<()> {
-                self.$inner.rollback($unwrap(tx)).await
-            }
-
-            async fn scan(&self, scan: Scan) -> Result<Vec<Entry>> {
-                self.$inner.scan(scan).await
-            }
-
-            async fn clock(&self, tx: Option<&mut AnyTx>) -> Result<Clock> {
-                self.$inner.clock(tx.map($borrow)).await.map(|clock| $adjust(self, clock))
-            }
-
-            async fn setup(&self) -> Result<()> {
-                self.$inner.setup().await
-            }
-
-            async fn check(&self, health: &mut Health) -> Result<()> {
-                self.$inner.check(health).await
-            }
-
-            fn is_embedded(&self) -> bool {
-                self.$inner.is_embedded()
-            }
-
-            fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
-                self.$inner.classify(error)
-            }
-        }
-    };
-}
-
-forward!(impl<K> for Boxed<K>, 0, boxed, borrowed, unboxed, unchanged);
-forward!(impl for AnyDatabase, inner, identity, identity, identity, ahead);
-
-fn boxed(tx: impl Any + Send) -> AnyTx {
-    Box::new(tx)
-}
-
-fn borrowed<T: Any>(tx: &mut AnyTx) -> &mut T {
-    tx.downcast_mut()
-        .unwrap_or_else(|| unreachable!("a fixture has one database"))
-}
-
-fn unboxed<T: Any>(tx: AnyTx) -> T {
-    *tx.downcast()
-        .unwrap_or_else(|_| unreachable!("a fixture has one database"))
-}
-
-const fn unchanged<K>(_: &K, clock: Clock) -> Clock {
-    clock
-}
-
-fn ahead(database: &AnyDatabase, mut clock: Clock) -> Clock {
-    clock.now += Duration::from_millis(database.millis_ahead.load(Ordering::Relaxed));
-    clock
 }

@@ -80,7 +80,7 @@ macro_rules! __each_law {
             Limits limits "Long keys, similar ids, long texts and long queues work like short ones.";
             Races races "Two operations that overlap on one message have the result of one after the other.";
             Model model "Random sequences of all operations give the same answers, and store the same, as a model.";
-            KeyValue key_value "A database for the small trait orders its keys as bytes, and its locks take turns.";
+            KeyValue key_value "A database for the small trait orders its keys as bytes, its locks take turns, and the engine works on it.";
         }
     };
 }

@@ -62,6 +62,7 @@
 //!
 //! With the feature `brokers`, the module `broker` has a suite for brokers and publishers.
 
+mod any_database;
 #[cfg(feature = "brokers")]
 pub mod broker;
 mod bystander;
@@ -82,12 +83,12 @@ mod report;
 mod run;
 mod timing;
 
+#[doc(hidden)]
+pub use any_database::AnyDatabase;
 pub use capability::{Capability, Support};
 pub use fixture::Fixture;
 /// Re-exported because implementations of [`Fixture`] need it.
 pub use inbox_core::async_trait;
-#[doc(hidden)]
-pub use key_value::AnyDatabase;
 pub use key_value::KeyValueFixture;
 pub use kills::kill_test;
 pub use law::Law;

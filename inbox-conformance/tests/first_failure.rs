@@ -4,6 +4,8 @@
 #[allow(dead_code, reason = "only the correct databases are used")]
 #[path = "suite/database.rs"]
 mod database;
+#[path = "suite/locks.rs"]
+mod locks;
 
 use std::process::exit;
 use std::time::{Duration, Instant};
@@ -26,13 +28,22 @@ async fn main() {
     let quick = Law::ALL.iter().filter(|law| !SLOW.contains(law));
     for &law in quick.chain(&SLOW) {
         let start = Instant::now();
-        let run = async |kind| {
-            if let Outcome::Failed(failure) = run_law(law, &options, async || fixture(kind)).await {
-                println!("{kind:?}: {failure}");
-                exit(1);
-            }
-        };
-        tokio::join!(run(Kind::Embedded), run(Kind::Server), run(Kind::OneWriter));
+        tokio::join!(
+            run(law, &options, Kind::Embedded),
+            run(law, &options, Kind::EmbeddedOneWriter),
+            run(law, &options, Kind::Server),
+            run(law, &options, Kind::OneWriter),
+            run(law, &options, Kind::Locking),
+        );
         println!("{law} passed in {:?}", start.elapsed());
+    }
+    // Only the heavy suite has so many records that the engine estimates their number.
+    run(Law::KeyValue, &Options::new().heavy(), Kind::Embedded).await;
+}
+
+async fn run(law: Law, options: &Options, kind: Kind) {
+    if let Outcome::Failed(failure) = run_law(law, options, async || fixture(kind)).await {
+        println!("{kind:?}: {failure}");
+        exit(1);
     }
 }

@@ -150,3 +150,18 @@ impl<K: KeyValue> Work<'_, K> {
         Ok(has_expired)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ended_transactions_are_forgotten() -> Result<()> {
+        let (renewals, id) = (Renewals::default(), MessageId::new("order-17")?);
+        for token in 0..3 {
+            renewals.note_settled([(id, token)].into_iter(), &Arc::default());
+        }
+        assert_eq!(renewals.settled.into_inner().ok().map(|settled| settled.len()), Some(1));
+        Ok(())
+    }
+}

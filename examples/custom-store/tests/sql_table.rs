@@ -6,7 +6,7 @@
 use custom_store::SqlTable;
 use inbox_conformance::{KeyValueFixture, kill_test};
 use inbox_core::{Inbox, MessageId};
-use inbox_key_value::{KeyValueInbox, Result};
+use inbox_key_value::{KeyValue, KeyValueInbox, Result};
 use inbox_test_servers::{postgres_url, unique_name};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, raw_sql};
@@ -28,6 +28,12 @@ fn fixture(schema: String) -> KeyValueFixture {
 
 mod laws {
     inbox_conformance::laws!(super::fixture(super::unique_name()));
+}
+
+/// Otherwise, the laws would run in one process.
+#[tokio::test]
+async fn server_is_not_embedded() {
+    assert!(!open(unique_name()).await.unwrap().is_embedded());
 }
 
 #[test]

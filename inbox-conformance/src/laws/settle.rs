@@ -12,7 +12,8 @@ pub(super) async fn law(cx: &Context) -> Check {
     let (one, other) = (cx.consumer("settle").await?, cx.consumer("settle").await?);
     with_the_effects(cx, &one).await?;
     while_others_take(cx, &one, &other).await?;
-    by_the_holder(cx, &one, &other).await
+    by_the_holder(cx, &one, &other).await?;
+    renewed_in_time(cx, &one.of_group("renewed")).await
 }
 
 /// Parks a message that is due, and takes it.
@@ -114,4 +115,20 @@ async fn by_the_holder(cx: &Context, one: &Consumer, other: &Consumer) -> Check 
     other.change(Change::Fail(lease, Some(HOUR)), true).await?;
     other.expect_lost(lease).await?;
     other.expect_pending(id, PendingState::Waiting, 2).await.map(drop)
+}
+
+async fn renewed_in_time(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "two leases of an hour, which are renewed one after the other before they end",
+        "a lease that still lasts is not extended, or a renewal undoes another one",
+    );
+    let leases = [
+        taken(consumer, cx.new_id(), HOUR).await?,
+        taken(consumer, cx.new_id(), HOUR).await?,
+    ];
+    for lease in leases {
+        consumer.change(Change::Renew(lease), true).await?;
+    }
+    consumer.try_advance_clock(2 * HOUR).await?;
+    consumer.take_these(&[], LONG).await.map(drop)
 }

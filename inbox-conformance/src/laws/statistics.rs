@@ -16,7 +16,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     cx.needs_method(consumer.store.count_records(&consumer.group).await)?;
     let other = consumer.of_group("Statistics");
     cx.case(
-        "records of two groups, and a message of a third group that is only leased",
+        "a group with records, one with a leased message, and one with both",
         "a group without records is missing, or the groups are not in the order of their bytes",
     );
     let old = cx.new_ids(7);
@@ -25,6 +25,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     let mut expected = vec!["Statistics", "statistics"];
     if consumer.store.pending().is_some() {
         consumer.of_group("leased").lease(cx.new_id(), LONG).await?;
+        other.lease(cx.new_id(), LONG).await?;
         expected.insert(1, "leased");
     }
     cx.step("listed the groups");

@@ -1,4 +1,4 @@
-//! A database in memory for the small trait, which finds conflicts at the commit, and can have one mistake.
+//! A database in memory for the small trait, which isolates its transactions in one of several ways, or has one mistake.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -7,12 +7,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use inbox_conformance::KeyValueFixture;
 use inbox_key_value::{Entry, Error, ErrorKind, KeyValue, Result, Scan, Write, async_trait};
 
+use crate::locks::{Locks, Owner};
+
+/// Unless a kind says otherwise, it finds conflicts at the commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Embedded,
+    EmbeddedOneWriter,
     Server,
     /// Several processes take turns.
     OneWriter,
+    /// A server that locks single keys.
+    Locking,
     ReadCommitted,
     SnapshotIsolation,
     MissesAbsentKeys,
@@ -46,7 +52,7 @@ impl KeyValue for Database {
     type Tx = Tx;
 
     async fn begin(&self) -> Result<Tx> {
-        let turn = if self.1 == Kind::OneWriter {
+        let turn = if matches!(self.1, Kind::OneWriter | Kind::EmbeddedOneWriter) {
             Some(Arc::clone(&self.2).lock_owned().await)
         } else {
             None
@@ -110,11 +116,51 @@ impl KeyValue for Database {
     }
 
     fn is_embedded(&self) -> bool {
-        self.1 == Kind::Embedded
+        matches!(self.1, Kind::Embedded | Kind::EmbeddedOneWriter)
+    }
+}
+
+/// A type of its own, so that the other kinds use the default of `try_lock`.
+struct Locking(Database, Arc<Locks>);
+
+#[async_trait]
+impl KeyValue for Locking {
+    type Tx = (Tx, Owner);
+
+    async fn begin(&self) -> Result<Self::Tx> {
+        Ok((self.0.begin().await?, self.1.new_owner()))
+    }
+
+    async fn lock(&self, (tx, owner): &mut Self::Tx, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        owner.lock(key).await?;
+        self.0.lock(tx, key).await
+    }
+
+    async fn try_lock(&self, (_, owner): &mut Self::Tx, key: &[u8]) -> Result<bool> {
+        Ok(owner.try_lock(key))
+    }
+
+    async fn write(&self, (tx, owner): &mut Self::Tx, writes: Vec<Write>) -> Result<()> {
+        for (key, _) in &writes {
+            owner.lock(key).await?;
+        }
+        self.0.write(tx, writes).await
+    }
+
+    async fn commit(&self, (tx, _owner): Self::Tx) -> Result<()> {
+        self.0.commit(tx).await
+    }
+
+    async fn scan(&self, scan: Scan) -> Result<Vec<Entry>> {
+        self.0.scan(scan).await
     }
 }
 
 pub(crate) fn fixture(kind: Kind) -> KeyValueFixture {
     let database = Database(Arc::default(), kind, Arc::default());
+    if kind == Kind::Locking {
+        let locks = Arc::default();
+        return KeyValueFixture::new(move || ready(Ok(Locking(database.clone(), Arc::clone(&locks)))));
+    }
     KeyValueFixture::new(move || ready(Ok(database.clone())))
 }

@@ -8,6 +8,14 @@ mod embedded {
     inbox_conformance::laws!(super::fixture(super::Kind::Embedded));
 }
 
+mod embedded_one_writer {
+    inbox_conformance::laws!(super::fixture(super::Kind::EmbeddedOneWriter));
+}
+
+mod locking {
+    inbox_conformance::laws!(super::fixture(super::Kind::Locking));
+}
+
 mod one_writer {
     inbox_conformance::laws!(super::fixture(super::Kind::OneWriter));
 }

@@ -3,6 +3,7 @@
 mod checkpoints;
 mod database;
 mod key_value;
+mod locks;
 mod memory;
 mod pending;
 mod report;

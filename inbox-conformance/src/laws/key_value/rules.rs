@@ -1,15 +1,14 @@
 //! A database for the small trait orders its keys as bytes, and its locks take turns.
 
 use inbox_core::{ErrorKind, Result};
-use inbox_key_value::{Entry, KeyValue, KeyValueInbox, Scan};
+use inbox_key_value::{Entry, KeyValue, Scan};
 
+use super::{Store, open};
+use crate::any_database::{AnyDatabase, AnyTx as Tx};
 use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
-use crate::key_value::{AnyDatabase, OWN_KEYS};
+use crate::key_value::OWN_KEYS;
 
-type Store = KeyValueInbox<AnyDatabase>;
-type Tx = <AnyDatabase as KeyValue>::Tx;
-
-pub(super) async fn law(cx: &Context) -> Check {
+pub(super) async fn check(cx: &Context) -> Check {
     let (one, other) = (open(cx).await?, open(cx).await?);
     order(cx, one.database()).await?;
     own_writes(cx, one.database()).await?;
@@ -66,26 +65,18 @@ async fn long_transaction(cx: &Context, [one, other]: [&Store; 2]) -> Check {
     )
 }
 
-async fn open(cx: &Context) -> Check<Store> {
-    let store = cx.fixture().key_value().await;
-    cx.needs(store.is_some(), "the fixture is no `KeyValueFixture`")?;
-    let store = store.ok_or_else(|| Problem::new("a database", "none"))??;
-    store.database().setup().await?;
-    Ok(store)
-}
-
-fn key(rest: &[u8]) -> Vec<u8> {
+pub(super) fn key(rest: &[u8]) -> Vec<u8> {
     [&[OWN_KEYS + 1], rest].concat()
 }
 
-async fn store_all(database: &AnyDatabase, entries: &[Entry]) -> Result<()> {
+pub(super) async fn store_all(database: &AnyDatabase, entries: &[Entry]) -> Result<()> {
     let mut tx = database.begin().await?;
     let writes = entries.iter().map(|(key, value)| (key.clone(), Some(value.clone())));
     database.write(&mut tx, writes.collect()).await?;
     database.commit(tx).await
 }
 
-async fn read(database: &AnyDatabase, key: &[u8]) -> Result<Option<Vec<u8>>> {
+pub(super) async fn read(database: &AnyDatabase, key: &[u8]) -> Result<Option<Vec<u8>>> {
     let scan = Scan::new(key.into()..[key, &[0]].concat(), 1);
     Ok(database.scan(scan).await?.pop().map(|(_, value)| value))
 }

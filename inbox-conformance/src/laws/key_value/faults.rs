@@ -1,0 +1,96 @@
+//! The engine passes on what the database reports, and survives a clock that goes back.
+
+use std::time::Duration;
+
+use inbox_core::{ErrorKind, Transactions, Upkeep};
+
+use super::rules::{read, store_all};
+use super::{ENGINE, SHORT, Store, calls_of};
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, Problem, expect};
+use crate::pending::{Change, LONG};
+
+pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    errors(cx, store, consumer).await?;
+    ends(cx, store).await?;
+    newer_version(cx, store).await?;
+    clock_goes_back(cx, store).await
+}
+
+fn expect_failure<T>(result: inbox_core::Result<T>, kind: Option<ErrorKind>) -> Check {
+    let found = result.err().map(|error| error.kind());
+    expect(found == kind, format!("the error {kind:?}"), format!("{found:?}"))
+}
+
+async fn errors(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    cx.case(
+        "a database that fails once; only a conflict is worth another try",
+        ENGINE,
+    );
+    let fail_with = |kind| {
+        cx.step(format!("let the next call fail with {kind:?}"));
+        store.database().controls().next_failure = Some(kind);
+    };
+    let key = consumer.key(cx.new_id());
+    fail_with(ErrorKind::Conflict);
+    expect_failure(store.forget(&key).await, None)?;
+    fail_with(ErrorKind::OutcomeUnknown);
+    expect_failure(store.forget(&key).await, Some(ErrorKind::OutcomeUnknown))?;
+    fail_with(ErrorKind::Unavailable);
+    expect_failure(store.check().await, Some(ErrorKind::Unavailable))
+}
+
+async fn ends(cx: &Context, store: &Store) -> Check {
+    cx.case(
+        "a handler's error, its rollback, and a commit after a cancelled enqueue",
+        ENGINE,
+    );
+    let fails = async {
+        store.classify(&std::fmt::Error);
+        Ok(store.rollback(store.begin().await?).await?)
+    };
+    let calls = calls_of(store, fails).await?;
+    let is_forwarded = (calls.classifications, calls.rollbacks) == (1, 1);
+    expect(is_forwarded, "both reach the database", format!("{calls:?}"))?;
+
+    let mut tx = store.begin().await?;
+    if let Some(enqueues) = store.unfinished_enqueues(&mut tx) {
+        enqueues.begin();
+    }
+    expect_failure(store.commit(tx).await, Some(ErrorKind::Handler))
+}
+
+async fn newer_version(cx: &Context, store: &Store) -> Check {
+    cx.case("data that a newer version has written", ENGINE);
+    let (database, key) = (store.database(), vec![0]);
+    let version = read(database, &key).await?;
+    let version = version.ok_or_else(|| Problem::new("setup stores the version", "none"))?;
+    store_all(database, &[(key.clone(), vec![u8::MAX])]).await?;
+    cx.step("called ready, setup and check");
+    expect_failure(store.ready().await, Some(ErrorKind::Schema))?;
+    expect_failure(store.setup().await, Some(ErrorKind::Schema))?;
+    let health = store.check().await?;
+    expect(!health.is_healthy(), "a fault", &health)?;
+    Ok(store_all(database, &[(key, version)]).await?)
+}
+
+/// Each step has a new process, which remembers no later time.
+async fn clock_goes_back(cx: &Context, store: &Store) -> Check {
+    cx.case("two messages of a key, between which the clock goes back", ENGINE);
+    let (process, ids) = (|| cx.consumer("clock"), cx.new_ids(2));
+    let one = process().await?;
+    let mut messages = one.messages(&[Some("key"); 2]);
+    // Equal times would put the second one first.
+    (messages[0].message.id, messages[1].message.id) = (ids[1], ids[0]);
+    one.try_advance_clock(SHORT).await?;
+    one.park(&messages[..1], Duration::ZERO).await?;
+    let first = one.take_only(ids[1], LONG).await?;
+
+    store.database().controls().clock_ahead -= SHORT;
+    process().await?.park(&messages[1..], Duration::ZERO).await?;
+    process().await?.change(Change::Release(first), true).await?;
+    let second = process().await?.take_only(ids[1], LONG).await?;
+    one.try_advance_clock(SHORT).await?;
+    let expected = format!("a token greater than {}", first.token);
+    expect(second.token > first.token, expected, second.token)
+}

@@ -1,0 +1,92 @@
+//! The engine's takes fill their batches, return nothing twice, and do no needless work.
+
+use std::time::Duration;
+
+use inbox_core::Take;
+
+use super::{ENGINE, SHORT, Store, calls_of, running};
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, expect};
+use crate::pending::{Change, ENDED, LONG, expect_same, ids_of};
+
+/// More messages than a take may lock for one.
+const MANY: usize = 12;
+
+pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    queue(cx, store, &consumer.of_group("queue")).await?;
+    backlog(cx, store, &consumer.of_group("backlog")).await?;
+    interrupted_first(cx, &consumer.of_group("interrupted")).await?;
+    released_meanwhile(cx, store, &consumer.of_group("released")).await
+}
+
+async fn expect_few_locks<T>(store: &Store, take: impl Future<Output = Check<T>>) -> Check {
+    let locks = calls_of(store, take).await?.locks;
+    expect(locks < MANY, format!("fewer than {MANY} locks"), locks)
+}
+
+async fn queue(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    cx.case(
+        "many messages of one key, each parked by a transaction of its own",
+        ENGINE,
+    );
+    let messages = consumer.messages(&[Some("key"); MANY + 1]);
+    for message in messages[..MANY].chunks(1) {
+        consumer.park(message, Duration::ZERO).await?;
+    }
+    cx.step("took two messages of each key");
+    let take = async {
+        let taken = consumer.take_batch(Take::new(10, LONG).per_key(2)).await?;
+        expect_same(&ids_of(&taken), &ids_of(&messages[..2]))
+    };
+    expect_few_locks(store, take).await?;
+
+    consumer.park(&messages[MANY..], Duration::ZERO).await?;
+    consumer.take_these(&[], LONG).await?;
+    let begins = calls_of(store, consumer.take_these(&[], LONG)).await?.begins;
+    expect(begins == 0, "no transaction for a key that is still busy", begins)
+}
+
+async fn backlog(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    cx.case("a take of one among many due messages", ENGINE);
+    consumer.park(&consumer.messages(&[None; MANY]), Duration::ZERO).await?;
+    expect_few_locks(store, consumer.take(1, LONG)).await
+}
+
+async fn interrupted_first(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a take of one message, after two leases have ended; a retry waits in front of the first",
+        ENGINE,
+    );
+    let interrupted = running(consumer, 2 * SHORT).await?;
+    let messages = consumer.messages(&[Some("key"); 2]);
+    let ids = ids_of(&messages);
+    consumer.park(&messages, Duration::ZERO).await?;
+    let retried = consumer.take_only(ids[0], LONG).await?;
+    consumer.change(Change::Fail(retried, None), true).await?;
+    consumer.take_only(ids[1], SHORT).await?;
+    consumer.change(Change::Retry(retried.id), true).await?;
+    consumer.try_advance_clock(3 * SHORT).await?;
+    expect_same(&ids_of(&consumer.take(1, LONG).await?), &[interrupted.id])
+}
+
+async fn released_meanwhile(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    cx.case(
+        "a message that is released between two scans of a take, which both find it",
+        ENGINE,
+    );
+    let lease = running(consumer, ENDED).await?;
+    consumer.try_advance_clock(SHORT).await?;
+    let (holder, same_store) = (consumer.clone(), store.clone());
+    store.database().controls().after_next_scan = Some(Box::pin(async move {
+        // The take has read the clock already, and scans only what was due by then.
+        same_store.database().controls().clock_ahead -= SHORT;
+        let _ = holder.change(Change::Release(lease), true).await;
+        same_store.database().controls().clock_ahead += SHORT;
+    }));
+    let attempt = consumer.take_only(lease.id, LONG).await?.attempt;
+    expect(
+        attempt == 1,
+        "the first attempt, because a release does not count",
+        attempt,
+    )
+}

@@ -1,0 +1,116 @@
+//! The engine leaves nothing behind, and its lists and counts are right.
+
+use std::time::Duration;
+
+use inbox_core::PendingState::{Discarded, Running, Waiting};
+use inbox_core::{Lease, Purge};
+use inbox_key_value::{KeyValue, Scan};
+
+use super::{ENGINE, SHORT, Store, running};
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, expect};
+use crate::key_value::OWN_KEYS;
+use crate::laws::retention::purge;
+use crate::pending::{Change, ENDED, LONG, expect_same, ids_of};
+
+pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    nothing_is_left(cx, store, &consumer.of_group("left")).await?;
+    later_renewal(cx, &consumer.of_group("renewed")).await?;
+    two_groups(cx, [&consumer.of_group("one"), &consumer.of_group("other")]).await?;
+    changed_while_listed(cx, store, &consumer.of_group("listed")).await?;
+    match cx.scale(0, 300) {
+        0 => Ok(()),
+        thousands => estimate(cx, &consumer.of_group("many"), thousands).await,
+    }
+}
+
+async fn renew(consumer: &Consumer, lease: Lease, duration: Duration) -> Check {
+    consumer.cx.step(format!("renewed a lease for {duration:?}"));
+    let (pending, key) = (consumer.pending()?, consumer.key(lease.id));
+    let is_valid = consumer.cx.retry(|| pending.renew(&key, lease.token, duration)).await?;
+    expect(is_valid, "true", is_valid)
+}
+
+async fn nothing_is_left(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    cx.case("a message with a key, which is renewed, finished and purged", ENGINE);
+    let entries = || store.database().scan(Scan::new(vec![0]..vec![OWN_KEYS], 10_000));
+    let (before, messages) = (entries().await?.len(), consumer.messages(&[Some("key")]));
+    consumer.park(&messages, Duration::ZERO).await?;
+    let lease = consumer.take_only(messages[0].message.id, ENDED).await?;
+    renew(consumer, lease, SHORT).await?;
+    consumer.settle_all(&[lease]).await?;
+    consumer.try_advance_clock(2 * SHORT).await?;
+    consumer.take_these(&[], LONG).await?;
+    purge(consumer, Purge::everything()).await?;
+    let after = entries().await?.len();
+    expect(after == before, format!("{before} entries, as before"), after)
+}
+
+async fn later_renewal(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a purge after the end of a lease's first renewal, but not of its second",
+        ENGINE,
+    );
+    let lease = running(consumer, ENDED).await?;
+    renew(consumer, lease, ENDED).await?;
+    renew(consumer, lease, LONG).await?;
+    consumer.try_advance_clock(SHORT).await?;
+    purge(consumer, Purge::everything()).await?;
+    consumer.take_these(&[], LONG).await.map(drop)
+}
+
+async fn two_groups(cx: &Context, consumers: [&Consumer; 2]) -> Check {
+    cx.case(
+        "a transaction that settles messages of two groups, whose records must be new again",
+        ENGINE,
+    );
+    let leases = [running(consumers[0], LONG).await?, running(consumers[1], LONG).await?];
+    consumers[0].try_advance_clock(2 * SHORT).await?;
+    let mut tx = consumers[0].begin().await?;
+    for (consumer, lease) in consumers.into_iter().zip(leases) {
+        consumer.settle(&mut tx, lease, Some(Running)).await?;
+    }
+    consumers[0].commit(tx).await?;
+    for (consumer, lease) in consumers.into_iter().zip(leases) {
+        purge(consumer, Purge::older_than(SHORT)).await?;
+        consumer.expect_records(&[lease.id], 1).await?;
+    }
+    Ok(())
+}
+
+async fn changed_while_listed(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
+    cx.case(
+        "a waiting message that is discarded while the waiting ones are listed",
+        ENGINE,
+    );
+    let (id, operator) = (cx.new_id(), consumer.clone());
+    consumer.park(&[consumer.message(id, Waiting)], LONG).await?;
+    store.database().controls().after_next_scan = Some(Box::pin(async move {
+        let _ = operator.change(Change::Discard(id), true).await;
+    }));
+    let listed = consumer
+        .pending()?
+        .list_pending(&consumer.group, Some(Waiting), None, 10)
+        .await?;
+    consumer.expect_pending(id, Discarded, 0).await?;
+    expect_same(&ids_of(&listed), &[])
+}
+
+async fn estimate(cx: &Context, consumer: &Consumer, thousands: usize) -> Check {
+    for _ in 0..thousands {
+        cx.case("more records than are counted, at a steady rate", ENGINE);
+        let mut tx = consumer.begin().await?;
+        consumer.claim_batch(&mut tx, &cx.new_ids(1_000)).await?;
+        consumer.commit(tx).await?;
+        consumer.try_advance_clock(Duration::from_secs(10)).await?;
+    }
+    let (counts, total) = (
+        consumer.store.count_records(&consumer.group).await?,
+        thousands as u64 * 1_000,
+    );
+    expect(
+        counts.is_estimate && counts.total.abs_diff(total) < total / 5 && !counts.per_minute.contains(&0),
+        format!("an estimate of about {total}, and a number for each minute"),
+        format!("{counts:?}"),
+    )
+}
