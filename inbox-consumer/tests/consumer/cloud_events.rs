@@ -4,7 +4,7 @@ use inbox_consumer::{Consumer, IdSource, Json, Route, Routes, TestKit};
 use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message, MessageId, NewMessage};
 use serde::Deserialize;
 
-use crate::logs::warnings;
+use crate::events::warnings;
 use crate::payloads::{outcome, text, utf_16};
 use crate::store::{Setup, Tx};
 

@@ -8,7 +8,7 @@ use inbox_consumer::Consumer;
 use inbox_core::{BoxError, Error, ErrorKind, Message, NewMessage, Transactions};
 use tokio::time::{Instant, sleep};
 
-use crate::logs::warnings;
+use crate::events::warnings;
 use crate::order::key;
 use crate::store::{Commit, DriverError, Setup, Tx, handle, write};
 

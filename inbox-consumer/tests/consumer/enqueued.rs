@@ -6,7 +6,7 @@ use inbox_consumer::Consumer;
 use inbox_core::{ErrorKind, Key, MessageId, NewMessage, Pending, Transactions};
 use tokio::time::sleep;
 
-use crate::logs::warnings;
+use crate::events::warnings;
 use crate::store::{Setup, Store, handle};
 
 const HOUR: Duration = Duration::from_secs(3_600);

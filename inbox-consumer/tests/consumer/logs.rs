@@ -1,86 +1,16 @@
 //! Tests of the log events about a message.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{Headers, Inbox, MemoryInbox, Message};
-use tracing::field::{Field, Visit};
-use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::Layer;
-use tracing_subscriber::layer::{Context, SubscriberExt};
-use tracing_subscriber::registry::LookupSpan;
+use tracing::Level;
 
+use crate::events::all_events;
 use crate::store::{Setup, Tx, handle};
-
-pub(crate) type Fields = BTreeMap<&'static str, String>;
-
-/// Collects the level of each event, and the fields of the event and its spans.
-#[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<(Level, Fields)>>>);
-
-/// Runs a test, and returns its warnings that contain `words`, each with all its fields.
-pub(crate) async fn warnings(words: &str, test: impl Future<Output = ()>) -> Vec<String> {
-    let events = events(Level::WARN, words, test).await;
-    events.iter().map(|fields| format!("{fields:?}")).collect()
-}
-
-/// Runs a test, and returns the fields of its events of one level that contain `words`.
-pub(crate) async fn events(level: Level, words: &str, test: impl Future<Output = ()>) -> Vec<Fields> {
-    let all = all_events(test).await.into_iter();
-    let found = all.filter(|(own, fields)| *own == level && fields["message"].contains(words));
-    found.map(|(_, fields)| fields).collect()
-}
-
-/// Runs a test, and returns its events.
-pub(crate) async fn all_events(test: impl Future<Output = ()>) -> Vec<(Level, Fields)> {
-    let log = Log::default();
-    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
-    test.await;
-    log.0.lock().unwrap().clone()
-}
-
-struct Collect<'f>(&'f mut Fields);
-
-impl Visit for Collect<'_> {
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.0.insert(field.name(), format!("{value:?}"));
-    }
-
-    fn record_str(&mut self, field: &Field, value: &str) {
-        self.0.insert(field.name(), value.into());
-    }
-}
-
-impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Log {
-    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        let mut fields = Fields::new();
-        attributes.record(&mut Collect(&mut fields));
-        context.span(id).unwrap().extensions_mut().insert(fields);
-    }
-
-    fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
-        let span = context.span(id).unwrap();
-        values.record(&mut Collect(span.extensions_mut().get_mut::<Fields>().unwrap()));
-    }
-
-    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let mut fields = Fields::new();
-        event.record(&mut Collect(&mut fields));
-        for span in context.event_scope(event).into_iter().flatten() {
-            fields.extend(span.extensions().get::<Fields>().cloned().unwrap_or_default());
-        }
-        self.0.lock().unwrap().push((*event.metadata().level(), fields));
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn log_events_contain_the_original_message_id() {
-    let log = Log::default();
-    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
     let setup = Setup::new();
     let headers = Headers::from_iter([("Message-Id", "bad order-17"), ("TraceParent", "00-4bf9-00f0-01")]);
     setup.broker.publish_with_headers("orders.new", headers, "bad");
@@ -88,8 +18,10 @@ async fn log_events_contain_the_original_message_id() {
         tracing::info!("billing");
         handle(tx, message).await
     };
-    setup.consumer().attempts(2).run(handler).await.unwrap();
-    let log = log.0.lock().unwrap().clone();
+    let log = all_events(async {
+        setup.consumer().attempts(2).run(handler).await.unwrap();
+    })
+    .await;
     for (level, text, attempts) in [
         (Level::INFO, "billing", vec!["1", "2"]),
         (Level::WARN, "the message failed", vec!["1", "2"]),
@@ -118,10 +50,10 @@ async fn log_events_contain_the_original_message_id() {
 
 #[tokio::test(start_paused = true)]
 async fn broken_order_lost_lease_and_refused_message_are_logged() {
-    let log = Log::default();
-    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
-    crate::troubles::cause_each_once().await;
-    let log = log.0.lock().unwrap();
+    let log = all_events(async {
+        crate::troubles::cause_each_once().await;
+    })
+    .await;
     for (level, text, id) in [
         (Level::WARN, "out of order", "a 0"),
         (Level::WARN, "the lease is lost", "slow"),
@@ -137,8 +69,6 @@ async fn broken_order_lost_lease_and_refused_message_are_logged() {
 async fn messages_that_are_older_than_the_retention_cause_one_warning() {
     const MOMENT: Duration = Duration::from_millis(1);
     for (retention, expected) in [(MOMENT, 1), (Duration::from_secs(3_600), 0)] {
-        let log = Log::default();
-        let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(log.clone()));
         let broker = MemoryBroker::new();
         broker.publish("orders", "a", "");
         broker.publish("orders", "b", "");
@@ -146,12 +76,11 @@ async fn messages_that_are_older_than_the_retention_cause_one_warning() {
         std::thread::sleep(2 * MOMENT);
         let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap();
         let consumer = Consumer::new(broker.clone(), inbox).retention(retention);
-        consumer
-            .until(async move { broker.drained().await })
-            .run(handle)
-            .await
-            .unwrap();
-        let log = log.0.lock().unwrap();
+        let consumer = consumer.until(async move { broker.drained().await });
+        let log = all_events(async {
+            consumer.run(handle).await.unwrap();
+        })
+        .await;
         let warnings = log
             .iter()
             .filter(|(_, fields)| fields["message"].contains("older than the retention"));

@@ -6,7 +6,6 @@ mod advice;
 mod batches;
 mod brokers;
 mod chaos;
-mod checkpoints;
 #[cfg(feature = "json")]
 mod cloud_events;
 mod contention;
@@ -14,6 +13,8 @@ mod delays;
 mod destinations;
 mod early_ends;
 mod enqueued;
+#[path = "../../../tests/support/events.rs"]
+mod events;
 mod failures;
 mod head_start;
 mod ids;
@@ -28,6 +29,8 @@ mod outbox;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;
+#[path = "../../../tests/support/random.rs"]
+mod random;
 mod rate_limits;
 mod retention;
 mod reused_ids;

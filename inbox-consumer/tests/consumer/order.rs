@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, ErrorKind, Message, PendingState};
 
-use crate::chaos::Random;
+use crate::random::Random;
 use crate::store::{Commit, DriverError, Setup, Tx, handle, write};
 
 /// Returns the ordering key of a message with the payload `KEY NUMBER`.

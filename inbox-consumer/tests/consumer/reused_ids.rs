@@ -6,7 +6,7 @@ use inbox_consumer::{Consumer, Outbox};
 use inbox_core::{BoxError, Enqueued, ErrorKind, Message, MessageId, NewMessage, PendingState, Transactions};
 use tokio::time::sleep;
 
-use crate::logs::warnings;
+use crate::events::warnings;
 use crate::store::{Setup, handle};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

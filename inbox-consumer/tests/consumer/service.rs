@@ -8,7 +8,7 @@ use inbox_core::{BoxError, ErrorKind, Inbox, MemoryInbox, Message, MessageId, Ne
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::logs::warnings;
+use crate::events::warnings;
 use crate::outbox::{Answer, Scripted, event, outbox_with};
 use crate::status::line::{Line, Outage};
 use crate::store::{Effects, Setup, Tx, handle};

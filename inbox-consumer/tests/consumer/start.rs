@@ -6,7 +6,7 @@ use inbox_consumer::{Consumer, DeliveryOrder, MemoryBroker, Outbox};
 use inbox_core::{ErrorKind, Inbox, NewMessage, Result, Transactions};
 use tokio::time::sleep;
 
-use crate::logs::warnings;
+use crate::events::warnings;
 use crate::store::{Setup, Store, handle};
 
 const MINUTE: Duration = Duration::from_secs(60);

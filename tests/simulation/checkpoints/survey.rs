@@ -7,8 +7,8 @@ use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{Checkpoint, ErrorKind};
 use tokio::time::sleep;
 
-use super::{KINDS, Kind, RETENTION, SECOND, World};
-use crate::logs::warnings;
+use crate::events::warnings;
+use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 /// Purges all records, and replays the log. Returns how many messages were skipped.
 async fn replay_after_purge(world: &World) -> u64 {

@@ -8,11 +8,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 
-use super::doubts::UNACCOUNTED;
-use super::resharding::{Change, just_restored, replay, reshard};
-use super::{KINDS, Kind, SECOND, World, seeds};
-use crate::chaos::Random;
-use crate::logs::events;
+use crate::doubts::UNACCOUNTED;
+use crate::events::events;
+use crate::random::Random;
+use crate::resharding::{Change, just_restored, replay, reshard};
+use crate::{KINDS, Kind, SECOND, World, seeds};
 
 fn unversioned(kind: Kind, shards: usize) -> World {
     World {

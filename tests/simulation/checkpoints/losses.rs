@@ -5,8 +5,8 @@ use inbox_core::{ErrorKind, MessageId};
 use tokio::time::{Instant, sleep};
 use tracing::Level;
 
-use super::{KINDS, Kind, RETENTION, SECOND, World};
-use crate::logs::{events, warnings};
+use crate::events::{events, warnings};
+use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 #[tokio::test(start_paused = true)]
 async fn restore_loses_nothing_even_if_the_backup_is_older_than_the_retention() {

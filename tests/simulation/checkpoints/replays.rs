@@ -4,8 +4,8 @@ use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId, Purge};
 use tokio::time::sleep;
 
-use super::{KINDS, Kind, SECOND, World};
-use crate::logs::warnings;
+use crate::events::warnings;
+use crate::{KINDS, Kind, SECOND, World};
 
 #[tokio::test(start_paused = true)]
 async fn replay_after_a_purge_is_skipped_in_each_shard() {

@@ -7,11 +7,13 @@ use inbox_core::ErrorKind;
 use tokio::time::sleep;
 use tracing::Level;
 
-use super::database::Data;
-use super::shards::{act, lose_for_good, new_shard};
-use super::{KINDS, Kind, SECOND, World, seeds};
-use crate::chaos::Random;
-use crate::logs::{events, warnings};
+use crate::database::Data;
+use crate::events::{events, warnings};
+use crate::random::Random;
+use crate::shards::{act, lose_for_good, new_shard};
+use crate::{KINDS, Kind, SECOND, World, seeds};
+
+const MISSED_MOVE: &str = "has missed the last move";
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Change {
@@ -254,19 +256,44 @@ async fn shard_that_goes_back_to_before_the_change_is_carried_over_again() {
 
 #[tokio::test(start_paused = true)]
 async fn restore_that_undoes_a_move_is_an_error_that_names_the_shard() {
-    const ERROR: &str = "has missed the last move";
-    for kind in KINDS {
+    // The last two backups have no checkpoint.
+    let moves = [
+        (Change::Function, 1, false),
+        (Change::Function, 1, true),
+        (Change::NewLastShard, 2, true),
+    ];
+    for (kind, (change, shard, is_empty)) in KINDS.into_iter().flat_map(|kind| moves.map(|one| (kind, one))) {
         let mut world = World::with_shards(kind, 2);
         world.bill(20).await;
-        let backup = world.inboxes[1].store().backup();
-        reshard(&mut world, Change::Function);
+        let backup = if is_empty {
+            new_shard().store().backup()
+        } else {
+            world.inboxes[shard].store().backup()
+        };
+        reshard(&mut world, change);
         let run = async || _ = world.run().await;
-        assert_eq!(events(Level::ERROR, ERROR, run()).await.len(), 0);
+        assert_eq!(events(Level::ERROR, MISSED_MOVE, run()).await.len(), 0);
 
-        world.inboxes[1].store().restore(&backup);
-        let errors = events(Level::ERROR, ERROR, run()).await;
-        assert!(matches!(&errors[..], [one] if one["shard"] == "1"), "{errors:?}");
-        assert_eq!(events(Level::ERROR, ERROR, run()).await.len(), 0);
+        world.inboxes[shard].store().restore(&backup);
+        let errors = events(Level::ERROR, MISSED_MOVE, run()).await;
+        let names_it = matches!(&errors[..], [one] if one["shard"] == shard.to_string());
+        assert!(names_it, "{kind:?}, {change:?}, {is_empty}: {errors:?}");
+        assert_eq!(events(Level::ERROR, MISSED_MOVE, run()).await.len(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_without_a_move_is_not_called_one() {
+    for (kind, version) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 3)]) {
+        let mut world = World::with_shards(kind, 2);
+        world.shard_version = Some(version);
+        let empty = world.database().backup();
+        let history = async {
+            world.bill(20).await;
+            world.database().restore(&empty);
+            world.run().await;
+        };
+        assert_eq!(events(Level::ERROR, MISSED_MOVE, history).await.len(), 0);
     }
 }
 

@@ -8,9 +8,9 @@ use inbox_core::for_consumers::CheckpointTable;
 use tokio::time::sleep;
 use tracing::Level;
 
-use super::database::Data;
-use super::{KINDS, Kind, RETENTION, SECOND, World};
-use crate::logs::{events, warnings};
+use crate::database::Data;
+use crate::events::{events, warnings};
+use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 const RESTORED: &str = "restored without its checkpoints";
 pub(super) const IN_DOUBT: &str = "records are gone, up to its newest";

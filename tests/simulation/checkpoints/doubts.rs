@@ -5,8 +5,8 @@ use inbox_core::ErrorKind;
 use tokio::time::{sleep, timeout};
 use tracing::Level;
 
-use super::{KINDS, Kind, RETENTION, SECOND, World};
-use crate::logs::{events, warnings};
+use crate::events::{events, warnings};
+use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 pub(super) const UNACCOUNTED: &str = "neither a checkpoint nor a record accounts for";
 

@@ -4,10 +4,10 @@ use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{ErrorKind, Inbox};
 use tokio::time::sleep;
 
-use super::database::{Data, Database};
-use super::{KINDS, Kind, SECOND, World, seeds};
-use crate::chaos::Random;
-use crate::logs::warnings;
+use crate::database::{Data, Database};
+use crate::events::warnings;
+use crate::random::Random;
+use crate::{KINDS, Kind, SECOND, World, seeds};
 
 /// Purges all records, moves each message to the next shard, and replays the log. Returns how many were skipped.
 async fn replay_in_other_shards(world: &mut World) -> u64 {

@@ -7,12 +7,12 @@ use std::ops::Range;
 use tokio::time::sleep;
 use tracing::Level;
 
-use super::database::Data;
-use super::doubts::UNACCOUNTED;
-use super::seal::IN_DOUBT;
-use super::{KINDS, Kind, Process, RETENTION, SECOND, World, seeds};
-use crate::chaos::Random;
-use crate::logs::{Fields, all_events, warnings};
+use crate::database::Data;
+use crate::doubts::UNACCOUNTED;
+use crate::events::{Fields, all_events, warnings};
+use crate::random::Random;
+use crate::seal::IN_DOUBT;
+use crate::{KINDS, Kind, Process, RETENTION, SECOND, World, seeds};
 
 const STEPS: usize = 50;
 

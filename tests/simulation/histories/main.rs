@@ -1,4 +1,4 @@
-//! A deterministic simulation of consumers, relays, brokers and databases. `README.md` explains it.
+//! A deterministic simulation of consumers, relays, brokers and databases. `../README.md` explains it.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod actions;
@@ -22,7 +22,7 @@ use self::excuses::Excuse;
 use self::truth::{Tally, Verdict};
 use self::world::World;
 
-/// So many seeds take about a minute without optimization.
+/// So many seeds take less than a minute.
 const SEEDS: u64 = 200;
 
 fn number(name: &str) -> Option<u64> {

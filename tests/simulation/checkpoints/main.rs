@@ -1,10 +1,15 @@
 //! Checkpoints, with a simulated log and database.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod database;
 mod doubts;
+#[path = "../../support/events.rs"]
+mod events;
 mod log;
 mod losses;
 mod model;
+#[path = "../../support/random.rs"]
+mod random;
 mod replays;
 mod resharding;
 mod seal;
