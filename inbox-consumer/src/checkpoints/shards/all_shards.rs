@@ -37,6 +37,12 @@ pub(super) fn latest(stored: &[Checkpoint], partition: &str) -> Option<Sharding>
         .max_by_key(|sharding| sharding.epoch)
 }
 
+/// Returns whether a partition has had other shards. Its first start with several is an epoch too, but no move.
+fn shows_a_move(checkpoint: &Checkpoint) -> bool {
+    let Sharding { version, epoch, .. } = checkpoint.sharding;
+    (version > 0 && epoch > 1) || checkpoint.shards_since.iter().any(|since| *since > 0)
+}
+
 /// What is carried over.
 struct Move<'m> {
     subscription: &'m str,
@@ -118,8 +124,15 @@ impl<'s> AllShards<'s> {
     /// Reports each shard that has missed a move. No checkpoint says which messages were moved to it, so it still skips them.
     fn report_undone_moves(&self, partition: &str, latest_of_all: Sharding) -> Result<(), Failure> {
         let layout = |sharding: Sharding| (sharding.version, sharding.shards);
+        let may_have_new_shards = self.shards.sharding_after(latest_of_all).shards != latest_of_all.shards;
+        let has_moved = of_partition(&self.stored, partition).any(shows_a_move);
         for (site, table) in &self.tables {
-            if latest(&table.checkpoints()?, partition).is_some_and(|own| layout(own) != layout(latest_of_all)) {
+            let has_missed = match latest(&table.checkpoints()?, partition) {
+                Some(own) => layout(own) != layout(latest_of_all),
+                // A move leaves each shard with a checkpoint.
+                None => has_moved && !may_have_new_shards,
+            };
+            if has_missed {
                 tracing::error!(
                     group = %site.store.group(), partition, shard = site.shard,
                     "this shard has missed the last move of messages. If it was restored to a time before that, it lacks the \
