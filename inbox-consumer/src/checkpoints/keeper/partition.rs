@@ -227,7 +227,7 @@ impl<'c, 's> Partition<'c, 's> {
         };
         let ledger = match visit.stored {
             Some(stored) => Ledger::new(stored.clone()),
-            None => first_checkpoint(log, self.crew.shards, round, look, sharding, self.has_had_checkpoint).await?,
+            None => first_checkpoint(log, self.crew, round, look, sharding, self.has_had_checkpoint).await?,
         };
         // New deliveries need not wait for the log, which takes long with hundreds of partitions.
         let is_urgent = !visit.questions().is_empty() && look.progress.last_number.is_none();

@@ -3,16 +3,16 @@
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, Sharding};
 
+use super::crew::Crew;
 use crate::checkpoints::evidence::recognize;
 use crate::checkpoints::ledger::{Absence, Ledger, Look, Recognition, is_former_of};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader};
-use crate::checkpoints::shards::Shards;
 
 /// Creates the checkpoint of a partition that has none. If this process `has_had` one, somebody has just reset or restored it.
 pub(super) async fn first_checkpoint(
     log: &Reader,
-    shards: &Shards,
+    Crew { site, shards, .. }: &Crew<'_>,
     round: &Round<'_>,
     look: &Look<'_>,
     sharding: Sharding,
@@ -37,7 +37,10 @@ pub(super) async fn first_checkpoint(
                 delivered_after: published_at.map_or(name.since, |time| time.min(look.now).max(name.since)),
             }
         }
-        (None, _) => Absence::Unknown,
+        (None, _) => {
+            shards.check_absence(site, partition).await?;
+            Absence::Unknown
+        }
     };
     Ok(Ledger::first(
         &log.subscription,

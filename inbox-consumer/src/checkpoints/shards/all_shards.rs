@@ -37,10 +37,13 @@ pub(super) fn latest(stored: &[Checkpoint], partition: &str) -> Option<Sharding>
         .max_by_key(|sharding| sharding.epoch)
 }
 
-/// Returns whether a partition has had other shards. Its first start with several is an epoch too, but no move.
-fn shows_a_move(checkpoint: &Checkpoint) -> bool {
-    let Sharding { version, epoch, .. } = checkpoint.sharding;
-    (version > 0 && epoch > 1) || checkpoint.shards_since.iter().any(|since| *since > 0)
+/// No checkpoint says which messages were moved to the shard, so it still skips them.
+pub(super) fn report_missed_move(site: &Site, partition: &str) {
+    tracing::error!(
+        group = %site.store.group(), partition, shard = site.shard,
+        "this shard has missed the last move of messages. If it was restored to a time before that, it lacks the data that \
+         was moved to it, and a replay skips those messages; move the data and its records again"
+    );
 }
 
 /// What is carried over.
@@ -121,23 +124,12 @@ impl<'s> AllShards<'s> {
         Ok(has_worked.then_some(to))
     }
 
-    /// Reports each shard that has missed a move. No checkpoint says which messages were moved to it, so it still skips them.
+    /// Reports each shard whose checkpoint is from before the last move.
     fn report_undone_moves(&self, partition: &str, latest_of_all: Sharding) -> Result<(), Failure> {
         let layout = |sharding: Sharding| (sharding.version, sharding.shards);
-        let may_have_new_shards = self.shards.sharding_after(latest_of_all).shards != latest_of_all.shards;
-        let has_moved = of_partition(&self.stored, partition).any(shows_a_move);
         for (site, table) in &self.tables {
-            let has_missed = match latest(&table.checkpoints()?, partition) {
-                Some(own) => layout(own) != layout(latest_of_all),
-                // A move leaves each shard with a checkpoint.
-                None => has_moved && !may_have_new_shards,
-            };
-            if has_missed {
-                tracing::error!(
-                    group = %site.store.group(), partition, shard = site.shard,
-                    "this shard has missed the last move of messages. If it was restored to a time before that, it lacks the \
-                     data that was moved to it, and a replay skips those messages; move the data and its records again"
-                );
+            if latest(&table.checkpoints()?, partition).is_some_and(|own| layout(own) != layout(latest_of_all)) {
+                report_missed_move(site, partition);
             }
         }
         Ok(())

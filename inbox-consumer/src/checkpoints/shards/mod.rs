@@ -93,6 +93,11 @@ impl Shards {
         self.resharding.prepare(site, log, partition, others).await
     }
 
+    /// Reports it if a shard without a checkpoint for this partition has missed a move. Cancel safe.
+    pub(super) async fn check_absence(&self, site: &Site, partition: &str) -> Result<(), Failure> {
+        self.resharding.check_absence(site, partition).await
+    }
+
     /// Returns whether a message that the consumer has acknowledged can only have been processed in this database.
     pub(super) fn have_always_been_one(&self, sharding: Sharding) -> bool {
         self.kind == Kind::Alone && sharding.epoch == 0

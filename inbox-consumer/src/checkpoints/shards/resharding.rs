@@ -15,7 +15,7 @@ use inbox_core::operators::Sharding;
 use inbox_core::{Checkpoint, Error, ErrorKind};
 use parking_lot::Mutex;
 
-use super::all_shards::{AllShards, latest, of_partition, vote};
+use super::all_shards::{AllShards, latest, of_partition, report_missed_move, vote};
 use super::several::Several;
 use crate::checkpoints::servers::{Failure, Reader, Site};
 
@@ -29,6 +29,8 @@ pub(super) struct Resharding {
     agreed: Mutex<HashMap<Arc<str>, Sharding>>,
     /// The partitions and shards whose stored sharding was compared with the agreed one.
     compared: Mutex<HashSet<(Arc<str>, usize)>>,
+    /// The partitions in which a checkpoint shows that messages have moved.
+    moved: Mutex<HashSet<Arc<str>>>,
     /// One keeper at a time reads all shards. It leaves the last poll of each partition to the others.
     turn: tokio::sync::Mutex<HashMap<Arc<str>, Poll>>,
     polls_begun: AtomicU64,
@@ -47,6 +49,7 @@ impl Resharding {
             shards,
             agreed: Mutex::default(),
             compared: Mutex::default(),
+            moved: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
             polls_begun: AtomicU64::new(0),
             preparations: AtomicU64::new(0),
@@ -55,6 +58,7 @@ impl Resharding {
 
     /// Returns a partition's sharding, if a shard with these checkpoints is ready for it.
     pub(super) fn ready(&self, site: &Site, stored: &[Checkpoint], partition: &Arc<str>) -> Option<Sharding> {
+        self.note_move(stored, partition);
         let last = latest(stored, partition);
         let own = self.shards.sharding_after(last.unwrap_or_default());
         // The shard that has found no change may be a restored one.
@@ -68,6 +72,24 @@ impl Resharding {
         of_partition(stored, partition)
             .all(|one| one.sharding.epoch >= sharding.epoch)
             .then_some(sharding)
+    }
+
+    fn note_move(&self, stored: &[Checkpoint], partition: &Arc<str>) {
+        // A partition's first start with several shards is an epoch too, but no move.
+        let shows_move = |one: &Checkpoint| one.sharding.epoch > 1 || one.shards_since.iter().any(|since| *since > 0);
+        if of_partition(stored, partition).any(shows_move) {
+            self.moved.lock().insert(Arc::clone(partition));
+        }
+    }
+
+    /// Reports a [ready](Self::ready) shard that has no checkpoint, although a move has left each shard with one. Cancel safe.
+    pub(super) async fn check_absence(&self, site: &Site, partition: &str) -> Result<(), Failure> {
+        let has_moved = self.moved.lock().contains(partition);
+        // Another keeper may have given a new shard its checkpoint since the caller has looked.
+        if has_moved && latest(&site.table().await?.checkpoints()?, partition).is_none() {
+            report_missed_move(site, partition);
+        }
+        Ok(())
     }
 
     /// Makes shards with an earlier sharding wait until they are [prepared](Self::prepare).
@@ -134,6 +156,7 @@ impl Resharding {
             let mut shards = AllShards::read(&self.shards).await?;
             let others = others.iter().filter(|other| *other != partition && !is_ready(other));
             for one in [partition].into_iter().chain(others).collect::<Vec<_>>() {
+                self.note_move(&shards.stored, one);
                 let demanded = self.agreed.lock().get(one).map_or(0, |agreed| agreed.epoch);
                 match shards.agree(site, log, one, demanded).await {
                     Ok(sharding) => sharding.into_iter().for_each(|sharding| self.demand(one, sharding)),
