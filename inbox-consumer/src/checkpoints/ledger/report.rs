@@ -70,7 +70,8 @@ impl Reason {
             }
             Self::NoCheckpoint => {
                 "they have no record, and were acknowledged before this database had a checkpoint for their log; if their \
-                 effects are missing, rewind the subscription to this position"
+                 effects are missing, rewind the subscription to this position. If the group was renamed, do not rewind, \
+                 because that would repeat their effects"
             }
             Self::Released => "the checkpoint was released, and the broker does not return them",
         }
