@@ -17,7 +17,7 @@ pub(super) async fn law(cx: &Context) -> Check {
 }
 
 /// Parks a message that is due, and takes it.
-async fn taken(consumer: &Consumer, id: MessageId, lease: Duration) -> Check<Lease> {
+pub(super) async fn taken(consumer: &Consumer, id: MessageId, lease: Duration) -> Check<Lease> {
     consumer
         .park(&[consumer.message(id, PendingState::Waiting)], Duration::ZERO)
         .await?;

@@ -8,12 +8,13 @@ mod upkeep;
 
 use std::time::Duration;
 
-use inbox_core::{Lease, PendingState};
+use inbox_core::Lease;
 use inbox_key_value::{KeyValue, KeyValueInbox};
 
 use crate::any_database::{AnyDatabase, Calls};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem};
+use crate::laws::settle::taken;
 
 type Store = KeyValueInbox<AnyDatabase>;
 
@@ -42,10 +43,7 @@ async fn open(cx: &Context) -> Check<Store> {
 
 /// Parks a new message and takes it. No other one may be due.
 async fn running(consumer: &Consumer, lease: Duration) -> Check<Lease> {
-    let id = consumer.cx.new_id();
-    let message = consumer.message(id, PendingState::Waiting);
-    consumer.park(&[message], Duration::ZERO).await?;
-    consumer.take_only(id, lease).await
+    taken(consumer, consumer.cx.new_id(), lease).await
 }
 
 /// Returns the calls that reach the database during `work`.
