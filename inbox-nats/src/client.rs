@@ -1,5 +1,6 @@
 //! What the consumer and the publisher need beside the application's client.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::Client;
@@ -15,6 +16,23 @@ pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(4);
 /// loaded its streams.
 pub(crate) const SECOND_LOOK: Duration = Duration::from_secs(1);
 
+/// The connection that a client has when a request begins.
+pub(crate) struct Connection<'a> {
+    client: &'a Client,
+    number: u64,
+}
+
+impl<'a> Connection<'a> {
+    pub(crate) fn of(client: &'a Client) -> Self {
+        let number = client.statistics().connects.load(Ordering::Relaxed);
+        Self { client, number }
+    }
+
+    fn is_open(&self) -> bool {
+        self.client.connection_state() == State::Connected && Self::of(self.client).number == self.number
+    }
+}
+
 /// Replaces a connection on which JetStream's API does not answer.
 ///
 /// By default, async-nats notices a silent connection only after minutes. And if the server has refused or removed the
@@ -28,10 +46,11 @@ impl Reconnector {
     /// The application's other subscriptions can miss messages in a reconnect, so keep them rare.
     const INTERVAL: Duration = Duration::from_secs(10);
 
-    pub(crate) async fn after_silence(&self, client: &Client) {
-        if client.connection_state() == State::Connected && self.take_turn() {
+    /// A request that was lost with an earlier connection says nothing about the present one.
+    pub(crate) async fn after_silence(&self, silent: Connection<'_>) {
+        if silent.is_open() && self.take_turn() {
             tracing::info!("JetStream does not answer; connecting again");
-            let _ = timeout(API_TIMEOUT, client.force_reconnect()).await;
+            let _ = timeout(API_TIMEOUT, silent.client.force_reconnect()).await;
         }
     }
 

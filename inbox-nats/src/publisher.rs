@@ -21,7 +21,7 @@ use inbox_core::{Error, ErrorKind, Message, Result};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::client::{API_TIMEOUT, Reconnector, SECOND_LOOK};
+use crate::client::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK};
 use crate::duplicate::{self, SUBJECT_HEADER};
 use crate::streams::Streams;
 
@@ -150,7 +150,8 @@ impl JetStreamPublisher {
     /// Returns whether the JetStream of the context answers that it has no stream for the subject.
     async fn lacks_stream(&self, subject: &str) -> bool {
         let confirmations = || self.memory().confirmations.load(Ordering::Relaxed);
-        let before = confirmations();
+        let client = self.context.client();
+        let (before, connection) = (confirmations(), Connection::of(&client));
         let found = timeout(API_TIMEOUT, self.context.stream_by_subject(subject)).await;
         let is_silent = |error: &GetStreamByNameError| {
             let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
@@ -162,7 +163,7 @@ impl JetStreamPublisher {
             // The connection works, and a new one would lose the confirmations that other subjects wait for.
             _ if confirmations() != before => false,
             Ok(Err(_)) | Err(_) => {
-                self.memory().reconnector.after_silence(&self.context.client()).await;
+                self.memory().reconnector.after_silence(connection).await;
                 false
             }
         }

@@ -15,7 +15,7 @@ use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{API_TIMEOUT, Reconnector, SECOND_LOOK};
+use crate::client::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK};
 use crate::deliveries::Deliveries;
 use crate::message::convert;
 use crate::receipt::{REPLY, Receipt};
@@ -339,6 +339,7 @@ impl Puller {
     }
 
     async fn ask(&self) -> Result<Info> {
+        let connection = self.client.get().map(|client| Connection::of(client));
         let error = match timeout(API_TIMEOUT, self.consumer.get_info()).await {
             Ok(Ok(info)) => return Ok(info),
             Ok(Err(error)) => error,
@@ -351,8 +352,8 @@ impl Puller {
                 format!("the consumer {name} of stream {stream_name} was deleted; create it again"),
             ),
             ConsumerInfoErrorKind::TimedOut => {
-                if let Some(client) = self.client.get() {
-                    self.reconnector.after_silence(client).await;
+                if let Some(connection) = connection {
+                    self.reconnector.after_silence(connection).await;
                 }
                 let text = format!(
                     "the NATS server does not answer; if it is running, check that this user may publish to \

@@ -12,6 +12,7 @@ mod logs;
 mod order;
 mod permissions;
 mod publisher;
+mod reconnects;
 mod settings;
 
 use std::io::{BufRead, BufReader, Write};
