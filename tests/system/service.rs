@@ -226,7 +226,10 @@ async fn consumer_writes_an_invoice_and_stops_after_ctrl_c() {
     let servers = Servers::start().await;
     let (process, _) = servers.run("consumer");
     let jetstream = jetstream::new(servers.client.clone());
-    wait_for("the stream", async || jetstream.get_stream("BILLING").await.is_ok()).await;
+    // The server describes a new stream before that accepts messages. The example creates its consumer after both.
+    let consumer =
+        || jetstream.get_consumer_from_stream::<jetstream::consumer::pull::Config, _, _>("billing", "BILLING");
+    wait_for("the durable consumer", async || consumer().await.is_ok()).await;
     let mut headers = async_nats::HeaderMap::new();
     headers.insert("Nats-Msg-Id", "order-17");
     let published = jetstream.publish_with_headers("billing.orders", headers, "250".into());
