@@ -1,11 +1,18 @@
 //! Only a connection that is silent itself is replaced.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use inbox_consumer::Broker;
+use inbox_nats::JetStream;
+use inbox_nats::async_nats::jetstream::consumer::pull::Config;
+use inbox_nats::async_nats::{self, jetstream};
 use inbox_test_servers::{Fault, Proxy};
+use tokio::time::sleep;
 
-use super::*;
+use crate::{Server, until};
 
 #[tokio::test]
 async fn request_that_is_lost_with_its_connection_does_not_end_the_next_one() {
@@ -20,15 +27,12 @@ async fn request_that_is_lost_with_its_connection_does_not_end_the_next_one() {
     let broker = JetStream::new(context.get_consumer_from_stream("billing", "ORDERS").await.unwrap()).unwrap();
     // The broker learns its client from a message.
     while broker.fetch(1).await.unwrap().is_empty() {}
-    // After a fetch, pings send no request for a moment.
-    let failed_ping = async || {
-        while broker.ping().await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(20)).await
-        }
-    };
 
-    proxy.disturb(Fault::LoseAnswer);
-    failed_ping().await;
+    proxy.disturb(Fault::Silence);
+    let ping = open_ping(&broker).await;
+    context.client().flush().await.unwrap();
+    proxy.cut();
+    ping.await.unwrap_err();
     broker.ping().await.unwrap();
     assert_eq!(
         connects(),
@@ -37,7 +41,17 @@ async fn request_that_is_lost_with_its_connection_does_not_end_the_next_one() {
     );
 
     proxy.disturb(Fault::Silence);
-    failed_ping().await;
-    broker.ping().await.unwrap();
-    assert_eq!(connects(), 3, "the silent connection is replaced");
+    open_ping(&broker).await.await.unwrap_err();
+    until("the replacement of the silent connection", || connects() == 3).await;
+}
+
+/// Returns a ping that waits for the server. Just after a fetch, pings send no request.
+async fn open_ping(broker: &JetStream) -> BoxFuture<'_, inbox_core::Result<()>> {
+    loop {
+        let mut ping = broker.ping();
+        if (&mut ping).now_or_never().is_none() {
+            return ping;
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
 }
