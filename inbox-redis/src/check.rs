@@ -86,13 +86,25 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
         let problem = format!("the server rejects {name}, so records cannot be {lost}");
         health.warning(problem, "allow this user to run it");
     }
-    let (rejected, mut errors): (Vec<&str>, Vec<_>) = necessary.into_iter().unzip();
-    if let Some(error) = errors.pop() {
-        let remedy = match error::kind_of(&error) {
-            ErrorKind::Denied => format!("allow this user to run them on keys that start with `{prefix}`"),
-            _ => format!("connect to the primary that serves keys with the prefix `{prefix}`"),
-        };
-        health.fault(format!("the server rejects {}: {error}", rejected.join(", ")), remedy);
+    // A denied `EXEC` has the code of any aborted transaction. After a denied `MULTI`, others fail for that reason alone.
+    let is_only_exec = matches!(&necessary[..], [("EXEC", _)]);
+    let is_denied = |(_, error): &(_, _)| is_only_exec || error::kind_of(error) == ErrorKind::Denied;
+    let (denied, others): (Vec<_>, Vec<_>) = necessary.into_iter().partition(is_denied);
+    let (mut rejected, remedy) = if denied.is_empty() {
+        (
+            others,
+            format!("connect to the primary that serves keys with the prefix `{prefix}`"),
+        )
+    } else {
+        (
+            denied,
+            format!("allow this user to run them on keys that start with `{prefix}`"),
+        )
+    };
+    rejected.dedup_by_key(|(name, _)| *name);
+    if let Some((_, error)) = rejected.last() {
+        let names: Vec<&str> = rejected.iter().map(|(name, _)| *name).collect();
+        health.fault(format!("the server rejects {}: {error}", names.join(", ")), remedy);
     }
     Ok(())
 }

@@ -88,6 +88,7 @@ async fn check_reports_each_missing_permission() {
         user.change(&rules).await;
         let health = user.inbox.check().await.unwrap();
         assert!(!health.is_healthy(), "{rules}: {health}");
+        assert!(health.to_string().contains("allow this user"), "{rules}: {health}");
         user.change("resetkeys ~* +@all").await;
     }
     assert_eq!(user.inbox.check().await.unwrap().to_string(), "healthy");
