@@ -48,13 +48,15 @@ pub struct MemoryInbox<W = ()> {
 }
 
 struct Shared<W> {
-    state: Mutex<State<W>>,
+    state: Mutex<State>,
+    /// What the effects change. It is apart from the state, whose code is then compiled once for all `W`. Lock it second.
+    value: Mutex<W>,
     /// Wakes those that wait for a transaction when one ends.
     ended: Notify,
 }
 
 #[derive(Clone)]
-struct State<W> {
+struct State {
     records: HashMap<Key, Processed>,
     answers: HashMap<Key, Vec<u8>>,
     pending: BTreeMap<Key, Row>,
@@ -71,7 +73,6 @@ struct State<W> {
     /// The time at which the store was created. Later times follow tokio's clock, which tests can pause.
     created: (SystemTime, Instant),
     clock_ahead: Duration,
-    value: W,
 }
 
 type TxNumber = u64;
@@ -112,8 +113,8 @@ impl<W: Send + 'static> MemoryInbox<W> {
                     last_tx: 0,
                     created: (SystemTime::now(), Instant::now()),
                     clock_ahead: Duration::ZERO,
-                    value: state,
                 }),
+                value: Mutex::new(state),
                 ended: Notify::new(),
             }),
             wait: WaitPolicy::Wait,
@@ -130,7 +131,7 @@ impl<W: Send + 'static> MemoryInbox<W> {
 
     /// Passes the committed value to `look`, and returns the result.
     pub fn state<T>(&self, look: impl FnOnce(&W) -> T) -> T {
-        look(&self.shared.lock().value)
+        look(&self.shared.value())
     }
 
     /// Moves the store's clock forward, so that tests of retention do not need to wait.
@@ -146,12 +147,13 @@ impl<W: Send + 'static> MemoryInbox<W> {
     where
         W: Clone,
     {
-        let mut state = self.shared.lock().clone();
+        let original = self.shared.lock();
+        let (mut state, value) = (original.clone(), Mutex::new(self.shared.value().clone()));
         (state.in_flight, state.replacing, state.waiting) = Default::default();
         state.pending.values_mut().for_each(|row| row.locked_by = None);
         let (state, ended) = (Mutex::new(state), Notify::new());
         Self {
-            shared: Arc::new(Shared { state, ended }),
+            shared: Arc::new(Shared { state, value, ended }),
             wait: self.wait,
         }
     }
@@ -160,7 +162,7 @@ impl<W: Send + 'static> MemoryInbox<W> {
     async fn wait_for<T>(
         &self,
         waiter: TxNumber,
-        mut look: impl FnMut(&mut State<W>) -> Result<T, TxNumber>,
+        mut look: impl FnMut(&mut State) -> Result<T, TxNumber>,
     ) -> Result<T> {
         loop {
             // Subscribe before checking, so that no notification is missed.
@@ -205,13 +207,17 @@ impl<W: Send + 'static> MemoryInbox<W> {
 }
 
 impl<W> Shared<W> {
-    fn lock(&self) -> MutexGuard<'_, State<W>> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         // Only a closure from a test can panic while the lock is held, and then the test fails anyway.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    fn value(&self) -> MutexGuard<'_, W> {
+        self.value.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
-impl<W> State<W> {
+impl State {
     fn now(&self) -> SystemTime {
         let (time, since) = self.created;
         let passed = since.elapsed().saturating_add(self.clock_ahead);
@@ -219,7 +225,12 @@ impl<W> State<W> {
     }
 
     /// Claims `key`, or returns the open transaction that has claimed it.
-    fn claim(&mut self, tx: &mut MemoryTx<W>, key: &Key, fingerprint: Option<Fingerprint>) -> Result<Claim, TxNumber> {
+    fn claim<W>(
+        &mut self,
+        tx: &mut MemoryTx<W>,
+        key: &Key,
+        fingerprint: Option<Fingerprint>,
+    ) -> Result<Claim, TxNumber> {
         if let Some(processed) = self.records.get(key).or_else(|| tx.claimed.get(key)) {
             return Ok(Claim::Duplicate(*processed));
         }
@@ -235,7 +246,7 @@ impl<W> State<W> {
     }
 
     /// Registers that `waiter` waits for `holder`. Returns an error if that would be a deadlock.
-    fn wait<'s>(&mut self, shared: &'s Shared<W>, waiter: TxNumber, holder: TxNumber) -> Result<Waiting<'s, W>> {
+    fn wait<'s, W>(&mut self, shared: &'s Shared<W>, waiter: TxNumber, holder: TxNumber) -> Result<Waiting<'s, W>> {
         let mut next = Some(holder);
         while let Some(number) = next {
             if number == waiter {
@@ -344,9 +355,9 @@ impl<W: Send + 'static> Transactions for MemoryInbox<W> {
     async fn commit(&self, mut tx: Self::Tx) -> Result<()> {
         self.own(&tx)?;
         tx.enqueues.check()?;
-        let mut state = self.shared.lock();
+        let (mut state, mut value) = (self.shared.lock(), self.shared.value());
         for effect in std::mem::take(&mut tx.effects) {
-            effect(&mut state.value);
+            effect(&mut value);
         }
         for (key, processed) in std::mem::take(&mut tx.claimed) {
             state.in_flight.remove(&key);

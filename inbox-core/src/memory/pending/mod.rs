@@ -54,7 +54,7 @@ impl Row {
     }
 }
 
-impl<W> State<W> {
+impl State {
     fn next_token(&mut self) -> i64 {
         let now = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now = i64::try_from(now.as_micros()).unwrap_or_default();

@@ -4,7 +4,7 @@ use super::Row;
 use crate::memory::{MemoryInbox, NO_TX, State, TxNumber};
 use crate::{ConsumerGroup, Headers, Key, PendingChange, PendingMessage, Result, Revision, ScanPage, Scanned};
 
-impl<W> State<W> {
+impl State {
     pub(super) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Vec<Scanned> {
         // All leases have the position 0, so their ids decide.
         let order = |row: &Row| (i64::try_from(row.position).unwrap_or(i64::MAX), row.message.message.id);
@@ -76,7 +76,7 @@ pub(super) async fn change_batch<W: Send + 'static>(
 pub(super) async fn repair<W: Send + 'static>(store: &MemoryInbox<W>, repaired: &PendingMessage) -> Result<bool> {
     let is_same =
         |current: &PendingMessage| (current.state, current.message.token) == (repaired.state, repaired.message.token);
-    let repair = |state: &mut State<W>| {
+    let repair = |state: &mut State| {
         let token = state.next_token();
         let Some(pending) = state.change(&repaired.key(), PendingChange::Retry, is_same)? else {
             return Ok(false);

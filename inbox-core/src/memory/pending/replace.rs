@@ -5,9 +5,9 @@ use crate::memory::{MemoryTx, State, TxNumber};
 use crate::store::Due;
 use crate::{Key, PendingMessage, PendingState};
 
-impl<W> State<W> {
+impl State {
     /// Returns the previous message, or as an error the transaction to wait for.
-    pub(super) fn replace(
+    pub(super) fn replace<W>(
         &mut self,
         tx: &mut MemoryTx<W>,
         key: &Key,

@@ -9,7 +9,7 @@ use crate::{ConsumerGroup, Key, PendingMessage, Take};
 /// The messages that wait for each other, in order.
 type Queue<'s> = Vec<&'s Row>;
 
-impl<W> State<W> {
+impl State {
     pub(super) fn take(&mut self, group: &ConsumerGroup, take: Take) -> Vec<PendingMessage> {
         let now = self.now();
         let mut queues = self.queues(group);
