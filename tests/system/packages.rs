@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use serde_json::Value;
 
-fn metadata() -> Value {
+static METADATA: LazyLock<Value> = LazyLock::new(|| {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--locked", "--format-version", "1"])
         .current_dir(repository())
@@ -15,7 +16,7 @@ fn metadata() -> Value {
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
-}
+});
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()
@@ -31,10 +32,9 @@ fn version(text: &str) -> (u32, u32, u32) {
 /// Optional dependencies count only if they are enabled by default.
 #[test]
 fn rust_version_is_the_lowest_that_the_dependencies_allow() {
-    let metadata = metadata();
-    let packages = metadata["packages"].as_array().unwrap();
+    let packages = METADATA["packages"].as_array().unwrap();
     for (package, _) in published() {
-        let name = text(&package, "name");
+        let name = text(package, "name");
         // Not from `cargo metadata`, because other crates of this workspace enable more features.
         let output = Command::new(env!("CARGO"))
             .args([
@@ -64,7 +64,7 @@ fn rust_version_is_the_lowest_that_the_dependencies_allow() {
             }
         }
         assert_eq!(
-            version(text(&package, "rust_version")),
+            version(text(package, "rust_version")),
             needed.0,
             "{name} against {}",
             needed.1
@@ -77,13 +77,12 @@ fn is_private(package: &Value) -> bool {
 }
 
 /// Returns the published packages of this workspace, with their folders.
-fn published() -> Vec<(Value, PathBuf)> {
-    let mut packages = metadata()["packages"].take();
-    let members = packages.as_array_mut().unwrap().drain(..);
+fn published() -> Vec<(&'static Value, PathBuf)> {
+    let members = METADATA["packages"].as_array().unwrap().iter();
     let members = members.filter(|package| package["source"].is_null() && !is_private(package));
     let published: Vec<_> = members
         .map(|package| {
-            let folder = Path::new(text(&package, "manifest_path")).parent().unwrap().to_owned();
+            let folder = Path::new(text(package, "manifest_path")).parent().unwrap().to_owned();
             (package, folder)
         })
         .collect();
@@ -94,9 +93,9 @@ fn published() -> Vec<(Value, PathBuf)> {
 #[test]
 fn published_packages_have_complete_metadata() {
     for (package, _) in published() {
-        let name = text(&package, "name");
+        let name = text(package, "name");
         for field in ["description", "license", "readme", "rust_version"] {
-            assert!(!text(&package, field).is_empty(), "{name} has no {field}");
+            assert!(!text(package, field).is_empty(), "{name} has no {field}");
         }
         for field in ["keywords", "categories"] {
             assert!(!package[field].as_array().unwrap().is_empty(), "{name} has no {field}");
