@@ -62,9 +62,7 @@ async fn the_kind_of_an_error_survives_wrapping() {
             fail(error).await,
             fail(|| Declined(error())).await,
             fail(|| Declined(Declined(error()).into())).await,
-            #[cfg(feature = "anyhow")]
             fail(|| anyhow::Error::from(Declined(error()))).await,
-            #[cfg(feature = "anyhow")]
             fail(|| anyhow::Error::from(Declined(error())).context("billing")).await,
         ] {
             assert_eq!((failed.kind(), runs), expected, "{failed:?}");
@@ -81,7 +79,6 @@ async fn the_handlers_error_is_the_source() {
     );
     assert!(error.downcast_ref::<Declined>().is_some());
 
-    #[cfg(feature = "anyhow")]
     {
         let (error, _) = fail(|| anyhow::Error::from(Declined("no limit left".into()))).await;
         assert!(error.downcast_ref::<Declined>().is_some(), "{error:?}");

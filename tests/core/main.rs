@@ -13,10 +13,8 @@ mod input;
 mod lease;
 mod memory;
 mod message_id;
-#[cfg(feature = "metrics")]
 mod metrics;
 mod model;
-#[cfg(feature = "opentelemetry")]
 mod opentelemetry;
 mod operators;
 mod process;
