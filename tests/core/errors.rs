@@ -79,10 +79,8 @@ async fn the_handlers_error_is_the_source() {
     );
     assert!(error.downcast_ref::<Declined>().is_some());
 
-    {
-        let (error, _) = fail(|| anyhow::Error::from(Declined("no limit left".into()))).await;
-        assert!(error.downcast_ref::<Declined>().is_some(), "{error:?}");
-    }
+    let (error, _) = fail(|| anyhow::Error::from(Declined("no limit left".into()))).await;
+    assert!(error.downcast_ref::<Declined>().is_some(), "{error:?}");
 }
 
 /// Operators see many errors in a list, where the same first words would hide the differences.
