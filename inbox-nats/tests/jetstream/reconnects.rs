@@ -1,7 +1,6 @@
 //! Only a connection that is silent itself is replaced.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -10,7 +9,6 @@ use inbox_nats::JetStream;
 use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::{self, jetstream};
 use inbox_test_servers::{Fault, Proxy};
-use tokio::time::sleep;
 
 use crate::{Server, until};
 
@@ -47,11 +45,8 @@ async fn request_that_is_lost_with_its_connection_does_not_end_the_next_one() {
 
 /// Returns a ping that waits for the server. Just after a fetch, pings send no request.
 async fn open_ping(broker: &JetStream) -> BoxFuture<'_, inbox_core::Result<()>> {
-    loop {
-        let mut ping = broker.ping();
-        if (&mut ping).now_or_never().is_none() {
-            return ping;
-        }
-        sleep(Duration::from_millis(20)).await;
-    }
+    until("a ping that sends a request", || broker.ping().now_or_never().is_none()).await;
+    let mut ping = broker.ping();
+    assert!((&mut ping).now_or_never().is_none());
+    ping
 }
