@@ -61,7 +61,7 @@ impl Answer {
 /// What is stored of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stored {
-    pub(crate) has_record: bool,
+    has_record: bool,
     pub(crate) state: Option<PendingState>,
     attempts: u32,
     is_repaired: bool,

@@ -44,14 +44,21 @@ async fn delete_page(
     after: Option<PurgeCursor>,
 ) -> Result<Purged> {
     let (sql, mut tx) = (&store.sql.old, store.begin().await?);
-    let page = tx.script(vec![sql.lock_page(group, purge, after)]).await?.rows;
-    let mut ids = Vec::new();
+    let page = tx.script(vec![sql.page(group, purge, after)]).await?.rows;
+    let mut free = Vec::new();
     for row in &page {
         if parse(row, 2)? {
-            ids.push(get(row, 0)?);
+            free.push(get(row, 0)?);
         }
     }
-    let removed = tx.script(sql.delete_records(group, &ids)).await?.changed.iter().sum();
+    // Another purge skips what this one has locked, so it locks only what it will delete.
+    let locked: Vec<Uuid> = tx.script(sql.lock_records(group, purge, &free)).await?.ids()?;
+    let removed = tx
+        .script(sql.delete_records(group, &locked))
+        .await?
+        .changed
+        .iter()
+        .sum();
     let purged = if let Some(last) = page.get(purge.step.get() as usize - 1) {
         Purged::new(removed, true).continued_at(PurgeCursor {
             time: get(last, 1)?,

@@ -135,18 +135,11 @@ async fn race(
     });
     let mut answers = Tasks::start(tasks).join().await?;
     answers.sort_unstable();
-    let answers = [answers[0].1, answers[1].1];
-    let mut outcome = comparable(pair, answers, one.stored(id).await?);
+    let outcome = comparable(pair, [answers[0].1, answers[1].1], one.stored(id).await?);
     let mut allowed = Vec::new();
     // One of them may also step aside, because the other has a lock.
     for places in [&[0, 1][..], &[1, 0], &[0], &[1]] {
         allowed.push(in_order(history, pair, places, id).await?);
-    }
-    // A purge that has deleted the message may step aside at its record, which then waits for the next purge.
-    let has_only_record = outcome.1.has_record && outcome.1.state.is_none();
-    if pair.contains(&Purge) && has_only_record && !allowed.contains(&outcome) {
-        cx.retry(|| one.perform(Purge, lease, Duration::ZERO)).await?;
-        outcome = comparable(pair, answers, one.stored(id).await?);
     }
     expect(
         allowed.contains(&outcome),

@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    ConsumerGroup, KeyQueue, MessageId, PendingChange, PendingMessage, Result, Revision, ScanPage, Scanned,
-    Transactions, stored_ordering_key,
+    ConsumerGroup, KeyQueue, MessageId, PendingChange, PendingMessage, PendingState, Result, Revision, ScanPage,
+    Scanned, Transactions, stored_ordering_key,
 };
 
 use super::ordering::Queues;
@@ -94,7 +94,7 @@ pub(super) async fn queues(
     rows.iter().map(queue).collect()
 }
 
-/// Locks the messages, compares them, and changes those that match. Skips those that someone else is changing.
+/// Locks the messages, compares them, and changes those that match.
 async fn change_in(
     tx: &mut MySqlTx,
     sql: &Statements,
@@ -102,22 +102,64 @@ async fn change_in(
     change: PendingChange,
     messages: &[Revision],
 ) -> Result<Vec<bool>> {
-    let ids: Vec<Uuid> = messages.iter().map(|seen| seen.id.as_uuid()).collect();
-    let index_of: HashMap<Uuid, usize> = ids.iter().copied().zip(0..).collect();
-    let locked = tx.script(for_ids(&ids, |ids| sql.operators.lock(group, ids))).await?;
-    let (mut answers, mut matching, mut freed_keys) = (vec![false; ids.len()], Vec::new(), HashSet::new());
-    for row in &locked.rows {
-        let (id, state): (Uuid, _) = (get(row, 0)?, row::state(row, 1)?);
-        if messages[index_of[&id]].matches(state, get(row, 2)?) {
-            answers[index_of[&id]] = true;
-            matching.push(id);
-            if change == PendingChange::Discard {
-                freed_keys.extend(get::<Option<Vec<u8>>>(row, 3)?);
-            }
-        }
-    }
-    tx.script(for_ids(&matching, |ids| sql.operators.change(group, change, ids)))
+    let matching = lock_matching(tx, sql, group, messages).await?;
+    let ids: Vec<Uuid> = matching.iter().map(|message| message.id).collect();
+    tx.script(for_ids(&ids, |ids| sql.operators.change(group, change, ids)))
         .await?;
-    Queues::new(tx, sql, group).hand_over(freed_keys).await?;
-    Ok(answers)
+    if change == PendingChange::Discard {
+        let freed_keys: HashSet<_> = matching.into_iter().filter_map(|message| message.blocked_key).collect();
+        Queues::new(tx, sql, group).hand_over(freed_keys).await?;
+    }
+    let changed: HashSet<Uuid> = ids.into_iter().collect();
+    let answers = messages.iter().map(|seen| changed.contains(&seen.id.as_uuid()));
+    Ok(answers.collect())
+}
+
+/// Locks and returns the messages that are still as the operator saw them.
+async fn lock_matching(
+    tx: &mut MySqlTx,
+    sql: &Statements,
+    group: &ConsumerGroup,
+    messages: &[Revision],
+) -> Result<Vec<Current>> {
+    let sql = &sql.operators;
+    let revisions: HashMap<Uuid, &Revision> = messages.iter().map(|seen| (seen.id.as_uuid(), seen)).collect();
+    let matches = |message: &Current| revisions[&message.id].matches(message.state, message.token);
+    let mut ids: Vec<Uuid> = revisions.keys().copied().collect();
+    ids.sort_unstable();
+
+    let mut locked = Current::select(tx, for_ids(&ids, |ids| sql.lock_free(group, ids))).await?;
+    let locked_ids: HashSet<Uuid> = locked.iter().map(|message| message.id).collect();
+    ids.retain(|id| !locked_ids.contains(id));
+
+    // Whoever holds a lock may change nothing, so a lock is no reason to give up. A handler's message does not match.
+    let mut busy = Current::select(tx, for_ids(&ids, |ids| sql.read(group, ids))).await?;
+    busy.retain(matches);
+    let locks = busy.iter().map(|message| sql.lock(group, message.id));
+    locked.extend(Current::select(tx, locks.collect()).await?);
+
+    locked.retain(matches);
+    Ok(locked)
+}
+
+/// What a change needs to know of a stored message.
+struct Current {
+    id: Uuid,
+    state: PendingState,
+    token: i64,
+    blocked_key: Option<Vec<u8>>,
+}
+
+impl Current {
+    async fn select(tx: &mut MySqlTx, statements: Vec<String>) -> Result<Vec<Self>> {
+        let read = |row| {
+            Ok(Self {
+                id: get(row, 0)?,
+                state: row::state(row, 1)?,
+                token: get(row, 2)?,
+                blocked_key: get(row, 3)?,
+            })
+        };
+        tx.script(statements).await?.rows.iter().map(read).collect()
+    }
 }

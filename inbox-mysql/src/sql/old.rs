@@ -6,7 +6,7 @@ use inbox_core::{ConsumerGroup, Purge, PurgeCursor, duration_to_micros};
 use super::fragments::{EPOCH, NOW, is_group, literal, time};
 use super::schema::Schema;
 
-const IDS_PER_DELETE: usize = 1_000;
+const IDS_PER_STATEMENT: usize = 1_000;
 
 pub(crate) struct Old {
     table: String,
@@ -49,9 +49,9 @@ impl Old {
         )
     }
 
-    /// Locks the next old records. Selects their ids, their times in microseconds since 1970, and whether they have no
-    /// pending message. Every index ends with the primary key, so `by_age` has this order.
-    pub(crate) fn lock_page(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> String {
+    /// Selects the next old records: their ids, their times in microseconds since 1970, and whether they have no pending
+    /// message. Every index ends with the primary key, so `by_age` has this order.
+    pub(crate) fn page(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> String {
         let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
         let is_next = after.map_or("TRUE".into(), |last| {
             let (time, id) = (time(last.time), literal(last.position.to_be_bytes()));
@@ -60,10 +60,20 @@ impl Old {
         format!(
             "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), {is_free} \
              FROM {table} r FORCE INDEX (by_age) WHERE {is_group} AND processed_at < {} AND {is_next} \
-             ORDER BY processed_at, event_id LIMIT {} FOR UPDATE SKIP LOCKED",
+             ORDER BY processed_at, event_id LIMIT {}",
             cutoff(purge),
             purge.step
         )
+    }
+
+    /// Locks those of the records that are still old, and that nobody else has locked. Selects their ids.
+    pub(crate) fn lock_records(&self, group: &ConsumerGroup, purge: &Purge, ids: &[Uuid]) -> Vec<String> {
+        let cutoff = cutoff(purge);
+        let statement = |ids| {
+            let records = rows_with(&self.table, group, ids);
+            format!("SELECT r.event_id FROM {records} WHERE r.processed_at < {cutoff} FOR UPDATE SKIP LOCKED")
+        };
+        ids.chunks(IDS_PER_STATEMENT).map(statement).collect()
     }
 
     pub(crate) fn delete_pending(&self, group: &ConsumerGroup, ids: &[Uuid]) -> Vec<String> {
@@ -80,17 +90,21 @@ fn cutoff(purge: &Purge) -> String {
     format!("{NOW} - INTERVAL {} MICROSECOND", duration_to_micros(purge.older_than))
 }
 
+fn delete(table: &str, group: &ConsumerGroup, ids: &[Uuid], condition: &str) -> Vec<String> {
+    let statement = |ids| format!("DELETE r FROM {} WHERE {condition}", rows_with(table, group, ids));
+    ids.chunks(IDS_PER_STATEMENT).map(statement).collect()
+}
+
+/// Returns a join in which `r` is the row with each id.
+///
 /// Unlike a list after `IN`, a join never reads other rows, and so never waits for a consumer. The server reads the ids from
 /// JSON much faster than from a union.
-fn delete(table: &str, group: &ConsumerGroup, ids: &[Uuid], condition: &str) -> Vec<String> {
-    let statement = |ids: &[Uuid]| {
-        let ids: Vec<String> = ids.iter().map(|id| format!("\"{}\"", id.simple())).collect();
-        format!(
-            "DELETE r FROM JSON_TABLE('[{}]', '$[*]' COLUMNS (id CHAR(32) CHARACTER SET ascii PATH '$')) ids \
-             STRAIGHT_JOIN {table} r FORCE INDEX (PRIMARY) ON r.event_id = UNHEX(ids.id) AND r.{} WHERE {condition}",
-            ids.join(","),
-            is_group(group)
-        )
-    };
-    ids.chunks(IDS_PER_DELETE).map(statement).collect()
+fn rows_with(table: &str, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+    let ids: Vec<String> = ids.iter().map(|id| format!("\"{}\"", id.simple())).collect();
+    format!(
+        "JSON_TABLE('[{}]', '$[*]' COLUMNS (id CHAR(32) CHARACTER SET ascii PATH '$')) ids \
+         STRAIGHT_JOIN {table} r FORCE INDEX (PRIMARY) ON r.event_id = UNHEX(ids.id) AND r.{}",
+        ids.join(","),
+        is_group(group)
+    )
 }

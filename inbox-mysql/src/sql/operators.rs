@@ -51,13 +51,23 @@ impl Operators {
         )
     }
 
-    /// Locks the messages that no other transaction has locked. Selects their ids, states, tokens and the keys they block.
-    pub(crate) fn lock(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+    /// Selects the ids, states and tokens of messages, and the keys that they block.
+    pub(crate) fn read(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         let (table, ids, is_group) = (&self.table, literals(ids), is_group(group));
         format!(
             "SELECT event_id, {STATE}, token, blocked_key FROM {table} FORCE INDEX (PRIMARY) \
-             WHERE event_id IN ({ids}) AND {is_group} FOR UPDATE SKIP LOCKED"
+             WHERE event_id IN ({ids}) AND {is_group}"
         )
+    }
+
+    /// Like [`read`](Self::read), but locks the messages, and skips those that another transaction has locked.
+    pub(crate) fn lock_free(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+        format!("{} FOR UPDATE SKIP LOCKED", self.read(group, ids))
+    }
+
+    /// Like [`read`](Self::read), but waits for the lock of one message.
+    pub(crate) fn lock(&self, group: &ConsumerGroup, id: Uuid) -> String {
+        format!("{} FOR UPDATE", self.read(group, &[id]))
     }
 
     pub(crate) fn change(&self, group: &ConsumerGroup, change: PendingChange, ids: &[Uuid]) -> String {

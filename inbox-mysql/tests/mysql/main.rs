@@ -13,6 +13,7 @@ mod database;
 mod early_ends;
 mod gateway;
 mod limits;
+mod locks;
 mod messages;
 mod migration;
 mod moved;

@@ -392,6 +392,9 @@ pub trait Pending: InboxStore {
     /// Changes those of some distinct messages that still [match](Revision::matches) their revision. Returns for each
     /// whether it was changed. Keeps their tokens, and does not wait for messages that consumers are processing.
     ///
+    /// Of two overlapping calls that could each change a message, at least one does. So a call must not skip a message because
+    /// another one has locked it, unless that one is going to change it.
+    ///
     /// The caller passes only states that the change [starts from](PendingChange::starts_from). The default
     /// implementation compares and changes each message in two steps. Stores should do both in one.
     ///
