@@ -1,4 +1,4 @@
-//! Runs the examples and a consumer with a real database on ElasticMQ and moto. `scripts/test-sqs` runs this test.
+//! Runs the examples and a consumer with a real database on ElasticMQ and moto. `scripts/test system` runs this test.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

@@ -1,4 +1,4 @@
-//! Runs the system tests for brokers on Kafka. `scripts/test-kafka` runs this test.
+//! Runs the system tests for brokers on Kafka. `scripts/test system` runs this test.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

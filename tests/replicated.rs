@@ -1,4 +1,4 @@
-//! Tests `examples/publish` on a JetStream cluster. `scripts/test-replicated` runs this test.
+//! Tests `examples/publish` on a JetStream cluster. `scripts/test replicated` runs this test.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

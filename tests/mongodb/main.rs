@@ -1,4 +1,4 @@
-//! Tests `billing`, the command, the page and the HTTP layer on MongoDB. `scripts/test-mongodb` runs this test, after it
+//! Tests `billing`, the command, the page and the HTTP layer on MongoDB. `scripts/test system` runs this test, after it
 //! has built the programs.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]

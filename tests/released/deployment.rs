@@ -43,6 +43,11 @@ pub(crate) fn released_has_checkpoints() -> bool {
     !["0a1ab31", "09cf252"].contains(&released_commit().as_str())
 }
 
+/// Returns whether [`Version::Released`] knows timers, schedules and rate limits.
+pub(crate) fn released_has_timers() -> bool {
+    released_has_checkpoints() && released_commit() != "6abc485"
+}
+
 /// Returns the 400 events of the sample. A second copy would be processed again after a purge.
 pub(crate) fn distinct_events() -> Vec<String> {
     let (sample, mut ids) = (std::fs::read_to_string(capture()).unwrap(), HashSet::new());

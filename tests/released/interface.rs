@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
+use std::time::Duration;
 
+use inbox::sqlite::SqliteInbox;
+use inbox::{Inbox, Timer, Transactions};
 use serde_json::Value;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, released_has_checkpoints, succeed};
+use crate::deployment::{Deployment, Process, released_has_checkpoints, released_has_timers, succeed};
 use crate::program::Store;
 
 /// What a script could rely on, such as `stats .dead: number`.
@@ -81,7 +84,20 @@ async fn with_dead_letter(version: Version) -> (Deployment, String) {
     let deployment = Deployment::start(Store::sqlite()).await;
     deployment.billing(version, "--poison 50").output().unwrap();
     let dead: Value = serde_json::from_str(&succeed(deployment.inbox(version, "pending list --json"))).unwrap();
+    if released_has_timers() {
+        set_timer(&deployment.store().url()).await;
+    }
     (deployment, dead["id"].as_str().unwrap().into())
+}
+
+async fn set_timer(url: &str) {
+    let store = SqliteInbox::open(url.strip_prefix("sqlite:").unwrap()).await.unwrap();
+    let inbox = Inbox::new(store, "billing").unwrap();
+    let timer = Timer::new("remind", "17").unwrap().id("remind-17").subject("reminders");
+    let mut tx = inbox.store().begin().await.unwrap();
+    let in_a_day = timer.after(Duration::from_hours(24));
+    inbox.set_timer(&mut tx, in_a_day).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
 }
 
 #[tokio::test]
@@ -122,8 +138,16 @@ async fn json_fields_and_exit_codes_stay() {
         "checkpoints reset",
         "checkpoints reset --yes",
     ];
+    const SINCE_TIMERS: &[&str] = &[
+        "timers",
+        "timers show remind",
+        "timers show unknown",
+        "timers run remind",
+        "timers cancel remind",
+    ];
     let first = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
-    let commands: Vec<_> = first.chain(COMMANDS).collect();
+    let second = SINCE_TIMERS.iter().filter(|_| released_has_timers());
+    let commands: Vec<_> = first.chain(second).chain(COMMANDS).collect();
     let observe = async |version| {
         let (deployment, id) = with_dead_letter(version).await;
         let mut facts = Facts::new();
@@ -186,8 +210,14 @@ async fn routes_of_the_page_stay() {
         ("GET /icon.svg", ""),
     ];
     const SINCE_CHECKPOINTS: &[(&str, &str)] = &[("POST /pause", "group=billing"), ("POST /resume", "group=billing")];
-    let last = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
-    let requests: Vec<_> = REQUESTS.iter().chain(last).collect();
+    const SINCE_TIMERS: &[(&str, &str)] = &[
+        ("GET /timers?group=billing", ""),
+        ("GET /timers?group=billing&name=remind&request=cancel", ""),
+        ("POST /request-timer", "group=billing&name=remind&request=cancel"),
+    ];
+    let pauses = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
+    let timers = SINCE_TIMERS.iter().filter(|_| released_has_timers());
+    let requests: Vec<_> = REQUESTS.iter().chain(pauses).chain(timers).collect();
     let observe = async |version| {
         let (deployment, id) = with_dead_letter(version).await;
         let mut command = deployment.inbox(version, "ui --json --listen 127.0.0.1:0");

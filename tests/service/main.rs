@@ -1,5 +1,10 @@
 //! Runs the examples `service` and `consumer` on PostgreSQL and JetStream.
 
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+#[path = "../support/example.rs"]
+mod example;
+
 use std::io;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -18,7 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::program::example;
+use crate::example::example;
 
 /// Runs the example's own tests here, because a test program of its own would take longer to compile.
 #[allow(dead_code, reason = "nothing calls its `main`")]

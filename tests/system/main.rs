@@ -25,14 +25,6 @@ mod payments;
 mod program;
 #[cfg(feature = "nats")]
 mod publish;
-#[cfg(all(
-    feature = "http",
-    feature = "json",
-    feature = "nats",
-    feature = "postgres",
-    feature = "service"
-))]
-mod service;
 #[cfg(all(feature = "nats", feature = "redis"))]
 mod shards;
 #[cfg(feature = "json")]

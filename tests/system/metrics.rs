@@ -219,6 +219,10 @@ fn released_metrics_stay() {
         inbox_dead_letters_total{GROUP}
         # TYPE inbox_paused gauge
         inbox_paused{GROUP}
+        # TYPE inbox_timers_lateness_seconds gauge
+        inbox_timers_lateness_seconds{GROUP}
+        # TYPE inbox_cancelled_enqueues_total counter
+        inbox_cancelled_enqueues_total{GROUP}
         # TYPE inbox_postponed_total counter
         inbox_postponed_total{GROUP}
         # TYPE inbox_lost_leases_total counter

@@ -201,3 +201,29 @@ fn only_the_feature_mongodb_builds_its_driver() {
         assert_eq!(found, [expected; 3], "{features:?}");
     }
 }
+
+/// Otherwise, `scripts/test` and the rest of CI would each compile a dependency, and all that depends on it.
+#[test]
+fn one_package_shares_its_dependencies_with_the_workspace() {
+    let dependencies = |selection: &str| -> BTreeSet<String> {
+        let output = Command::new(env!("CARGO"))
+            .args(["tree", "--locked", "--prefix=none", "--format={p} {f}"])
+            .args(selection.split(' '))
+            .current_dir(repository())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let tree = String::from_utf8(output.stdout).unwrap();
+        // Our own packages have their path in parentheses.
+        let lines = tree.lines().filter(|line| !line.contains(" (/"));
+        lines.map(|line| line.trim_end_matches(" (*)").into()).collect()
+    };
+    let one = dependencies("--package inbox-test-features");
+    let all = dependencies("--workspace --all-features");
+    assert!(one.len() > 100, "{one:#?}");
+    let different: Vec<_> = one.difference(&all).collect();
+    assert!(
+        different.is_empty(),
+        "the workspace gives these further features; add them to tests/features/Cargo.toml: {different:#?}"
+    );
+}

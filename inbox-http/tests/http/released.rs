@@ -1,4 +1,4 @@
-//! Answers that the commits 09cf252 and 6abc485 have stored.
+//! Answers that released commits have stored.
 
 #[allow(clippy::duplicate_mod, reason = "the tests of each commit stand alone")]
 #[path = "../fixtures/requests.rs"]
@@ -18,6 +18,11 @@ async fn answers_of_09cf252_are_replayed_only_for_the_same_requests() {
 #[tokio::test]
 async fn answers_of_6abc485_are_replayed_only_for_the_same_requests() {
     assert_replays(include_str!("../fixtures/6abc485.sql")).await;
+}
+
+#[tokio::test]
+async fn answers_of_84f0403_are_replayed_only_for_the_same_requests() {
+    assert_replays(include_str!("../fixtures/84f0403.sql")).await;
 }
 
 async fn assert_replays(dump: &'static str) {

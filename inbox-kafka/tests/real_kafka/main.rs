@@ -1,4 +1,4 @@
-//! Tests on a real Apache Kafka. Run them with `scripts/test-kafka`.
+//! Tests on a real Apache Kafka. Run them with `scripts/test kafka`.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic")]
 

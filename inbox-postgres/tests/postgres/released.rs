@@ -1,9 +1,11 @@
-//! Data that the commits 09cf252 and 6abc485 have written.
+//! Data that released commits have written.
 
 #[path = "../../../tests/released/data/check.rs"]
 mod check;
 #[path = "../../../tests/released/data/check_checkpoints.rs"]
 mod checkpoints;
+#[path = "../../../tests/released/data/check_timers.rs"]
+mod timers;
 
 use crate::database::{Database, Store};
 
@@ -30,4 +32,23 @@ async fn checkpoints_of_6abc485_open_whole_and_skip_a_replay() {
     let first = load(include_str!("../fixtures/6abc485.sql")).await;
     let second = load(include_str!("../fixtures/6abc485-shard-1.sql")).await;
     checkpoints::open_whole_and_skip_a_replay(first.clone(), &[first, second]).await;
+}
+
+#[tokio::test]
+async fn data_of_84f0403_opens_whole_and_is_worked_off() {
+    let store = load(include_str!("../fixtures/84f0403.sql")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn checkpoints_of_84f0403_open_whole_and_skip_a_replay() {
+    let first = load(include_str!("../fixtures/84f0403.sql")).await;
+    let second = load(include_str!("../fixtures/84f0403-shard-1.sql")).await;
+    checkpoints::open_whole_and_skip_a_replay(first.clone(), &[first, second]).await;
+}
+
+#[tokio::test]
+async fn timers_of_84f0403_open_whole_and_continue() {
+    let store = load(include_str!("../fixtures/84f0403.sql")).await;
+    timers::open_whole_and_continue(store).await;
 }

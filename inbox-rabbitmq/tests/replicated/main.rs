@@ -1,4 +1,4 @@
-//! Tests with a cluster of three nodes. `scripts/test-replicated` runs them.
+//! Tests with a cluster of three nodes. `scripts/test replicated` runs them.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

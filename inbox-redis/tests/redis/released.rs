@@ -1,9 +1,11 @@
-//! Data that the commits 09cf252 and 6abc485 have written.
+//! Data that released commits have written.
 
 #[path = "../../../tests/released/data/check.rs"]
 mod check;
 #[path = "../../../tests/released/data/check_checkpoints.rs"]
 mod checkpoints;
+#[path = "../../../tests/released/data/check_timers.rs"]
+mod timers;
 
 use inbox_redis::RedisInbox;
 use inbox_redis::redis::cmd;
@@ -38,4 +40,25 @@ async fn checkpoints_of_6abc485_open_whole_and_skip_a_replay() {
     let shards = builder.find_shards(&server.url().parse().unwrap()).await.unwrap();
     assert_eq!(shards.stores().len(), 2);
     checkpoints::open_whole_and_skip_a_replay(store, shards.stores()).await;
+}
+
+#[tokio::test]
+async fn data_of_84f0403_opens_whole_and_is_worked_off() {
+    let (_server, store) = load(include_str!("../fixtures/84f0403.txt")).await;
+    check::opens_whole_and_is_worked_off(store).await;
+}
+
+#[tokio::test]
+async fn checkpoints_of_84f0403_open_whole_and_skip_a_replay() {
+    let (server, store) = load(include_str!("../fixtures/84f0403.txt")).await;
+    let builder = RedisInbox::builder().prefix("{shop}:inbox");
+    let shards = builder.find_shards(&server.url().parse().unwrap()).await.unwrap();
+    assert_eq!(shards.stores().len(), 2);
+    checkpoints::open_whole_and_skip_a_replay(store, shards.stores()).await;
+}
+
+#[tokio::test]
+async fn timers_of_84f0403_open_whole_and_continue() {
+    let (_server, store) = load(include_str!("../fixtures/84f0403.txt")).await;
+    timers::open_whole_and_continue(store).await;
 }

@@ -1,4 +1,4 @@
-//! Tests with ElasticMQ and moto. `scripts/test-sqs` runs them.
+//! Tests with ElasticMQ and moto. `scripts/test sqs` runs them.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

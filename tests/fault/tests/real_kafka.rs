@@ -1,4 +1,4 @@
-//! Runs each fault once on Kafka. `scripts/test-kafka` runs this test.
+//! Runs each fault once on Kafka. `scripts/test faults` runs this test.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

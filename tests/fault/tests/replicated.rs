@@ -1,4 +1,4 @@
-//! Runs each fault once on a RabbitMQ cluster, and one failover that loses commits. `scripts/test-replicated` runs these
+//! Runs each fault once on a RabbitMQ cluster, and one failover that loses commits. `scripts/test faults` runs these
 //! tests.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]

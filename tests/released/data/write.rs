@@ -1,4 +1,4 @@
-//! Writes the fixtures `09cf252.*` and `6abc485.*`. It compiles as an example of these commits: see README.md.
+//! Writes the fixtures `09cf252.*`, `6abc485.*` and `84f0403.*`. It compiles as an example of these commits: see README.md.
 
 mod messages;
 mod requests;
@@ -26,6 +26,8 @@ async fn main() -> Result<(), BoxError> {
         ("mongodb", _) => write(inbox::mongodb::MongoInbox::connect(&url).await?).await,
         ("redis", _) => write(RedisInbox::connect(&*url).await?).await,
         ("sqlite", path) => write(SqliteInbox::builder().open(path).await?).await,
+        #[cfg(feature = "redb")]
+        ("redb", path) => write(inbox_key_value::KeyValueInbox::new(custom_store::Redb::open(path)?)).await,
         ("http", path) => {
             let inbox = Inbox::new(SqliteInbox::builder().open(path).await?, "api")?;
             inbox.setup().await?;

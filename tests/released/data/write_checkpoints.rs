@@ -1,4 +1,4 @@
-//! Adds checkpoints to the fixtures `6abc485*`. It compiles as an example of that commit: see README.md.
+//! Adds checkpoints to the fixtures `6abc485*` and `84f0403*`. It compiles as an example of these commits: see README.md.
 
 mod groups;
 mod log;
@@ -35,6 +35,11 @@ async fn main() -> Result<(), BoxError> {
         }
         "mongodb" => write_both(&urls, async |url| Ok(MongoInbox::connect(url).await?)).await,
         "sqlite" => write_both(&urls, async |url| Ok(SqliteInbox::open(&url["sqlite:".len()..]).await?)).await,
+        #[cfg(feature = "redb")]
+        "redb" => {
+            let open = async |url: &str| Ok(custom_store::Redb::open(&url["redb:".len()..])?);
+            write_both(&urls, async |url| open(url).await.map(inbox_key_value::KeyValueInbox::new)).await
+        }
         "redis" => {
             let builder = RedisInbox::builder().prefix("{shop}:inbox");
             let shards = builder.connect_shards(&urls[0].parse()?, 2).await?;

@@ -14,19 +14,30 @@ pub(crate) fn find(name: &str, package: &str) -> PathBuf {
         folders.extend(std::env::split_paths(&path));
     }
     folders.extend(["/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/usr/bin"].map(PathBuf::from));
-    folders.extend(unpacked());
+    folders.extend(unpacked().into_iter().flatten());
     folders
         .into_iter()
         .map(|folder| folder.join(name))
         .find(|program| program.is_file())
-        .unwrap_or_else(|| panic!("the program `{name}` is missing; run scripts/test, or install {package}"))
+        .unwrap_or_else(|| {
+            panic!("the program `{name}` is missing; run this test with scripts/test, or install {package}")
+        })
 }
 
-/// Returns the folder that `scripts/program debian` prints, unless another user could have filled it.
-fn unpacked() -> Option<PathBuf> {
+/// Returns the folders in which `scripts/program` unpacks Debian's servers, unless another user could have filled them.
+fn unpacked() -> Option<[PathBuf; 7]> {
+    const NAMES: [&str; 7] = [
+        "postgresql",
+        "pgbouncer",
+        "mariadb",
+        "redis",
+        "nats-server",
+        "rabbitmq",
+        "chromium",
+    ];
     let uid = fs::metadata("/proc/self").ok()?.uid();
     let cache = std::env::temp_dir().join(format!("inbox-test-programs-{uid}"));
-    (fs::metadata(&cache).ok()?.uid() == uid).then(|| cache.join("debian/bin"))
+    (fs::metadata(&cache).ok()?.uid() == uid).then(|| NAMES.map(|name| cache.join(name).join("bin")))
 }
 
 /// Returns the folder `INBOX_TEST_PROGRAMS`, if it is set.

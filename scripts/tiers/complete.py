@@ -1,0 +1,45 @@
+"""Fails unless each test of each test program belongs to a tier, and CONTRIBUTING.md has each name of the table."""
+
+import sys
+from pathlib import Path
+
+from build import packages, program_name
+from table import PARTS, rows_of_program
+
+# `scripts/release/old-programs` runs the first, once for each released commit. The second is no test, but the judge of
+# `scripts/mutants`.
+STARTED_BY_SCRIPTS = {("inbox-system-tests", "released"), ("inbox-conformance", "first_failure")}
+
+
+def has_tests(target: dict) -> bool:
+    if target["kind"] == ["test"]:
+        return True
+    source = Path(target["src_path"])
+    if target["kind"][0] not in ("lib", "bin") or not target["test"]:
+        return False
+    # A library owns the files of its folder.
+    if target["kind"] == ["bin"] and source.with_name("lib.rs").exists():
+        return "test]" in source.read_text()
+    return any("#[test]" in text or "::test" in text for text in map(code_of, source.parent.rglob("*.rs")))
+
+
+def code_of(file: Path) -> str:
+    return "\n".join(line for line in file.read_text().splitlines() if line.lstrip().startswith("#["))
+
+
+def faults() -> list[str]:
+    found = []
+    for package in packages():
+        for target in filter(has_tests, package["targets"]):
+            program = (package["name"], program_name(target))
+            rows = rows_of_program(*program)
+            if program not in STARTED_BY_SCRIPTS and (not rows or rows[-1].pattern):
+                found.append(f"{' '.join(program)} needs a last row without a pattern in scripts/tiers/table.py")
+    contributing = Path("CONTRIBUTING.md").read_text()
+    found += [f"CONTRIBUTING.md does not have the name `{name}`" for name in PARTS if f"`{name}`" not in contributing]
+    return found
+
+
+if found := faults():
+    sys.exit("\n".join(found))
+print("each test program belongs to a tier")

@@ -1,0 +1,172 @@
+"""Says which tests belong to which name and tier. See rows.py for the fields."""
+
+from rows import Command, Load, Row, Tests, Tier
+
+QUICK, CI, ALL = Tier.QUICK, Tier.CI, Tier.ALL
+HEAVY, COMPUTES = Load.HEAVY, Load.COMPUTES
+
+POSTGRES = "postgresql pgbouncer psycopg2"
+RABBITMQ = "rabbitmq openssl pika"
+KAFKA = "kafka librdkafka openssl postgresql"
+STORES = "postgresql mariadb redis"
+SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
+
+OTHER_DRIVERS = "tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
+SERVICE = ("http", "json", "nats", "postgres", "service")
+
+
+def system(tier: Tier, program: str, pattern: str = "", **options: object) -> Tests:
+    return Tests(tier, "inbox-system-tests", program, pattern, needs_everything=True, **options)
+
+
+def faults(tier: Tier, program: str, pattern: str = "", *, needs: str) -> Tests:
+    needs = f"{SERVERS} {needs}"
+    return Tests(tier, "inbox-fault-test", program, pattern, needs=needs, needs_everything=True, load=HEAVY)
+
+
+def release(tier: Tier, step: str) -> Command:
+    return Command(tier, f"scripts/check-release {step}", needs_all_targets=True, load=COMPUTES)
+
+
+def each_fault_once(tier: Tier, *stores: str) -> Command:
+    runs = " ".join(f"'target/debug/fault-test --store {store} --minutes 0 --seed 1'" for store in stores)
+    line = f"scripts/together 2 {runs}"
+    return Command(tier, line, needs=f"{SERVERS} galera", needs_all_targets=True, load=HEAVY)
+
+
+PARTS: dict[str, list[Row]] = {
+    "core": [
+        Tests(QUICK, "inbox-core", "lib"),
+        Tests(QUICK, "inbox-core-tests", "core"),
+    ],
+    "consumer": [
+        Tests(QUICK, "inbox-consumer", "lib"),
+        Tests(QUICK, "inbox-consumer", "consumer", is_slow=True),
+    ],
+    "suite": [
+        Tests(QUICK, "inbox-conformance", "lib"),
+        Tests(QUICK, "inbox-conformance", "suite"),
+        Tests(QUICK, "inbox-conformance", "brokers"),
+    ],
+    "key-value": [
+        Tests(QUICK, "inbox-key-value", "lib"),
+        Tests(CI, "custom-store", "store", "^command::", needs_everything=True),
+        Tests(QUICK, "custom-store", "store"),
+        Tests(QUICK, "inbox-key-value", "stored_data"),
+        Tests(CI, "custom-store", "sql_table", needs="postgresql"),
+    ],
+    "sqlite": [
+        Tests(QUICK, "inbox-sqlite", "lib"),
+        Tests(QUICK, "inbox-sqlite", "sqlite"),
+    ],
+    "postgres-drivers": [
+        Tests(CI, "inbox-postgres", "postgres", OTHER_DRIVERS, needs=POSTGRES, needs_everything=True, is_slow=True),
+    ],
+    "postgres-settings": [
+        Tests(ALL, "inbox-postgres", "postgres", "^conformance::(?!with_defaults)", needs=POSTGRES, is_slow=True),
+    ],
+    "postgres": [
+        Tests(QUICK, "inbox-postgres", "postgres", needs=POSTGRES, is_slow=True),
+        Tests(QUICK, "inbox-postgres", "lib"),
+    ],
+    "redis": [Tests(QUICK, "inbox-redis", "redis", needs="redis")],
+    "service": [
+        Tests(
+            QUICK,
+            "inbox-system-tests",
+            "service",
+            needs="postgresql nats-server",
+            features=SERVICE,
+            examples=("service", "consumer"),
+        ),
+    ],
+    "simulation": [
+        Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=10",), is_extra=True, load=COMPUTES),
+        Tests(CI, "inbox-simulation", "simulation", load=COMPUTES),
+        Tests(CI, "inbox-simulation", "checkpoints", load=COMPUTES),
+    ],
+    "mysql": [
+        Tests(CI, "inbox-mysql", "lib"),
+        Tests(CI, "inbox-mysql", "mysql", needs="mariadb", is_slow=True),
+    ],
+    "mysql-8.0": [
+        Tests(CI, "inbox-mysql", "mysql", version="mysql-8.0", needs="mariadb", is_extra=True, is_slow=True),
+    ],
+    "mongodb": [Tests(CI, "inbox-mongodb", "mongodb", needs="mongodb", threads=4, load=HEAVY)],
+    "kafka": [
+        Tests(CI, "inbox-kafka", "lib", needs="librdkafka"),
+        Tests(CI, "inbox-kafka", "kafka", needs="librdkafka"),
+        Tests(CI, "inbox-kafka", "real_kafka", needs=KAFKA, threads=5, load=HEAVY),
+    ],
+    "rabbitmq": [
+        Tests(CI, "inbox-rabbitmq", "lib"),
+        Tests(CI, "inbox-rabbitmq", "rabbitmq", needs=RABBITMQ, is_slow=True),
+    ],
+    "nats": [
+        Tests(CI, "inbox-nats", "lib"),
+        Tests(CI, "inbox-nats", "jetstream", needs="nats-server"),
+    ],
+    "sqs": [
+        Tests(CI, "inbox-sqs", "lib"),
+        Tests(CI, "inbox-sqs", "sqs"),
+        Tests(CI, "inbox-sqs", "emulated_sqs", needs="sqs", threads=8),
+    ],
+    "http": [
+        Tests(CI, "inbox-http", "lib"),
+        Tests(CI, "inbox-http", "http", needs="postgresql mariadb curl node"),
+    ],
+    "ui": [
+        Tests(CI, "inbox-ui", "lib"),
+        Tests(CI, "inbox-ui", "ui", needs="chromium"),
+    ],
+    "cli": [
+        Tests(CI, "inbox-cli", "lib", needs_everything=True),
+        Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
+    ],
+    "replicated": [
+        Tests(CI, "inbox-postgres", "replicated", needs=POSTGRES, needs_everything=True, load=HEAVY),
+        Tests(CI, "inbox-mysql", "replicated", needs="mariadb galera", load=HEAVY),
+        Tests(CI, "inbox-redis", "replicated", needs="redis valkey", load=HEAVY),
+        Tests(CI, "inbox-rabbitmq", "replicated", needs="rabbitmq", load=HEAVY),
+        # Only newer versions refuse a duplicate whose original is still being replicated.
+        system(CI, "replicated", version="nats"),
+    ],
+    "system": [
+        system(CI, "system", needs=f"{SERVERS} promtool", is_slow=True),
+        system(CI, "real_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
+        system(CI, "emulated_sqs", needs="postgresql sqs", threads=8),
+        system(CI, "mongodb", needs="mongodb nats-server", threads=4),
+        Tests(CI, "inbox-test-servers", "servers", needs="postgresql"),
+    ],
+    "faults": [
+        Tests(CI, "inbox-fault-test", "bin", needs_everything=True),
+        faults(CI, "fault", needs=""),
+        faults(CI, "replicated", needs=""),
+        faults(CI, "real_kafka", needs="kafka"),
+        faults(CI, "emulated_sqs", needs="sqs"),
+        faults(CI, "mongodb", needs="mongodb"),
+        each_fault_once(CI, "galera", "postgres-standby", "redis-sentinel", "redis-cluster"),
+    ],
+    "guide": [
+        Tests(CI, "guide", "lib", needs_everything=True),
+        Tests(CI, "guide", "warnings", needs_everything=True),
+        Command(CI, "scripts/cargo test --no-fail-fast --doc", needs="nats-server", load=COMPUTES),
+    ],
+    "lint": [
+        Command(QUICK, "cargo fmt --all --check", load=COMPUTES),
+        Command(QUICK, "python3 scripts/tiers/complete.py"),
+        Command(CI, "scripts/lint-scripts", needs="pip", load=COMPUTES),
+        release(CI, "benches"),
+    ],
+    "release": [
+        Tests(CI, "api", "bin"),
+        release(CI, "version dependencies api docs old-examples oldest-rust"),
+        Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_all_targets=True, load=HEAVY),
+    ],
+}
+
+
+def rows_of_program(package: str, program: str) -> list[Tests]:
+    """Returns the rows that share the tests of a program."""
+    tests = [row for rows in PARTS.values() for row in rows if isinstance(row, Tests)]
+    return [row for row in tests if (row.package, row.program) == (package, program) and not row.is_extra]
