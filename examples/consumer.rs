@@ -9,10 +9,10 @@
 use inbox::nats::JetStream;
 use inbox::nats::async_nats::{self, jetstream};
 use inbox::postgres::{PostgresInbox, PostgresTx, sqlx};
-use inbox::{BoxError, Consumer, Inbox, Message, handler_fn};
+use inbox::{BoxError, Consumer, Inbox, Message, Routes};
 
-async fn write_invoice(tx: &mut PostgresTx, order: &Message) -> Result<(), BoxError> {
-    let cents: i64 = std::str::from_utf8(&order.payload)?.parse()?;
+async fn write_invoice(tx: &mut PostgresTx, cents: String, _: &(), order: &Message) -> Result<(), BoxError> {
+    let cents: i64 = cents.parse()?;
     let insert = sqlx::query("INSERT INTO invoices VALUES ($1, $2)");
     insert.bind(&order.original_id).bind(cents).execute(&mut **tx).await?;
     Ok(())
@@ -44,7 +44,7 @@ async fn main() -> Result<(), BoxError> {
 
     let counts = Consumer::new(orders.context(jetstream), inbox)
         .until(async { tokio::signal::ctrl_c().await.unwrap_or_default() })
-        .run_parallel(handler_fn(write_invoice))
+        .run_parallel(Routes::new(()).on("billing.orders", write_invoice))
         .await?;
     println!("{} messages processed", counts.processed);
     Ok(())

@@ -15,8 +15,8 @@ const PAGE: &str = include_str!("../../../docs/src/brokers/kafka.md");
 
 /// The part of the package `inbox-pattern` that the examples use.
 mod inbox {
-    pub(super) use inbox_consumer::Consumer;
-    pub(super) use inbox_core::{BoxError, Inbox};
+    pub(super) use inbox_consumer::{Consumer, Routes};
+    pub(super) use inbox_core::{BoxError, Inbox, Message};
     pub(super) use {inbox_kafka as kafka, inbox_postgres as postgres};
 }
 

@@ -1,7 +1,15 @@
 use inbox::kafka::Kafka;
 use inbox::kafka::rdkafka::ClientConfig;
-use inbox::postgres::PostgresInbox;
-use inbox::{BoxError, Consumer, Inbox};
+use inbox::postgres::{PostgresInbox, PostgresTx};
+use inbox::{BoxError, Consumer, Inbox, Message, Routes};
+
+async fn bill(tx: &mut PostgresTx, body: Vec<u8>, _: &(), message: &Message) -> Result<(), BoxError> {
+    // A key is bytes. This one is the name of a customer.
+    let customer = message.key().map(std::str::from_utf8).transpose()?;
+    let insert = sqlx::query("INSERT INTO invoices (customer, body) VALUES ($1, $2)");
+    insert.bind(customer).bind(body).execute(&mut **tx).await?;
+    Ok(())
+}
 
 async fn consume(database_url: &str, kafka_servers: &str) -> Result<(), BoxError> {
     let store = PostgresInbox::connect(database_url).await?;
@@ -16,16 +24,7 @@ async fn consume(database_url: &str, kafka_servers: &str) -> Result<(), BoxError
         .in_order_of_keys()
         .concurrency(16)
         .until(async { tokio::signal::ctrl_c().await.unwrap_or_default() })
-        .run(async |tx, message| {
-            // A key is bytes. This one is the name of a customer.
-            let customer = message.key().map(std::str::from_utf8).transpose()?;
-            sqlx::query("INSERT INTO invoices (customer, body) VALUES ($1, $2)")
-                .bind(customer)
-                .bind(&message.payload)
-                .execute(&mut **tx)
-                .await?;
-            Ok::<_, BoxError>(())
-        })
+        .run_parallel(Routes::new(()).on("orders", bill))
         .await?;
     Ok(())
 }
