@@ -3,6 +3,9 @@
 //! Code blocks that need a server are only compiled. Blocks have no hidden lines, because GitHub would show them.
 //!
 //! A block in the language `rs` is a copy from a file in `examples`. It is compared with that file, and not compiled again.
+//!
+//! A page that has moved leaves a *stub*: a file that begins with "Moved to", for links into the repository. `book.toml`
+//! redirects the links into the built book.
 
 macro_rules! pages {
     ($($name:ident: $file:literal,)*) => {
@@ -70,7 +73,9 @@ mod tests {
     use std::path::{Path, PathBuf};
 
     use super::COMPILED;
-    use super::markdown::{anchors, targets};
+    use super::markdown::{anchors, is_stub, targets};
+
+    const WORD_LIMIT: usize = 74_000;
 
     fn read(page: &str) -> String {
         fs::read_to_string(source().join(page)).unwrap()
@@ -88,7 +93,20 @@ mod tests {
     fn summary_lists_all_pages() {
         let listed = pages().into_iter().chain(["SUMMARY.md".into()]);
         let listed: BTreeSet<PathBuf> = listed.map(|page| source().join(page)).collect();
-        assert_eq!(listed, files(source(), &["md"]).into_iter().collect());
+        let mut found = files(source(), &["md"]);
+        found.retain(|file| !is_stub(file));
+        assert_eq!(listed, found.into_iter().collect());
+    }
+
+    /// Counts as `find docs/src -name '*.md' | xargs cat | wc -w` does.
+    #[test]
+    fn the_guide_stays_short() {
+        let texts = files(source(), &["md"]).into_iter().map(fs::read_to_string);
+        let words: usize = texts.map(|text| text.unwrap().split_whitespace().count()).sum();
+        assert!(
+            words < WORD_LIMIT,
+            "the guide has {words} words; delete repetitions, or move internals beside their code"
+        );
     }
 
     #[test]
@@ -155,6 +173,23 @@ mod tests {
         assert!(broken.is_empty(), "{broken:#?}");
     }
 
+    /// The built guide cannot link to the rest of the repository, so it names such files by their path.
+    #[test]
+    fn the_documents_that_the_guide_names_exist() {
+        let mut count = 0;
+        for page in pages() {
+            let text = read(&page);
+            let is_path = |span: &&str| span.contains('/') && !span.contains(char::is_whitespace);
+            for path in text.split('`').filter(is_path).map(Path::new) {
+                if path.extension() == Some("md".as_ref()) {
+                    count += 1;
+                    assert!(repository().join(path).exists(), "{page} names {}", path.display());
+                }
+            }
+        }
+        assert!(count > 10, "only {count} documents were found");
+    }
+
     /// Remove this test when the crates are published.
     #[test]
     fn no_page_assumes_that_the_crates_are_published() {
@@ -183,13 +218,13 @@ mod tests {
             page.with_file_name(file)
         };
         // The built guide contains only its own folder.
-        let folder = if page.starts_with(source()) {
+        let folder = if page.starts_with(source()) && !is_stub(page) {
             source()
         } else {
             repository()
         };
         file.canonicalize()
-            .is_ok_and(|file| file.starts_with(folder.canonicalize().unwrap()))
+            .is_ok_and(|file| file.starts_with(folder.canonicalize().unwrap()) && !is_stub(&file))
             && (anchor.is_empty() || anchors(&fs::read_to_string(file).unwrap()).contains(anchor))
     }
 

@@ -1,6 +1,13 @@
 //! Finds links and headings in Markdown, for tests.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+/// Whether a file only says where its page has moved.
+pub(crate) fn is_stub(file: &Path) -> bool {
+    fs::read_to_string(file).is_ok_and(|text| text.starts_with("Moved to ["))
+}
 
 /// The lines of a page outside code blocks.
 fn prose(page: &str) -> impl Iterator<Item = &str> {
