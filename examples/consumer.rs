@@ -11,7 +11,7 @@ use inbox::nats::async_nats::{self, jetstream};
 use inbox::postgres::{PostgresInbox, PostgresTx, sqlx};
 use inbox::{BoxError, Consumer, Inbox, Message, Routes};
 
-async fn write_invoice(tx: &mut PostgresTx, cents: String, _: &(), order: &Message) -> Result<(), BoxError> {
+async fn write_invoice(tx: &mut PostgresTx, cents: String, (): &(), order: &Message) -> Result<(), BoxError> {
     let cents: i64 = cents.parse()?;
     let insert = sqlx::query("INSERT INTO invoices VALUES ($1, $2)");
     insert.bind(&order.original_id).bind(cents).execute(&mut **tx).await?;

@@ -3,7 +3,7 @@ use inbox::kafka::rdkafka::ClientConfig;
 use inbox::postgres::{PostgresInbox, PostgresTx};
 use inbox::{BoxError, Consumer, Inbox, Message, Routes};
 
-async fn bill(tx: &mut PostgresTx, body: Vec<u8>, _: &(), message: &Message) -> Result<(), BoxError> {
+async fn bill(tx: &mut PostgresTx, body: Vec<u8>, (): &(), message: &Message) -> Result<(), BoxError> {
     // A key is bytes. This one is the name of a customer.
     let customer = message.key().map(std::str::from_utf8).transpose()?;
     let insert = sqlx::query("INSERT INTO invoices (customer, body) VALUES ($1, $2)");
