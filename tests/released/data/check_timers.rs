@@ -8,12 +8,12 @@ mod timers;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::operators::TimerRequest;
-use inbox_core::{Cancellation, Inbox, Message, MessageId, NewMessage, Pending, PendingState, Transactions};
+use inbox_core::{Cancellation, Inbox, Message, MessageId, NewMessage, Pending, PendingState, Transactions, Upkeep};
 
 use self::timers::{Calls, LIMITED, LIMITS, LONG, PAYLOAD, SCHEDULES, SECOND, TIMERS, consume, future, past};
 
 /// Nothing may need `setup`, because the schema version has not changed.
-pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Clone>(store: S) {
+pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Upkeep + Clone>(store: S) {
     let inbox = |group| Inbox::new(store.clone(), group).unwrap();
     let all = async {
         timers_fire_and_can_be_cancelled(&inbox(TIMERS)).await;
@@ -69,7 +69,7 @@ async fn timers_fire_and_can_be_cancelled<S: Transactions + Pending>(inbox: &Inb
     assert_eq!(find("later").await.unwrap().next, future());
 }
 
-async fn schedules_continue_with_their_next_time<S: Transactions + Pending>(inbox: &Inbox<S>) {
+async fn schedules_continue_with_their_next_time<S: Transactions + Pending + Upkeep>(inbox: &Inbox<S>) {
     let find = async |name| inbox.find_timer(name).await.unwrap().unwrap();
     let (tick, leap_day) = (find("tick").await, find("leap-day").await);
     assert_eq!(tick.schedule.as_deref(), Some("every 1s"));
@@ -101,7 +101,7 @@ async fn backlog_runs_and_the_hold_lasts<S: Transactions + Pending>(inbox: &Inbo
     inbox.enqueue(&mut tx, new).await.unwrap();
     inbox.store().commit(tx).await.unwrap();
     for name in &LIMITED[1..] {
-        assert!(inbox.retry(id(name)).await.unwrap(), "{name}");
+        assert!(inbox.retry_checked(id(name)).await.unwrap(), "{name}");
     }
 
     let calls = Calls::default();
