@@ -51,10 +51,12 @@
 //! | --- | --- |
 //! | `sqlite-bundled` (default) | `sqlite`, with its own copy of SQLite |
 //! | `sqlite` | `sqlite`, with the SQLite library of your system |
-//! | `postgres` | `postgres`, with sqlx |
+//! | `postgres` | `postgres`, with sqlx 0.9 |
+//! | `postgres-sqlx-0_8` | `postgres`, with sqlx 0.8 |
 //! | `tokio-postgres` | `postgres`, with tokio-postgres |
 //! | `sea-orm` | `postgres`, with SeaORM |
-//! | `diesel-async` | `postgres`, with diesel-async |
+//! | `diesel-async` | `postgres`, with diesel-async 0.9 or 0.10 |
+//! | `diesel-async-0_8` | `postgres`, with diesel-async 0.8 |
 //! | `mysql` | `mysql`, for MySQL and MariaDB |
 //! | `redis` | `redis` |
 //! | `redis-tls` | `redis` with TLS |
@@ -71,7 +73,8 @@
 //! | `json` | no module; `Json`, for the payloads of [`Routes`] |
 //! | `service` | no module; `Service`, which starts and stops the parts of a program |
 //! | `opentelemetry` | no module; the consumer continues the trace in a message's `traceparent` header |
-//! | `metrics` | no module; reports metrics through the [`metrics`](https://docs.rs/metrics) crate |
+//! | `metrics` | no module; reports metrics through the crate [`metrics`](https://docs.rs/metrics) 0.25 |
+//! | `metrics-0_24` | no module; the same with `metrics` 0.24 |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -119,9 +122,11 @@ pub use inbox_nats as nats;
 /// The PostgreSQL store.
 #[cfg(any(
     feature = "postgres",
+    feature = "postgres-sqlx-0_8",
     feature = "tokio-postgres",
     feature = "sea-orm",
-    feature = "diesel-async"
+    feature = "diesel-async",
+    feature = "diesel-async-0_8"
 ))]
 #[doc(inline)]
 pub use inbox_postgres as postgres;

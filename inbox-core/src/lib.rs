@@ -113,6 +113,7 @@ pub use store::{
 pub use telemetry::counts::Counts;
 #[doc(hidden)]
 pub use telemetry::meter;
+pub use telemetry::propagation::propagate_traces;
 pub use timer::{Cancellation, Timer};
 /// Re-exported because [`MessageId`] uses `uuid::Uuid` in its public API.
 #[doc(no_inline)]

@@ -94,6 +94,7 @@ impl<P: Pool> PostgresInbox<P> {
                  lose or repeat effects; set that option, or use only savepoints in handlers",
             );
         }
+        self.check_language(&mut health).await?;
         let mut tx = self.begin_read_committed().await?;
         let mut examined = self.examine(&mut tx, &mut health).await;
         if examined.is_ok() {

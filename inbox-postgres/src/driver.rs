@@ -8,8 +8,10 @@
 /// Implements [`Connection`] for types that contain or borrow another connection. Errors go to the function `cause`.
 #[cfg(any(
     feature = "diesel-async",
+    feature = "diesel-async-0_8",
     feature = "sea-orm",
     feature = "sqlx",
+    feature = "sqlx-0_8",
     feature = "tokio-postgres"
 ))]
 macro_rules! forward {
@@ -37,11 +39,11 @@ macro_rules! forward {
     )*};
 }
 
-#[cfg(feature = "diesel-async")]
+#[cfg(any(feature = "diesel-async", feature = "diesel-async-0_8"))]
 mod diesel_async;
 #[cfg(feature = "sea-orm")]
 mod sea_orm;
-#[cfg(feature = "sqlx")]
+#[cfg(any(feature = "sqlx", feature = "sqlx-0_8"))]
 mod sqlx;
 #[cfg(feature = "tokio-postgres")]
 mod tokio_postgres;
@@ -56,7 +58,7 @@ use inbox_core::{BoxError, Error, ErrorKind, Result, async_trait};
 /// A pool of connections to PostgreSQL. Clones must be cheap and share the connections.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a connection pool that `PostgresInbox` can use",
-    note = "pass the connection pool of your database driver, and enable the driver's feature",
+    note = "pass the connection pool of your database driver, and enable the feature for the driver's version",
     note = "if you do, there may be two versions of the driver: run `cargo tree --duplicates`"
 )]
 pub trait Pool: Clone + Send + Sync + 'static {
@@ -87,6 +89,12 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// Returns whether the application has closed the pool. The store then closes the connection on which it sends
     /// wake-ups. The default implementation returns `false`.
     fn has_closed(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the driver drops the codes of errors, so that [`Connection::cause`] must infer them from their texts.
+    #[doc(hidden)]
+    fn infers_codes() -> bool {
         false
     }
 
@@ -179,7 +187,7 @@ pub trait Connection: Send {
 /// and if processing then failed, the messages would be lost.
 #[diagnostic::on_unimplemented(
     message = "messages cannot be claimed in `{Self}`, because it is not a transaction",
-    note = "begin a transaction with your database driver, and enable the driver's feature",
+    note = "begin a transaction with your database driver, and enable the feature for the driver's version",
     note = "if you do, there may be two versions of the driver: run `cargo tree --duplicates`"
 )]
 pub trait Transaction: Connection {

@@ -29,10 +29,12 @@
 //!
 //! | driver | feature | connection pool | your own transactions |
 //! | --- | --- | --- | --- |
-//! | sqlx | `sqlx` (default) | `sqlx::PgPool` | `sqlx::PgTransaction` |
+//! | sqlx 0.9 | `sqlx` (default) | `sqlx::PgPool` | `sqlx::PgTransaction` |
+//! | sqlx 0.8 | `sqlx-0_8` | the same | the same |
 //! | tokio-postgres | `tokio-postgres` | `deadpool_postgres::Pool` | `Transaction` of deadpool-postgres or tokio-postgres |
 //! | SeaORM | `sea-orm` | `sea_orm::DatabaseConnection` | `sea_orm::DatabaseTransaction` |
-//! | diesel-async | `diesel-async` | `diesel_async::pooled_connection::deadpool::Pool` | `AsyncPgConnection` inside `transaction` |
+//! | diesel-async 0.9 or 0.10 | `diesel-async` | `diesel_async::pooled_connection::deadpool::Pool` | `AsyncPgConnection` inside `transaction` |
+//! | diesel-async 0.8 | `diesel-async-0_8` | the same | the same |
 //!
 //! All drivers use the same tables, so services with different drivers can share them. To use another driver, implement
 //! the traits in [`driver`].
@@ -126,9 +128,10 @@
 //!
 //! # Requirements
 //!
-//! PostgreSQL 12 or later, a tokio runtime, and one of these drivers: sqlx 0.9.1 or later, deadpool-postgres 0.14 or
-//! 0.15, SeaORM 2.0, or diesel-async 0.10. Enable the features of sqlx and SeaORM for the runtime and for TLS in your own
-//! `Cargo.toml`: `sqlx = { version = "0.9.1", features = ["runtime-tokio", "tls-rustls"] }`.
+//! PostgreSQL 12 or later, a tokio runtime, and one of these drivers: sqlx 0.8.6, or 0.9.1 or later;
+//! deadpool-postgres 0.14 or 0.15; SeaORM 2.0; or diesel-async 0.8 to 0.10. Enable the features of sqlx and SeaORM for the
+//! runtime and for TLS in your own `Cargo.toml`:
+//! `sqlx = { version = "0.9.1", features = ["runtime-tokio", "tls-rustls"] }`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -152,6 +155,7 @@ mod guard;
 mod http;
 mod identity;
 mod interrupt;
+mod language;
 mod locate;
 mod optimistic;
 mod pending;
@@ -178,6 +182,9 @@ pub use deadpool_postgres::{self, tokio_postgres};
 #[cfg(feature = "diesel-async")]
 #[doc(no_inline)]
 pub use diesel_async;
+#[cfg(all(feature = "diesel-async-0_8", not(feature = "diesel-async")))]
+#[doc(no_inline)]
+pub use diesel_async_0_8 as diesel_async;
 #[cfg(feature = "sea-orm")]
 #[doc(no_inline)]
 pub use sea_orm;

@@ -12,8 +12,8 @@ from table import PARTS
 
 ROWS = [row for rows in PARTS.values() for row in rows]
 
-# The first tier must not build these. Each takes minutes, or needs a C++ compiler.
-SLOW_CRATES = re.compile(r"#(aws-|diesel|lapin|mongodb|rdkafka|sea-orm)")
+# The first tier must not build these. Each takes minutes, needs a C++ compiler, or is an older driver.
+SLOW_CRATES = re.compile(r"#(aws-|diesel|lapin|mongodb|rdkafka|sea-orm|sqlx-\w+@0\.8)")
 
 
 def choose(names: list[str]) -> list[Row]:

@@ -11,7 +11,7 @@ KAFKA = "kafka librdkafka openssl postgresql"
 STORES = "postgresql mariadb redis"
 SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 
-OTHER_DRIVERS = "tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
+OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
 
@@ -61,6 +61,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "postgres-drivers": [
         Tests(CI, "inbox-postgres", "postgres", OTHER_DRIVERS, needs=POSTGRES, needs_everything=True, is_slow=True),
+        Tests(CI, "inbox-postgres", "lib", "diesel", needs="postgresql", needs_everything=True),
     ],
     "postgres-settings": [
         Tests(ALL, "inbox-postgres", "postgres", "^conformance::(?!with_defaults)", needs=POSTGRES, is_slow=True),

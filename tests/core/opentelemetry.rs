@@ -1,6 +1,6 @@
 //! Tests that the producer's span is the parent of the message's span in the consumer.
 
-use inbox_core::{ConsumerGroup, Headers, Message, MessageId};
+use inbox_core::{ConsumerGroup, Enqueued, Headers, Inbox, MemoryInbox, Message, MessageId, NewMessage, Outcome};
 use opentelemetry::trace::{SpanId, TracerProvider};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
 use tracing_subscriber::layer::SubscriberExt;
@@ -51,4 +51,28 @@ fn sent_message_has_the_handlers_span_as_its_parent() {
         invoice.headers,
         Headers::from_iter([("traceparent", format!("00-{trace}-{handler}-01"))])
     );
+}
+
+#[tokio::test]
+async fn enqueued_message_continues_the_trace_and_keeps_its_fingerprint() {
+    let provider = SdkTracerProvider::builder().build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(layer));
+    let inbox = Inbox::new(MemoryInbox::new(), "mails").unwrap();
+
+    let traces = ["4bf92f3577b34da6a3ce929d0e0e4736", "0af7651916cd43dd8448eb211c80319c"];
+    for (trace, expected) in traces.into_iter().zip([Enqueued::New, Enqueued::Duplicate]) {
+        let mut cause = Message::new(MessageId::new(trace).unwrap(), "");
+        cause
+            .headers
+            .push("traceparent", format!("00-{trace}-00f067aa0ba902b7-01"));
+        let _entered = cause.span(inbox.group()).entered();
+        let enqueue = inbox.process(cause.id, async |tx| {
+            inbox.enqueue_checked(tx, NewMessage::new("mail", "")?).await
+        });
+        assert_eq!(enqueue.await.unwrap(), Outcome::Processed(expected));
+    }
+    let mail = inbox.find_pending(MessageId::new("mail").unwrap()).await.unwrap();
+    let headers = mail.unwrap().message.headers;
+    assert!(headers.get("traceparent").unwrap().contains(traces[0]), "{headers:?}");
 }

@@ -58,6 +58,7 @@ impl Enqueuing {
         let content = message.fingerprint();
         let (mut pending, delay) = message.into_pending(group);
         pending.content = Some(content);
+        pending.message.continue_trace(None);
         Self {
             pending,
             delay,

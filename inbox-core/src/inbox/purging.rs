@@ -122,7 +122,7 @@ impl<S: Upkeep> Purging<S> {
                 tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
             }
             let _ = timeout(MINUTE, self.inbox.warn_of_neglect(group)).await;
-            if cfg!(feature = "metrics") {
+            if cfg!(any(feature = "metrics", feature = "metrics-0_24")) {
                 self.measure().await;
             }
             waits = true;

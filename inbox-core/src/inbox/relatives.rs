@@ -11,7 +11,10 @@ pub(crate) struct Relatives {
     /// What the running consumers read.
     sources: Mutex<Vec<(ConsumerGroup, Weak<str>)>>,
     /// The groups whose pending messages are recorded in the background.
-    #[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "only metrics are recorded"))]
+    #[cfg_attr(
+        not(any(feature = "metrics", feature = "metrics-0_24")),
+        allow(dead_code, reason = "only metrics are recorded")
+    )]
     pub(crate) recorded: Mutex<HashSet<ConsumerGroup>>,
 }
 

@@ -1,26 +1,23 @@
-//! Records metrics through the `metrics` crate. Without the feature `metrics`, these functions do nothing.
+//! Records metrics through the `metrics` crate. Without a feature for one of its versions, these functions do nothing.
 //!
 //! The names follow OpenTelemetry's conventions for messaging, if these define the metric. The page `monitoring.md` of
 //! the guide explains each metric.
 
-#[cfg(not(feature = "metrics"))]
+#[cfg(not(any(feature = "metrics", feature = "metrics-0_24")))]
 pub use off::*;
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
 pub use on::*;
 
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
 mod on {
     use std::collections::BTreeMap;
     use std::sync::{Arc, PoisonError};
     use std::time::{Duration, SystemTime};
 
-    use metrics::{
-        Counter, Gauge, Histogram, SharedString, Unit, counter, describe_counter, describe_gauge, describe_histogram,
-        gauge, histogram,
-    };
     use tokio::runtime::Handle;
     use tokio::time::{Instant, sleep, timeout};
 
+    use crate::telemetry::instruments::{Counter, Gauge, Histogram, counter, describe_all, gauge, histogram};
     use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Outcome, PendingState, Result, Transactions};
 
     const MESSAGES: &str = "messaging.client.consumed.messages";
@@ -79,85 +76,31 @@ mod on {
     const INTERVAL: Duration = Duration::from_secs(15);
 
     fn describe() {
-        describe_counter!(MESSAGES, Unit::Count, "Deliveries and retries of messages, by outcome");
-        describe_histogram!(
-            PROCESS_DURATION,
-            Unit::Seconds,
-            "Time in the handler, or in the step before it"
-        );
-        describe_histogram!(COMMIT_DURATION, Unit::Seconds, "Time to commit a transaction");
-        describe_counter!(
-            RETRIES,
-            Unit::Count,
-            "Transactions that ran again after a temporary failure"
-        );
-        describe_gauge!(PENDING, Unit::Count, "Pending messages of the group, by state");
-        describe_gauge!(
-            PENDING_AGE,
-            Unit::Seconds,
-            "Age of the group's oldest pending message, by state"
-        );
-        describe_counter!(DEAD_LETTERS, Unit::Count, "Messages that became dead letters");
-        describe_counter!(
-            LOST_LEASES,
-            Unit::Count,
-            "Leases that ended while a consumer still worked on the message"
-        );
-        describe_counter!(PURGED, Unit::Count, "Old records that were deleted");
-        describe_counter!(
-            OUT_OF_ORDER,
-            Unit::Count,
-            "Times that the order of messages could not be kept"
-        );
-        describe_counter!(
-            NOT_STORED,
-            Unit::Count,
-            "Times that the store refused to take a message over"
-        );
-        describe_counter!(
-            ID_CONFLICTS,
-            Unit::Count,
-            "Messages that were not enqueued or sent, because a different one has their id"
-        );
-        describe_counter!(
-            CANCELLED_ENQUEUES,
-            Unit::Count,
-            "Calls of enqueue or send that were cancelled before they had finished"
-        );
-        describe_gauge!(
-            OUTAGES,
-            Unit::Count,
-            "Above 0 while a consumer waits for its store or broker"
-        );
-        describe_gauge!(PAUSED, Unit::Count, "Consumers and relays that an operator has paused");
-        describe_counter!(POSTPONED, Unit::Count, "Times that a handler has postponed a message");
-        describe_gauge!(
-            LATENESS,
-            Unit::Seconds,
-            "How long a timer or a run of a schedule has been due without being processed"
-        );
-        describe_gauge!(RELAYS, Unit::Count, "Relays that are running for an outbox");
-        describe_gauge!(
-            OLDEST_RECORD,
-            Unit::Seconds,
-            "Age of the oldest record that a purge may delete"
-        );
-        describe_gauge!(
-            RETENTION,
-            Unit::Seconds,
-            "Age at which the background purge deletes records"
-        );
-        describe_counter!(SKIPPED, Unit::Count, "Replayed messages that a checkpoint has skipped");
-        describe_counter!(
-            REREAD,
-            Unit::Count,
-            "Messages that were read again, because the database has lost them"
-        );
-        describe_counter!(
-            UNCHECKED,
-            Unit::Count,
-            "Acknowledged positions that may be lost, and were not read again"
-        );
+        describe_all! {
+            describe_counter!(MESSAGES, Count, "Deliveries and retries of messages, by outcome");
+            describe_histogram!(PROCESS_DURATION, Seconds, "Time in the handler, or in the step before it");
+            describe_histogram!(COMMIT_DURATION, Seconds, "Time to commit a transaction");
+            describe_counter!(RETRIES, Count, "Transactions that ran again after a temporary failure");
+            describe_gauge!(PENDING, Count, "Pending messages of the group, by state");
+            describe_gauge!(PENDING_AGE, Seconds, "Age of the group's oldest pending message, by state");
+            describe_counter!(DEAD_LETTERS, Count, "Messages that became dead letters");
+            describe_counter!(LOST_LEASES, Count, "Leases that ended while a consumer still worked on the message");
+            describe_counter!(PURGED, Count, "Old records that were deleted");
+            describe_counter!(OUT_OF_ORDER, Count, "Times that the order of messages could not be kept");
+            describe_counter!(NOT_STORED, Count, "Times that the store refused to take a message over");
+            describe_counter!(ID_CONFLICTS, Count, "Messages that were not enqueued or sent, because a different one has their id");
+            describe_counter!(CANCELLED_ENQUEUES, Count, "Calls of enqueue or send that were cancelled before they had finished");
+            describe_gauge!(OUTAGES, Count, "Above 0 while a consumer waits for its store or broker");
+            describe_gauge!(PAUSED, Count, "Consumers and relays that an operator has paused");
+            describe_counter!(POSTPONED, Count, "Times that a handler has postponed a message");
+            describe_gauge!(LATENESS, Seconds, "How long a timer or a run of a schedule has been due without being processed");
+            describe_gauge!(RELAYS, Count, "Relays that are running for an outbox");
+            describe_gauge!(OLDEST_RECORD, Seconds, "Age of the oldest record that a purge may delete");
+            describe_gauge!(RETENTION, Seconds, "Age at which the background purge deletes records");
+            describe_counter!(SKIPPED, Count, "Replayed messages that a checkpoint has skipped");
+            describe_counter!(REREAD, Count, "Messages that were read again, because the database has lost them");
+            describe_counter!(UNCHECKED, Count, "Acknowledged positions that may be lost, and were not read again");
+        }
     }
 
     /// Describes the metrics, and starts the counters at zero. Otherwise, Prometheus would not see the first events as
@@ -166,10 +109,10 @@ mod on {
         describe();
         for server in ["store", "broker"] {
             // Not `set`, because another consumer of the group may be waiting.
-            outages(group, server).increment(0);
+            outages(group, server).increment(0.0);
         }
-        gauge!(PAUSED, GROUP => name(group)).increment(0);
-        gauge!(LATENESS, GROUP => name(group)).increment(0);
+        gauge!(PAUSED, GROUP => name(group)).increment(0.0);
+        gauge!(LATENESS, GROUP => name(group)).increment(0.0);
         for outcome in ["processed", "duplicate", "in_flight"] {
             messages(group, outcome).increment(0);
         }
@@ -217,8 +160,7 @@ mod on {
     }
 
     fn failures(group: &ConsumerGroup, kind: ErrorKind) -> Counter {
-        let kind = format!("{kind:?}");
-        counter!(MESSAGES, GROUP => name(group), OUTCOME => "failed", ERROR => kind, OPERATION => "process")
+        counter!(MESSAGES, GROUP => name(group), OUTCOME => "failed", ERROR => format!("{kind:?}"), OPERATION => "process")
     }
 
     /// Counts a message that became a dead letter.
@@ -266,8 +208,8 @@ mod on {
     }
 
     pub(crate) fn oldest_record(group: &ConsumerGroup, age: Duration, retention: Duration) {
-        gauge!(OLDEST_RECORD, GROUP => name(group)).set(age);
-        gauge!(RETENTION, GROUP => name(group)).set(retention);
+        gauge!(OLDEST_RECORD, GROUP => name(group)).set(age.as_secs_f64());
+        gauge!(RETENTION, GROUP => name(group)).set(retention.as_secs_f64());
     }
 
     pub(crate) fn cancelled_enqueue(group: &ConsumerGroup) {
@@ -303,14 +245,14 @@ mod on {
 
     impl Outage {
         fn begin(gauge: Gauge) -> Self {
-            gauge.increment(1);
+            gauge.increment(1.0);
             Self(gauge)
         }
     }
 
     impl Drop for Outage {
         fn drop(&mut self) {
-            self.0.decrement(1);
+            self.0.decrement(1.0);
         }
     }
 
@@ -326,7 +268,7 @@ mod on {
 
     /// Reports how late the latest timer or run is that this process knows of.
     pub fn lateness(group: &ConsumerGroup, lateness: Duration) {
-        gauge!(LATENESS, GROUP => name(group)).set(lateness);
+        gauge!(LATENESS, GROUP => name(group)).set(lateness.as_secs_f64());
     }
 
     /// Reports that a relay runs, until the result is dropped.
@@ -359,7 +301,7 @@ mod on {
 
     impl Drop for Timer {
         fn drop(&mut self) {
-            self.histogram.record(self.started.elapsed());
+            self.histogram.record(self.started.elapsed().as_secs_f64());
         }
     }
 
@@ -409,7 +351,7 @@ mod on {
 
     impl<S: Transactions> Inbox<S> {
         /// Updates the metrics `inbox.pending.messages` and `inbox.pending.age`, which describe the [pending
-        /// messages](crate::Pending) of the group. Requires the feature `metrics`.
+        /// messages](crate::Pending) of the group. Requires the feature `metrics` or `metrics-0_24`.
         ///
         /// Consumers do this every 15 seconds. If you write the loop yourself, call this method regularly. It does
         /// nothing if the store does not keep pending messages.
@@ -443,17 +385,17 @@ mod on {
         for (state, (count, age)) in totals {
             #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 messages")]
             gauge!(PENDING, GROUP => name(group), STATE => state.as_str()).set(count as f64);
-            gauge!(PENDING_AGE, GROUP => name(group), STATE => state.as_str()).set(age);
+            gauge!(PENDING_AGE, GROUP => name(group), STATE => state.as_str()).set(age.as_secs_f64());
         }
         Ok(())
     }
 
-    fn name(group: &ConsumerGroup) -> SharedString {
-        Arc::clone(&group.0).into()
+    fn name(group: &ConsumerGroup) -> Arc<str> {
+        Arc::clone(&group.0)
     }
 }
 
-#[cfg(not(feature = "metrics"))]
+#[cfg(not(any(feature = "metrics", feature = "metrics-0_24")))]
 #[allow(missing_docs, reason = "the same items are documented in `on`")]
 mod off {
     use std::future::{Ready, ready};

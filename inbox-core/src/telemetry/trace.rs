@@ -2,6 +2,7 @@
 
 use tracing::{Span, field};
 
+use super::propagation::{self, Fields};
 use crate::{ConsumerGroup, Headers, Message};
 
 /// The header that says which trace a message is part of: <https://www.w3.org/TR/trace-context/>.
@@ -16,7 +17,8 @@ impl Message {
     /// A span for everything that is logged about this run of the message.
     ///
     /// Its fields are `message_id` (as the producer wrote it), `group`, `subject`, `attempt`, `origin` and
-    /// `traceparent`. With the feature `opentelemetry`, the producer's span is its parent.
+    /// `traceparent`. With [`propagate_traces`](crate::propagate_traces) or the feature `opentelemetry`, the producer's span
+    /// is its parent.
     pub fn span(&self, group: &ConsumerGroup) -> Span {
         let span = tracing::info_span!(
             "message",
@@ -30,8 +32,9 @@ impl Message {
         if !span.is_disabled() {
             if let Some(traceparent) = text(&self.headers, TRACEPARENT) {
                 span.record(TRACEPARENT, traceparent);
-                #[cfg(feature = "opentelemetry")]
-                otel::adopt(&span, &self.headers);
+                if let Some(propagation) = propagation::current() {
+                    (propagation.adopt)(&span, &fields(&self.headers));
+                }
             }
         }
         span
@@ -40,22 +43,33 @@ impl Message {
     /// Adds the headers `traceparent` and `tracestate` to a message that is about to be sent, unless it has a
     /// `traceparent`.
     ///
-    /// With the feature `opentelemetry`, the current span becomes the message's parent. If there is none, the message
-    /// gets the headers of `cause`, the message that led to it.
+    /// With [`propagate_traces`](crate::propagate_traces) or the feature `opentelemetry`, the current span becomes the
+    /// message's parent. If there is none, the message gets the headers of `cause`, the message that led to it.
     pub fn continue_trace(&mut self, cause: Option<&Self>) {
-        let headers = &mut self.headers;
-        #[cfg(feature = "opentelemetry")]
-        if text(headers, TRACEPARENT).is_none() {
-            otel::inject(headers);
+        if let (None, Some(propagation)) = (text(&self.headers, TRACEPARENT), propagation::current()) {
+            let mut injected = Fields::new();
+            (propagation.inject)(&Span::current(), &mut injected);
+            injected.retain(|_, value| !value.is_empty());
+            add(&mut self.headers, &injected);
         }
-        if let (None, Some(cause)) = (text(headers, TRACEPARENT), cause) {
-            for name in [TRACEPARENT, TRACESTATE] {
-                // A broker would reject the whole message because of a malformed header.
-                let is_valid = |value: &&str| value.len() <= 512 && !value.contains(char::is_control);
-                if let Some(value) = text(&cause.headers, name).filter(is_valid) {
-                    headers.push(name, value);
-                }
-            }
+        if let (None, Some(cause)) = (text(&self.headers, TRACEPARENT), cause) {
+            add(&mut self.headers, &fields(&cause.headers));
+        }
+    }
+}
+
+fn fields(headers: &Headers) -> Fields {
+    let field = |name: &str| Some((name.to_owned(), text(headers, name)?.to_owned()));
+    [TRACEPARENT, TRACESTATE].into_iter().filter_map(field).collect()
+}
+
+/// Adds no other headers, because they would change the message's fingerprint from one attempt to the next.
+fn add(headers: &mut Headers, fields: &Fields) {
+    for name in [TRACEPARENT, TRACESTATE] {
+        // A broker would reject the whole message because of a malformed header.
+        let is_valid = |value: &&String| value.len() <= 512 && !value.contains(char::is_control);
+        if let Some(value) = fields.get(name).filter(is_valid) {
+            headers.push(name, value.as_str());
         }
     }
 }
@@ -64,47 +78,4 @@ impl Message {
 fn text<'h>(headers: &'h Headers, name: &str) -> Option<&'h str> {
     let mut named = headers.iter().filter(|(own, _)| own.eq_ignore_ascii_case(name));
     named.find_map(|(_, value)| std::str::from_utf8(value).ok())
-}
-
-#[cfg(feature = "opentelemetry")]
-mod otel {
-    use std::collections::HashMap;
-
-    use opentelemetry::propagation::{Extractor, TextMapPropagator};
-    use opentelemetry::trace::TraceContextExt;
-    use opentelemetry_sdk::propagation::TraceContextPropagator;
-    use tracing::Span;
-    use tracing_opentelemetry::OpenTelemetrySpanExt;
-
-    use crate::Headers;
-
-    /// Makes the producer's span the parent. A header that cannot be read changes nothing.
-    pub(super) fn adopt(span: &Span, headers: &Headers) {
-        let context = TraceContextPropagator::new().extract(&Carrier(headers));
-        if context.span().span_context().is_valid() {
-            // It fails if the subscriber has no layer for OpenTelemetry.
-            let _ = span.set_parent(context);
-        }
-    }
-
-    /// Adds the headers that describe the current span, if it is part of a trace.
-    pub(super) fn inject(headers: &mut Headers) {
-        let mut fields = HashMap::new();
-        TraceContextPropagator::new().inject_context(&Span::current().context(), &mut fields);
-        for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_empty()) {
-            headers.push(name, value);
-        }
-    }
-
-    struct Carrier<'h>(&'h Headers);
-
-    impl Extractor for Carrier<'_> {
-        fn get(&self, key: &str) -> Option<&str> {
-            super::text(self.0, key)
-        }
-
-        fn keys(&self) -> Vec<&str> {
-            self.0.iter().map(|(name, _)| name).collect()
-        }
-    }
 }

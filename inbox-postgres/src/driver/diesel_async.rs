@@ -1,5 +1,7 @@
 //! The asynchronous connections of the query builder Diesel, with the connection pool deadpool.
 
+mod codes;
+
 use std::error::Error as StdError;
 use std::pin::pin;
 
@@ -8,17 +10,17 @@ use diesel::connection::TransactionManagerStatus;
 use diesel::deserialize::{self, FromSql, QueryableByName};
 use diesel::pg::Pg;
 use diesel::query_builder::{AstPass, QueryFragment, QueryId};
-use diesel::query_dsl::RunQueryDslSupport;
 use diesel::result::{ConnectionError::CouldntSetupConfiguration, Error as DieselError, QueryResult};
 use diesel::row::{Field, NamedRow};
 use diesel::sql_types::{Array, BigInt, Binary, Nullable, Text, Untyped, Uuid};
-use diesel_async::pooled_connection::PoolError as ConnectError;
-use diesel_async::pooled_connection::deadpool::{Object, Pool as DieselPool, PoolError};
-use diesel_async::{AnsiTransactionManager, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection, TransactionManager};
 use futures_util::TryStreamExt;
 use inbox_core::{BoxError, Error, ErrorKind, async_trait};
 
 use super::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Transaction, Value};
+use crate::diesel_async::methods::{ExecuteDsl, LoadQuery};
+use crate::diesel_async::pooled_connection::PoolError as ConnectError;
+use crate::diesel_async::pooled_connection::deadpool::{Object, Pool as DieselPool, PoolError};
+use crate::diesel_async::{AnsiTransactionManager, AsyncPgConnection, SimpleAsyncConnection, TransactionManager};
 
 impl Pool for DieselPool<AsyncPgConnection> {
     type Connection = Object<AsyncPgConnection>;
@@ -37,6 +39,10 @@ impl Pool for DieselPool<AsyncPgConnection> {
 
     fn has_closed(&self) -> bool {
         self.is_closed()
+    }
+
+    fn infers_codes() -> bool {
+        codes::are_inferred()
     }
 
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
@@ -80,12 +86,12 @@ impl Pool for DieselPool<AsyncPgConnection> {
 impl Connection for AsyncPgConnection {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
         check_transaction(self)?;
-        Ok(Raw(query).load(self).await?)
+        Raw(query).rows(self).await
     }
 
     async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {
         check_transaction(self)?;
-        Ok(Raw(query).execute(self).await?.try_into()?)
+        Raw(query).changes(self).await
     }
 
     async fn run(&mut self, statements: &str) -> Result<(), BoxError> {
@@ -112,11 +118,11 @@ struct Unpooled(AsyncPgConnection);
 
 impl Connection for Unpooled {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
-        Ok(Raw(query).load(&mut self.0).await?)
+        Raw(query).rows(&mut self.0).await
     }
 
     async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {
-        Ok(Raw(query).execute(&mut self.0).await?.try_into()?)
+        Raw(query).changes(&mut self.0).await
     }
 
     async fn run(&mut self, statements: &str) -> Result<(), BoxError> {
@@ -157,8 +163,8 @@ fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         None => error.downcast_ref::<DieselError>()?,
     };
     Some(match error {
-        DieselError::DatabaseError(_, error) => match error.sqlstate() {
-            Some(code) => Cause::Server(code.to_string()),
+        DieselError::DatabaseError(kind, error) => match codes::of(*kind, &**error) {
+            Some(code) => Cause::Server(code),
             None => Cause::Driver(ErrorKind::Unavailable),
         },
         DieselError::BrokenTransactionManager => Cause::Driver(ErrorKind::Unavailable),
@@ -168,6 +174,18 @@ fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
 
 /// A query for Diesel. Unlike `diesel::sql_query`, it can stay prepared.
 struct Raw<'a>(Query<'a>);
+
+// Not with `RunQueryDsl`, whose bounds differ between the versions of diesel-async.
+impl Raw<'_> {
+    async fn rows(self, conn: &mut AsyncPgConnection) -> Result<Vec<Row>, BoxError> {
+        let rows = LoadQuery::<_, Row>::internal_load(self, conn).await?;
+        Ok(rows.try_collect().await?)
+    }
+
+    async fn changes(self, conn: &mut AsyncPgConnection) -> Result<u64, BoxError> {
+        Ok(ExecuteDsl::execute(self, conn).await?.try_into()?)
+    }
+}
 
 impl QueryFragment<Pg> for Raw<'_> {
     fn walk_ast<'b>(&'b self, mut out: AstPass<'_, 'b, Pg>) -> QueryResult<()> {
@@ -197,8 +215,6 @@ impl QueryId for Raw<'_> {
 impl diesel::query_builder::Query for Raw<'_> {
     type SqlType = Untyped;
 }
-
-impl RunQueryDslSupport for Raw<'_> {}
 
 impl QueryableByName<Pg> for Row {
     fn build<'a>(row: &impl NamedRow<'a, Pg>) -> deserialize::Result<Self> {

@@ -1,16 +1,16 @@
-//! Commits after a cancelled `send` or `enqueue`, in the transactions of the drivers other than sqlx.
+//! Commits after a cancelled `send` or `enqueue`, in the transactions of the drivers other than the newest sqlx.
 
-use inbox_core::{Inbox, NewMessage};
+use inbox_core::Inbox;
+use inbox_postgres::PostgresInbox;
 use inbox_postgres::diesel_async::{
     AnsiTransactionManager, AsyncPgConnection, SimpleAsyncConnection, TransactionManager,
 };
-use inbox_postgres::sea_orm::{ConnectionTrait, TransactionTrait};
-use inbox_postgres::{PostgresInbox, tokio_postgres};
-use inbox_test_servers::cancel_at;
 
 use crate::database::{Database, proxy};
 use crate::sql::cancel::{Case, Promise, at_each_await};
-use crate::support::driver::{DieselAsync, Driver, SeaOrm, TokioPostgres};
+#[cfg(feature = "tokio-postgres")]
+use crate::support::driver::TokioPostgres;
+use crate::support::driver::{DieselAsync, Driver};
 
 async fn connect<D: Driver>(database: &Database, port: u16) -> Inbox<PostgresInbox<D>> {
     let url = format!("postgres://postgres@127.0.0.1:{port}/postgres");
@@ -27,6 +27,21 @@ async fn with_driver<D: Driver>(transaction: impl AsyncFn(&Inbox<PostgresInbox<D
     .await;
 }
 
+#[cfg(feature = "sqlx-0_8")]
+#[tokio::test]
+async fn commit_of_sqlx_0_8_after_a_cancellation_has_the_messages_or_fails() {
+    use sqlx_core_0_8::executor::Executor;
+
+    with_driver::<crate::support::driver::OlderSqlx>(async |inbox, case| {
+        let mut tx = inbox.store().pool().begin().await.unwrap();
+        tx.execute(case.effect().as_str()).await.unwrap();
+        case.cancel(inbox, &mut tx).await;
+        tx.commit().await.is_ok()
+    })
+    .await;
+}
+
+#[cfg(feature = "tokio-postgres")]
 #[tokio::test]
 async fn commit_of_deadpool_after_a_cancellation_has_the_messages_or_fails() {
     with_driver::<TokioPostgres>(async |inbox, case| {
@@ -39,11 +54,12 @@ async fn commit_of_deadpool_after_a_cancellation_has_the_messages_or_fails() {
     .await;
 }
 
+#[cfg(feature = "tokio-postgres")]
 #[tokio::test]
 async fn commit_of_tokio_postgres_after_a_cancellation_has_the_messages_or_fails() {
     with_driver::<TokioPostgres>(async |inbox, case| {
         let mut client = inbox.store().pool().get().await.unwrap();
-        let client: &mut tokio_postgres::Client = &mut client;
+        let client: &mut inbox_postgres::tokio_postgres::Client = &mut client;
         let mut tx = client.transaction().await.unwrap();
         tx.batch_execute(&case.effect()).await.unwrap();
         case.cancel(inbox, &mut tx).await;
@@ -65,9 +81,12 @@ async fn commit_of_diesel_after_a_cancellation_has_the_messages_or_fails() {
     .await;
 }
 
+#[cfg(feature = "sea-orm")]
 #[tokio::test]
 async fn commit_of_sea_orm_after_a_cancellation_has_the_messages_or_fails() {
-    with_driver::<SeaOrm>(async |inbox, case| {
+    use inbox_postgres::sea_orm::{ConnectionTrait, TransactionTrait};
+
+    with_driver::<crate::support::driver::SeaOrm>(async |inbox, case| {
         let mut tx = inbox.store().pool().begin().await.unwrap();
         tx.execute_unprepared(&case.effect()).await.unwrap();
         case.cancel(inbox, &mut tx).await;
@@ -76,8 +95,12 @@ async fn commit_of_sea_orm_after_a_cancellation_has_the_messages_or_fails() {
     .await;
 }
 
+#[cfg(feature = "tokio-postgres")]
 #[tokio::test]
 async fn cancellations_fail_the_commit_unless_their_savepoint_is_rolled_back() {
+    use inbox_core::NewMessage;
+    use inbox_test_servers::cancel_at;
+
     let database = Database::new(1).await;
     database.inbox().await;
     let (proxy, _) = proxy(&database);

@@ -74,6 +74,14 @@ mod with_strict_transactions {
     );
 }
 
+#[cfg(feature = "sqlx-0_8")]
+mod sqlx_0_8 {
+    use super::*;
+    use crate::support::driver::OlderSqlx;
+
+    inbox_conformance::laws!(Schema::<OlderSqlx>::on(postgres_url(), Setting::default()).await);
+}
+
 #[cfg(feature = "tokio-postgres")]
 mod tokio_postgres {
     use inbox_postgres::deadpool_postgres::Pool;

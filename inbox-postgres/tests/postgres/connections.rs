@@ -91,6 +91,12 @@ async fn sqlx_wakes_and_notices_a_lost_connection() {
     wakes_and_notices_a_lost_connection::<Pool>(|builder, _| builder).await;
 }
 
+#[cfg(feature = "sqlx-0_8")]
+#[tokio::test]
+async fn sqlx_0_8_wakes_and_notices_a_lost_connection() {
+    wakes_and_notices_a_lost_connection::<crate::support::driver::OlderSqlx>(|builder, _| builder).await;
+}
+
 #[cfg(all(feature = "tokio-postgres", feature = "sea-orm", feature = "diesel-async"))]
 #[tokio::test]
 async fn other_drivers_wake_and_notice_a_lost_connection() {

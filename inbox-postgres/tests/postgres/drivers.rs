@@ -13,8 +13,13 @@ async fn store_knows_the_size_of_its_pool<D: Driver>() {
 
 for_each_driver!(store_knows_the_size_of_its_pool);
 
-/// Tests that apply to every driver but sqlx, which has more detailed ones. Each needs the function `Driver`.
-#[cfg(any(feature = "tokio-postgres", feature = "sea-orm", feature = "diesel-async"))]
+/// Tests that apply to every driver but the newest sqlx, which has more detailed ones. Each needs the function `Driver`.
+#[cfg(any(
+    feature = "sqlx-0_8",
+    feature = "tokio-postgres",
+    feature = "sea-orm",
+    feature = "diesel-async"
+))]
 mod others {
     use std::time::Duration;
 
@@ -73,6 +78,71 @@ mod others {
         assert_eq!(last.await.unwrap(), Outcome::Processed(()));
         let (records, effects) = database.counts().await;
         assert_eq!(records, effects);
+    }
+
+    #[cfg(feature = "sqlx-0_8")]
+    mod sqlx_0_8 {
+        use inbox_test_servers::cancel_at;
+        use sqlx_core_0_8::connection::Connection;
+        use sqlx_core_0_8::executor::Executor;
+
+        use super::*;
+        use crate::support::driver::OlderSqlx;
+
+        #[tokio::test]
+        async fn connections_are_reused_or_replaced() {
+            super::connections_are_reused_or_replaced::<OlderSqlx>().await;
+        }
+
+        #[tokio::test]
+        async fn dropped_futures_leave_nothing_half_done() {
+            super::dropped_futures_leave_nothing_half_done::<OlderSqlx>().await;
+        }
+
+        #[tokio::test]
+        async fn connection_that_stops_answering_is_replaced() {
+            crate::outages::connection_that_stops_answering_is_replaced::<OlderSqlx>().await;
+        }
+
+        #[tokio::test]
+        async fn claims_join_transactions_and_savepoints() {
+            let database = Database::new(1).await;
+            let inbox = inbox::<OlderSqlx>(&database, 1).await;
+            let mut tx = inbox.store().pool().begin().await.unwrap();
+            let mut savepoint = tx.begin().await.unwrap();
+            assert!(!inbox.is_duplicate(&mut savepoint, id("a")).await.unwrap());
+            savepoint.rollback().await.unwrap();
+            assert!(!inbox.is_duplicate(&mut tx, id("a")).await.unwrap());
+            tx.execute(EFFECT).await.unwrap();
+            tx.commit().await.unwrap();
+            let mut tx = inbox.store().pool().begin().await.unwrap();
+            assert!(inbox.is_duplicate(&mut tx, id("a")).await.unwrap());
+            assert_eq!(database.counts().await, (1, 1));
+        }
+
+        /// If the application cancels its own `begin`, this version returns the connection inside a transaction.
+        #[tokio::test]
+        async fn store_commits_on_a_connection_that_a_cancelled_begin_has_left_behind() {
+            let database = Database::new(1).await;
+            inbox::<OlderSqlx>(&database, 1).await;
+            let (proxy, _) = proxy(&database);
+            proxy.delay_answers(Duration::from_millis(20));
+            let url = format!("postgres://postgres@127.0.0.1:{}/postgres", proxy.port());
+            let pool = <OlderSqlx as Driver>::connect(&url, &[database.search_path()], 1).await;
+            let pool = pool.unwrap();
+            let mut conn = pool.acquire().await.unwrap();
+            assert!(cancel_at(0, conn.begin()).await.is_none());
+            let is_in_transaction = conn.execute("SAVEPOINT only_in_a_transaction").await.is_ok();
+            assert!(is_in_transaction);
+            drop(conn);
+
+            let inbox = Inbox::new(PostgresInbox::new(pool), "billing").unwrap();
+            let outcome = inbox
+                .process(id("a"), async |tx| OlderSqlx::run(tx, EFFECT).await)
+                .await;
+            assert_eq!(outcome.unwrap(), Outcome::Processed(()));
+            assert_eq!(database.counts().await, (1, 1));
+        }
     }
 
     #[cfg(feature = "tokio-postgres")]
@@ -202,6 +272,13 @@ mod others {
 
         use super::*;
 
+        /// `scripts/release/diesel-2.3` gives this the form of diesel-async 0.8.
+        macro_rules! transaction {
+            ($conn:ident, $body:block) => {
+                $conn.transaction(async |$conn| $body)
+            };
+        }
+
         #[tokio::test]
         async fn connections_are_reused_or_replaced() {
             super::connections_are_reused_or_replaced::<Pool<AsyncPgConnection>>().await;
@@ -223,7 +300,7 @@ mod others {
             let database = Database::new(1).await;
             let inbox = inbox::<Pool<AsyncPgConnection>>(&database, 1).await;
             let outcome = inbox.process(id("a"), async |tx| {
-                let nested = tx.transaction(async |tx| {
+                let nested = transaction!(tx, {
                     tx.batch_execute(EFFECT).await?;
                     std::future::pending::<Result<(), Error>>().await
                 });
@@ -243,9 +320,9 @@ mod others {
             let error = inbox.try_claim(&mut conn, id("a")).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
 
-            let conn: &mut AsyncPgConnection = &mut conn;
+            let (conn, inbox): (&mut AsyncPgConnection, _) = (&mut conn, &inbox);
             for (fails, is_duplicate) in [(true, false), (false, false), (false, true)] {
-                let transaction = conn.transaction(async |conn| {
+                let transaction = transaction!(conn, {
                     assert_eq!(inbox.is_duplicate(conn, id("a")).await.unwrap(), is_duplicate);
                     diesel::sql_query(EFFECT).execute(conn).await?;
                     if fails { Err(Error::RollbackTransaction) } else { Ok(()) }

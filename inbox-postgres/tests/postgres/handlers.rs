@@ -244,6 +244,10 @@ macro_rules! tests {
 
 tests!(sqlx, Sqlx, Direct);
 tests!(sqlx_through_pgbouncer, Sqlx, PgBouncer);
+#[cfg(feature = "sqlx-0_8")]
+tests!(sqlx_0_8, OlderSqlx, Direct);
+#[cfg(feature = "sqlx-0_8")]
+tests!(sqlx_0_8_through_pgbouncer, OlderSqlx, PgBouncer);
 #[cfg(feature = "tokio-postgres")]
 tests!(tokio_postgres, TokioPostgres, Direct);
 #[cfg(feature = "tokio-postgres")]

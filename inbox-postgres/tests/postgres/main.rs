@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic, also in their helper functions")]
 
 mod backup;
-#[cfg(all(feature = "tokio-postgres", feature = "sea-orm", feature = "diesel-async"))]
+#[cfg(feature = "diesel-async")]
 mod cancel;
 mod checkpoints;
 mod claims;
@@ -16,6 +16,8 @@ mod enqueue;
 mod functions;
 mod gateway;
 mod handlers;
+#[cfg(feature = "diesel-async")]
+mod language;
 mod migration;
 mod moved;
 mod optimistic;

@@ -95,6 +95,8 @@ macro_rules! tests {
 }
 
 tests!(sqlx, Sqlx);
+#[cfg(feature = "sqlx-0_8")]
+tests!(sqlx_0_8, OlderSqlx);
 #[cfg(feature = "tokio-postgres")]
 tests!(tokio_postgres, TokioPostgres);
 #[cfg(feature = "diesel-async")]

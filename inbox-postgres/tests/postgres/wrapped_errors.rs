@@ -69,6 +69,12 @@ async fn conflict_is_retried_with_sqlx() {
     conflict_is_retried::<crate::support::driver::Sqlx>().await;
 }
 
+#[cfg(feature = "sqlx-0_8")]
+#[tokio::test]
+async fn conflict_is_retried_with_sqlx_0_8() {
+    conflict_is_retried::<crate::support::driver::OlderSqlx>().await;
+}
+
 #[cfg(feature = "tokio-postgres")]
 #[tokio::test]
 async fn conflict_is_retried_with_tokio_postgres() {

@@ -7,6 +7,8 @@ use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgPool, raw_sql};
 
 pub(crate) type Sqlx = PgPool;
+#[cfg(feature = "sqlx-0_8")]
+pub(crate) type OlderSqlx = sqlx_postgres_0_8::PgPool;
 #[cfg(feature = "tokio-postgres")]
 pub(crate) type TokioPostgres = deadpool_postgres::Pool;
 #[cfg(feature = "sea-orm")]
@@ -42,6 +44,28 @@ impl Driver for PgPool {
     async fn run(tx: &mut PostgresTx<Self>, sql: &str) -> Result<(), BoxError> {
         raw_sql(AssertSqlSafe(sql)).execute(&mut **tx).await?;
         Ok(())
+    }
+}
+
+#[cfg(feature = "sqlx-0_8")]
+mod with_sqlx_0_8 {
+    use sqlx_core_0_8::executor::Executor;
+    use sqlx_postgres_0_8::{PgConnectOptions, PgPoolOptions};
+
+    use super::{BoxError, Driver, OlderSqlx, PostgresTx, async_trait};
+
+    #[async_trait]
+    impl Driver for OlderSqlx {
+        async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError> {
+            let set = |connect: PgConnectOptions, option: &String| connect.options(option.split_once('='));
+            let pool = PgPoolOptions::new().max_connections(connections);
+            Ok(pool.connect_with(options.iter().fold(url.parse()?, set)).await?)
+        }
+
+        async fn run(tx: &mut PostgresTx<Self>, sql: &str) -> Result<(), BoxError> {
+            tx.execute(sql).await?;
+            Ok(())
+        }
     }
 }
 
@@ -136,6 +160,12 @@ macro_rules! for_each_driver {
             #[tokio::test]
             async fn sqlx() {
                 super::$test::<crate::support::driver::Sqlx>().await;
+            }
+
+            #[cfg(feature = "sqlx-0_8")]
+            #[tokio::test]
+            async fn sqlx_0_8() {
+                super::$test::<crate::support::driver::OlderSqlx>().await;
             }
 
             #[cfg(feature = "tokio-postgres")]

@@ -2,10 +2,10 @@
 
 #[path = "../../../tests/released/data/check.rs"]
 mod check;
+#[path = "../../../tests/released/data/check_timers.rs"]
+mod check_timers;
 #[path = "../../../tests/released/data/check_checkpoints.rs"]
 mod checkpoints;
-#[path = "../../../tests/released/data/check_timers.rs"]
-mod timers;
 
 use inbox_sqlite::SqliteInbox;
 
@@ -53,5 +53,5 @@ async fn checkpoints_of_84f0403_open_whole_and_skip_a_replay() {
 #[tokio::test]
 async fn timers_of_84f0403_open_whole_and_continue() {
     let (_database, store) = load(include_str!("../fixtures/84f0403.sql")).await;
-    timers::open_whole_and_continue(store).await;
+    check_timers::open_whole_and_continue(store).await;
 }

@@ -132,6 +132,8 @@ pub(crate) enum Store {
     RedisAsync,
     /// The example store in one plain table of PostgreSQL.
     SqlTable,
+    /// PostgreSQL with sqlx 0.8.
+    PostgresOlderSqlx,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

@@ -39,6 +39,9 @@ async fn main() -> Result<ExitCode, BoxError> {
         Store::Postgres | Store::PostgresStandby | Store::PostgresAsync | Store::PostgresPooler => {
             start::<inbox::postgres::PostgresInbox>(&arguments).await
         }
+        Store::PostgresOlderSqlx => {
+            start::<inbox::postgres::PostgresInbox<sqlx_postgres_0_8::PgPool>>(&arguments).await
+        }
         Store::SqlTable => start::<inbox_key_value::KeyValueInbox<custom_store::SqlTable>>(&arguments).await,
         Store::Mysql | Store::Galera | Store::MariadbAsync => start::<inbox::mysql::MySqlInbox>(&arguments).await,
         Store::Redis | Store::RedisSentinel | Store::RedisCluster | Store::RedisAsync => {

@@ -35,7 +35,7 @@ impl Topology {
     pub(crate) fn start(store: Store, file: &Path) -> Self {
         match store {
             Store::Sqlite => Self::Sqlite(file.into()),
-            Store::Postgres | Store::SqlTable => Self::Postgres(Postgres::start()),
+            Store::Postgres | Store::PostgresOlderSqlx | Store::SqlTable => Self::Postgres(Postgres::start()),
             Store::Mysql => Self::Mysql(MySql::start()),
             Store::Redis => Self::Redis(Redis::start(&Redis::DURABLE)),
             Store::PostgresStandby => Self::PostgresStandby(ReplicatedPostgres::start()),

@@ -12,7 +12,6 @@ pub(crate) const LIMITS: &str = "limits";
 
 pub(crate) const PAYLOAD: &[u8] = b"\x00\xff17";
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
-pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 
 /// The delay of one timer, and the length of the hold.
 pub(crate) const LONG: Duration = Duration::from_secs(360 * 24 * 3600);

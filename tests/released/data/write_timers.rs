@@ -10,7 +10,7 @@ use inbox::redis::RedisInbox;
 use inbox::sqlite::SqliteInbox;
 use inbox::{BoxError, Inbox, MessageId, NewMessage, Pending, Timer, Transactions, Upkeep};
 
-use timers::{Calls, HOUR, LIMITED, LIMITS, LONG, PAYLOAD, SCHEDULES, TIMERS, consume, future, past};
+use timers::{Calls, LIMITED, LIMITS, LONG, PAYLOAD, SCHEDULES, TIMERS, consume, future, past};
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -75,7 +75,7 @@ async fn write_limits<S: Transactions + Pending>(inbox: &Inbox<S>) -> Result<(),
         let pending = inbox.list_pending(None, None, 10).await.unwrap();
         pending.len() == 3 && pending.iter().all(|pending| !pending.error.is_empty())
     };
-    consume(inbox, timers::limited_routes(&Calls::default(), HOUR), all_wait).await;
+    consume(inbox, timers::limited_routes(&Calls::default(), 3600 * timers::SECOND), all_wait).await;
     assert!(inbox.find_pending(MessageId::new(LIMITED[0])?).await?.is_none());
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! Effects in the SQL databases.
 
+mod older_sqlx;
+
 use std::time::Duration;
 
 use custom_store::SqlTable;

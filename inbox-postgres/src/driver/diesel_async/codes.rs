@@ -1,0 +1,159 @@
+//! The SQLSTATE of an error.
+//!
+//! Diesel 2.4 reports it. Diesel 2.3 keeps only a kind for a few codes, and the text. So with that version alone, the store must
+//! read PostgreSQL's English texts, and [`check`](crate::language) fails if the server speaks another language.
+
+use diesel::result::{DatabaseErrorInformation, DatabaseErrorKind};
+
+type Information = dyn DatabaseErrorInformation + Send + Sync;
+
+/// `internal_error`. The store believes no error with this code to be temporary, and lets the server prove what became of a
+/// commit.
+const UNKNOWN: &str = "XX000";
+
+/// The beginning and the end of a text, and its code. The first match counts. The middle is ignored, because it can contain a
+/// user's data.
+const TEXTS: &[(&str, &str, &str)] = &[
+    ("deadlock detected", "", "40P01"),
+    ("canceling statement due to lock timeout", "", "55P03"),
+    ("could not obtain lock on ", "", "55P03"),
+    ("canceling statement due to ", "", "57014"),
+    // The transaction has failed or ended.
+    ("current transaction is aborted", "", "25P02"),
+    ("", " can only be used in transaction blocks", "25P01"),
+    ("savepoint \"", " does not exist", "3B001"),
+    // Privileges
+    ("permission denied", "", "42501"),
+    ("must be owner of ", "", "42501"),
+    ("new row violates row-level security policy", "", "42501"),
+    ("password authentication failed", "", "28P01"),
+    ("no pg_hba.conf entry", "", "28000"),
+    ("role \"", " is not permitted to log in", "28000"),
+    // Outages
+    ("terminating connection due to idle-in-transaction", "", "25P03"),
+    ("terminating connection due to transaction timeout", "", "25P04"),
+    ("terminating connection due to idle-session", "", "57P05"),
+    ("terminating connection ", "", "57P01"),
+    ("the database system is ", "", "57P03"),
+    ("database is not accepting commands", "", "54000"),
+    ("database \"", " is not currently accepting connections", "55000"),
+    ("cannot use serializable mode in a hot standby", "", "0A000"),
+    ("sorry, too many clients", "", "53300"),
+    ("remaining connection slots ", "", "53300"),
+    ("too many connections for ", "", "53300"),
+    ("out of memory", "", "53200"),
+    ("out of shared memory", "", "53200"),
+    ("could not ", "No space left on device", "53100"),
+    ("could not ", "Input/output error", "58030"),
+    // Poolers
+    ("prepared statement \"", " does not exist", "26000"),
+    ("prepared statement \"", " already exists", "42P05"),
+    ("server conn crashed?", "", "08P01"),
+    ("query_wait_timeout", "", "08P01"),
+    // Tables
+    ("database \"", " does not exist", "3D000"),
+    ("schema \"", " does not exist", "3F000"),
+    ("no schema has been selected", "", "3F000"),
+    ("relation \"", " does not exist", "42P01"),
+    ("column ", " does not exist", "42703"),
+    ("there is no unique or exclusion constraint ", "", "42P10"),
+    ("value too long for type ", "", "22001"),
+    ("unrecognized configuration parameter ", "", "42704"),
+];
+
+/// Returns `None` if the error is not the server's.
+pub(super) fn of(kind: DatabaseErrorKind, error: &Information) -> Option<String> {
+    match report(error) {
+        Report::Code(code) => code,
+        Report::Unsupported => infer(kind, error.message()).map(String::from),
+    }
+}
+
+pub(super) fn are_inferred() -> bool {
+    matches!(report(&String::new()), Report::Unsupported)
+}
+
+fn infer(kind: DatabaseErrorKind, text: &str) -> Option<&'static str> {
+    Some(match kind {
+        DatabaseErrorKind::UnableToSendCommand | DatabaseErrorKind::ClosedConnection => return None,
+        DatabaseErrorKind::SerializationFailure => "40001",
+        DatabaseErrorKind::ReadOnlyTransaction => "25006",
+        DatabaseErrorKind::NotNullViolation => "23502",
+        DatabaseErrorKind::ForeignKeyViolation => "23503",
+        DatabaseErrorKind::UniqueViolation => "23505",
+        DatabaseErrorKind::CheckViolation => "23514",
+        _ => TEXTS
+            .iter()
+            .find(|(beginning, end, _)| text.starts_with(beginning) && text.ends_with(end))
+            .map_or(UNKNOWN, |(.., code)| code),
+    })
+}
+
+enum Report {
+    Code(Option<String>),
+    Unsupported,
+}
+
+impl<T: ToString> From<Option<T>> for Report {
+    fn from(code: Option<T>) -> Self {
+        Self::Code(code.map(|code| code.to_string()))
+    }
+}
+
+/// No feature tells the version of diesel. But the compiler prefers diesel's own method, if it has one, to that of this trait.
+#[allow(dead_code, reason = "only diesel 2.3 needs it")]
+trait WithoutCodes {
+    fn sqlstate(&self) -> Report {
+        Report::Unsupported
+    }
+}
+
+impl WithoutCodes for Information {}
+
+fn report(error: &Information) -> Report {
+    error.sqlstate().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use diesel::result::Error;
+    use inbox_test_servers::postgres_url;
+
+    use super::*;
+    use crate::diesel_async::{AsyncConnection, AsyncPgConnection, SimpleAsyncConnection};
+
+    #[tokio::test]
+    async fn inferred_codes_are_those_of_the_server() {
+        let table = "CREATE TEMP TABLE t (a int PRIMARY KEY, b varchar(1))";
+        for (statements, expected) in [
+            ("RELEASE SAVEPOINT inbox", "25P01"),
+            ("ROLLBACK TO SAVEPOINT inbox", "25P01"),
+            ("BEGIN; RELEASE SAVEPOINT inbox", "3B001"),
+            ("SET statement_timeout = 1; SELECT pg_sleep(60)", "57014"),
+            ("SET ROLE pg_monitor; SELECT FROM pg_authid", "42501"),
+            ("BEGIN READ ONLY; CREATE TABLE t ()", "25006"),
+            ("EXECUTE missing", "26000"),
+            ("PREPARE p AS SELECT; PREPARE p AS SELECT", "42P05"),
+            ("CREATE TABLE missing.t ()", "3F000"),
+            ("SELECT FROM missing", "42P01"),
+            ("SELECT current_setting('missing')", "42704"),
+            (&format!("{table}; INSERT INTO t (missing) VALUES (1)"), "42703"),
+            (
+                &format!("{table}; INSERT INTO t VALUES (1) ON CONFLICT (b) DO NOTHING"),
+                "42P10",
+            ),
+            (&format!("{table}; INSERT INTO t VALUES (1, 'ab')"), "22001"),
+            (&format!("{table}; INSERT INTO t VALUES (1), (1)"), "23505"),
+            ("SELECT 'deadlock detected'::int", UNKNOWN),
+        ] {
+            let mut conn = AsyncPgConnection::establish(&postgres_url()).await.unwrap();
+            let Err(Error::DatabaseError(kind, error)) = conn.batch_execute(statements).await else {
+                panic!("{statements} has not failed");
+            };
+            assert_eq!(infer(kind, error.message()), Some(expected), "{error:?}");
+            if expected != UNKNOWN {
+                assert_eq!(of(kind, &*error).as_deref(), Some(expected), "{error:?}");
+            }
+        }
+    }
+}

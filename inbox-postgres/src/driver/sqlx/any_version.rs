@@ -1,0 +1,163 @@
+//! What all versions of sqlx share. The module of each version includes this file, and provides the names of its own crates.
+
+use std::error::Error as StdError;
+
+use inbox_core::{BoxError, ErrorKind, async_trait};
+
+use super::{
+    Acquire, Column as _, DatabaseError, Error, PgArguments, PgColumn, PgConnection, PgListener, PgPool, PgRow,
+    PgTransaction, PoolConnection, Postgres, SqlxConnection as _, SqlxQuery, SqlxRow as _, TypeInfo as _,
+    queue_rollback, raw_sql, trusted,
+};
+use crate::driver::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Value};
+
+impl Pool for PgPool {
+    type Connection = PoolConnection<Postgres>;
+
+    async fn acquire(&self) -> Result<Self::Connection, BoxError> {
+        Ok(Self::acquire(self).await?)
+    }
+
+    fn connection_limit(&self) -> Option<usize> {
+        self.options().get_max_connections().try_into().ok()
+    }
+
+    fn shared_address(&self) -> Option<usize> {
+        Some(std::ptr::from_ref(self.options()).addr())
+    }
+
+    fn has_closed(&self) -> bool {
+        self.is_closed()
+    }
+
+    async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
+        let Some(pool) = pool_of_one(self) else { return Ok(None) };
+        Ok(Some(SpareConnection::new(pool.acquire().await?.detach())))
+    }
+
+    async fn open_listener(&self) -> Result<Option<Box<dyn Listener>>, BoxError> {
+        let Some(pool) = pool_of_one(self) else { return Ok(None) };
+        let mut listener = PgListener::connect_with(&pool).await?;
+        listener.eager_reconnect(false);
+        Ok(Some(Box::new(Listening(listener))))
+    }
+
+    async fn begin(conn: &mut Self::Connection, setup: &str) -> Result<(), BoxError> {
+        let guard = conn.begin_with(trusted(format!("BEGIN; {setup}"))).await?;
+        // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard
+        // would return the connection to the pool in any state, so the store takes over from it.
+        std::mem::forget(guard);
+        Ok(())
+    }
+
+    async fn end(conn: &mut Self::Connection, statements: &str) -> Result<(), BoxError> {
+        conn.run(&format!("{statements} AND CHAIN")).await?;
+        // sqlx still counts the transaction. The pool sends the queued ROLLBACK when it tests the returned
+        // connection. Because of AND CHAIN, there is an empty transaction that this ROLLBACK can end.
+        while conn.is_in_transaction() {
+            queue_rollback(conn).await;
+        }
+        Ok(())
+    }
+
+    fn close(mut conn: Self::Connection) {
+        conn.close_on_drop();
+    }
+}
+
+/// Returns a pool with the same options, unless `pool` is closed. Only a pool runs the hook `after_connect`.
+fn pool_of_one(pool: &PgPool) -> Option<PgPool> {
+    let options = pool.options().clone().min_connections(0).max_connections(1);
+    (!pool.is_closed()).then(|| options.connect_lazy_with((*pool.connect_options()).clone()))
+}
+
+struct Listening(PgListener);
+
+#[async_trait]
+impl Listener for Listening {
+    async fn run(&mut self, statement: &str) -> Result<(), BoxError> {
+        Acquire::acquire(&mut self.0).await?.run(statement).await
+    }
+
+    async fn next_payload(&mut self) -> Result<Option<String>, BoxError> {
+        let notification = self.0.try_recv().await?;
+        Ok(notification.map(|notification| notification.payload().to_owned()))
+    }
+}
+
+impl Connection for PgConnection {
+    async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
+        // Each row is converted while it is in the processor's cache, and the driver can use its buffer again.
+        Ok(prepare(&query).try_map(|row| read(&row)).fetch_all(self).await?)
+    }
+
+    async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {
+        Ok(prepare(&query).execute(self).await?.rows_affected())
+    }
+
+    async fn run(&mut self, statements: &str) -> Result<(), BoxError> {
+        super::Executor::execute(self, raw_sql(trusted(statements))).await?;
+        Ok(())
+    }
+
+    fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
+        cause(error)
+    }
+}
+
+forward! {
+    PoolConnection<Postgres>: |conn| &mut **conn,
+    PgTransaction<'_>: |tx| &mut **tx,
+}
+
+fn prepare<'q>(query: &'q Query<'_>) -> SqlxQuery<'q, Postgres, PgArguments> {
+    let mut statement = super::query(trusted(query.sql.as_str())).persistent(query.prepared);
+    for argument in &query.arguments {
+        statement = match argument {
+            Value::Uuid(uuid) => statement.bind(uuid),
+            Value::BigInt(number) => statement.bind(number),
+            Value::Text(text) => statement.bind(text.as_deref()),
+            Value::Bytes(bytes) => statement.bind(bytes.as_deref()),
+            Value::Uuids(uuids) => statement.bind(uuids),
+            Value::Texts(texts) => statement.bind(texts),
+        };
+    }
+    statement
+}
+
+pub(in crate::driver) fn read(row: &PgRow) -> Result<Row, Error> {
+    let value = |column: &PgColumn| -> Result<Value<'static>, Error> {
+        let index = column.ordinal();
+        // sqlx need not check a type again.
+        Ok(match column.type_info().name() {
+            "UUID" => Value::Uuid(row.try_get_unchecked(index)?),
+            "INT8" => Value::BigInt(row.try_get_unchecked(index)?),
+            "BYTEA" => row.try_get_unchecked::<Option<Vec<u8>>, _>(index)?.into(),
+            "TEXT" => row.try_get_unchecked::<Option<String>, _>(index)?.into(),
+            _ => row.try_get::<Option<String>, _>(index)?.into(),
+        })
+    };
+    let mut values = Vec::with_capacity(row.len());
+    for column in row.columns() {
+        values.push(value(column)?);
+    }
+    Ok(values.into_iter().collect())
+}
+
+pub(in crate::driver) fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
+    if let Some(error) = error.downcast_ref::<Box<dyn DatabaseError>>() {
+        return Some(Cause::Server(error.code().unwrap_or_default().into_owned()));
+    }
+    Some(Cause::Driver(match error.downcast_ref()? {
+        Error::Database(error) => return cause(error),
+        Error::Io(_)
+        | Error::Tls(_)
+        | Error::Protocol(_)
+        | Error::WorkerCrashed
+        | Error::BeginFailed
+        | Error::PoolClosed => ErrorKind::Unavailable,
+        Error::PoolTimedOut => ErrorKind::Busy,
+        Error::Configuration(_) => ErrorKind::InvalidInput,
+        _ => ErrorKind::Store,
+    }))
+}

@@ -1,0 +1,32 @@
+//! sqlx 0.8.
+
+use std::convert::identity as trusted;
+use std::future::{Ready, ready};
+
+use sqlx_core_0_8::acquire::Acquire;
+use sqlx_core_0_8::column::Column;
+use sqlx_core_0_8::connection::Connection as SqlxConnection;
+use sqlx_core_0_8::error::{DatabaseError, Error};
+use sqlx_core_0_8::executor::Executor;
+use sqlx_core_0_8::pool::PoolConnection;
+use sqlx_core_0_8::query::{Query as SqlxQuery, query};
+use sqlx_core_0_8::raw_sql::raw_sql;
+use sqlx_core_0_8::row::Row as SqlxRow;
+use sqlx_core_0_8::transaction::TransactionManager;
+use sqlx_core_0_8::type_info::TypeInfo;
+use sqlx_postgres_0_8::{
+    PgArguments, PgColumn, PgConnection, PgListener, PgPool, PgRow, PgTransaction, PgTransactionManager, Postgres,
+};
+
+use crate::driver::Transaction;
+
+#[path = "any_version.rs"]
+mod any_version;
+
+fn queue_rollback(conn: &mut PgConnection) -> Ready<()> {
+    PgTransactionManager::start_rollback(conn);
+    ready(())
+}
+
+/// This version cannot tell whether it has prepared a statement, so each enqueue guards itself against a cancellation.
+impl Transaction for PgTransaction<'_> {}

@@ -1,0 +1,37 @@
+//! sqlx 0.9.
+
+use std::sync::LazyLock;
+use std::task::{Context, Poll, Waker};
+
+use sqlx::error::DatabaseError;
+use sqlx::pool::PoolConnection;
+use sqlx::postgres::{PgArguments, PgColumn, PgListener, PgRow, PgTypeInfo};
+use sqlx::query::Query as SqlxQuery;
+use sqlx::{
+    Acquire, AssertSqlSafe as trusted, Column, Connection as SqlxConnection, Error, Executor, PgConnection, PgPool,
+    PgTransaction, Postgres, Row as SqlxRow, SqlSafeStr, Type, TypeInfo, query, raw_sql,
+};
+
+use crate::driver::Transaction;
+
+#[path = "any_version.rs"]
+pub(in crate::driver) mod any_version;
+
+/// sqlx refuses this statement inside a transaction, and its guard then queues a `ROLLBACK`.
+async fn queue_rollback(conn: &mut PgConnection) {
+    drop(conn.begin_with("").await);
+}
+
+impl Transaction for PgTransaction<'_> {
+    /// sqlx has no method for this. But it looks a statement up by its text alone, and if it has none, it cannot ask the server
+    /// to prepare one with more parameters than the protocol allows.
+    fn has_prepared(&mut self, sql: &str) -> bool {
+        static TOO_MANY: LazyLock<Vec<PgTypeInfo>> =
+            LazyLock::new(|| vec![<i64 as Type<Postgres>>::type_info(); 1 << 16]);
+        let mut prepare = Executor::prepare_with(&mut **self, trusted(sql).into_sql_str(), &TOO_MANY);
+        matches!(
+            prepare.as_mut().poll(&mut Context::from_waker(Waker::noop())),
+            Poll::Ready(Ok(_))
+        )
+    }
+}
