@@ -16,9 +16,13 @@ pub fn install(traces: &SdkTracerProvider) -> Result<PrometheusHandle, BoxError>
         .with(tracing_subscriber::fmt::layer())
         .with(tracing_opentelemetry::layer().with_tracer(traces.tracer("shop")))
         .try_init()?;
+    continue_traces_across_messages()?;
+    Ok(PrometheusBuilder::new().install_recorder()?)
+}
+
+fn continue_traces_across_messages() -> inbox::Result<()> {
     inbox::propagate_traces(
         |span, headers| _ = span.set_parent(TraceContextPropagator::new().extract(headers)),
         |span, headers| TraceContextPropagator::new().inject_context(&span.context(), headers),
-    )?;
-    Ok(PrometheusBuilder::new().install_recorder()?)
+    )
 }
