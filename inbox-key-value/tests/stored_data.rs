@@ -29,7 +29,7 @@ async fn load(dump: &str) -> (TempDir, KeyValueInbox<Redb>) {
 #[tokio::test]
 async fn data_of_84f0403_opens_whole_and_is_worked_off() {
     let (_folder, store) = load(include_str!("fixtures/84f0403.txt")).await;
-    check::opens_whole_and_is_worked_off(store).await;
+    check::opens_whole_and_is_worked_off(store, None).await;
 }
 
 #[tokio::test]

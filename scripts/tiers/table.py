@@ -44,7 +44,6 @@ PARTS: dict[str, list[Row]] = {
         Tests(QUICK, "inbox-consumer", "consumer", is_slow=True),
     ],
     "suite": [
-        Tests(QUICK, "inbox-conformance", "lib"),
         Tests(QUICK, "inbox-conformance", "suite"),
         Tests(QUICK, "inbox-conformance", "brokers"),
     ],

@@ -18,13 +18,13 @@ async fn load(dump: &str) -> Store {
 #[tokio::test]
 async fn data_of_09cf252_opens_whole_and_is_worked_off() {
     let store = load(include_str!("../fixtures/09cf252.sql")).await;
-    check::opens_whole_and_is_worked_off(store).await;
+    check::opens_whole_and_is_worked_off(store, Some(3)).await;
 }
 
 #[tokio::test]
 async fn data_of_6abc485_opens_whole_and_is_worked_off() {
     let store = load(include_str!("../fixtures/6abc485.sql")).await;
-    check::opens_whole_and_is_worked_off(store).await;
+    check::opens_whole_and_is_worked_off(store, Some(3)).await;
 }
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn checkpoints_of_6abc485_open_whole_and_skip_a_replay() {
 #[tokio::test]
 async fn data_of_84f0403_opens_whole_and_is_worked_off() {
     let store = load(include_str!("../fixtures/84f0403.sql")).await;
-    check::opens_whole_and_is_worked_off(store).await;
+    check::opens_whole_and_is_worked_off(store, Some(3)).await;
 }
 
 #[tokio::test]

@@ -28,14 +28,14 @@ const PENDING: [(&str, PendingState); 8] = [
 ];
 
 /// `store` contains the fixture. Nothing may need `setup`, because the schema version has not changed.
-pub(crate) async fn opens_whole_and_is_worked_off<S: Transactions + Pending + Upkeep>(store: S) {
+pub(crate) async fn opens_whole_and_is_worked_off<S: Transactions + Pending + Upkeep>(store: S, version: Option<u32>) {
     let inbox = Inbox::new(store, GROUP).unwrap();
     let outbox = Outbox::new(&inbox).unwrap();
     let all = async {
-        assert_is_whole(&inbox).await;
+        assert_is_whole(&inbox, version).await;
         assert_follow_ups_keep_their_ids(&outbox).await;
         inbox.setup().await.unwrap();
-        assert_is_whole(&inbox).await;
+        assert_is_whole(&inbox, version).await;
         work_off(&inbox).await;
         relay(&outbox).await;
     };
@@ -43,9 +43,9 @@ pub(crate) async fn opens_whole_and_is_worked_off<S: Transactions + Pending + Up
     tokio::time::timeout(patience, Box::pin(all)).await.unwrap();
 }
 
-async fn assert_is_whole<S: Transactions + Pending + Upkeep>(inbox: &Inbox<S>) {
-    let version = inbox.store().schema_version().await.unwrap();
-    assert_eq!(version, Some(SchemaVersion::new(3)));
+async fn assert_is_whole<S: Transactions + Pending + Upkeep>(inbox: &Inbox<S>, version: Option<u32>) {
+    let found = inbox.store().schema_version().await.unwrap();
+    assert_eq!(found, version.map(SchemaVersion::new));
     inbox.probe().await.unwrap();
     let health = inbox.check().await.unwrap();
     assert!(health.is_healthy(), "{health}");

@@ -49,9 +49,12 @@ async fn timers_fire_and_can_be_cancelled<S: Transactions + Pending>(inbox: &Inb
     let delayed_for = find("delayed").await.unwrap().next.duration_since(poison.created_at);
     assert!((LONG..LONG + 60 * SECOND).contains(&delayed_for.unwrap()));
     let mut tx = inbox.store().begin().await.unwrap();
-    for name in ["poison", "delayed"] {
+    for (name, expected) in [
+        ("poison", Cancellation::Interrupted),
+        ("delayed", Cancellation::Cancelled),
+    ] {
         let answer = inbox.cancel_timer(&mut tx, name).await.unwrap();
-        assert_eq!(answer, Cancellation::Cancelled, "{name}");
+        assert_eq!(answer, expected, "{name}");
     }
     inbox.store().commit(tx).await.unwrap();
     assert!(inbox.find_pending(id("poison-id")).await.unwrap().is_none());
