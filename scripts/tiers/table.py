@@ -12,11 +12,17 @@ STORES = "postgresql mariadb redis"
 SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
+SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
+MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^released::"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
 
 def system(tier: Tier, program: str, pattern: str = "", **options: object) -> Tests:
     return Tests(tier, "inbox-system-tests", program, pattern, needs_everything=True, **options)
+
+
+def on_mysql(tier: Tier, pattern: str) -> Tests:
+    return Tests(tier, "inbox-mysql", "mysql", pattern, version="mysql-8.0", needs="mariadb", is_extra=True)
 
 
 def faults(tier: Tier, program: str, pattern: str = "", *, needs: str) -> Tests:
@@ -41,6 +47,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "consumer": [
         Tests(QUICK, "inbox-consumer", "lib"),
+        Tests(CI, "inbox-consumer", "consumer", SLOW_CONSUMERS, is_slow=True),
         Tests(QUICK, "inbox-consumer", "consumer", is_slow=True),
     ],
     "suite": [
@@ -81,18 +88,24 @@ PARTS: dict[str, list[Row]] = {
         ),
     ],
     "simulation": [
-        Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=10",), is_extra=True, load=COMPUTES),
+        Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
         Tests(CI, "inbox-simulation", "simulation", load=COMPUTES),
+        Tests(ALL, "inbox-simulation", "checkpoints", "^model::|after_any_history|crash_at_any_time", load=COMPUTES),
         Tests(CI, "inbox-simulation", "checkpoints", load=COMPUTES),
     ],
     "mysql": [
         Tests(CI, "inbox-mysql", "lib"),
+        Tests(ALL, "inbox-mysql", "mysql", "^conformance::without_binary_log::", needs="mariadb"),
         Tests(CI, "inbox-mysql", "mysql", needs="mariadb", is_slow=True),
     ],
     "mysql-8.0": [
-        Tests(CI, "inbox-mysql", "mysql", version="mysql-8.0", needs="mariadb", is_extra=True, is_slow=True),
+        on_mysql(CI, MYSQL_LAWS),
+        on_mysql(ALL, f"^(?!{MYSQL_LAWS})"),
     ],
-    "mongodb": [Tests(CI, "inbox-mongodb", "mongodb", needs="mongodb", threads=4, load=HEAVY)],
+    "mongodb": [
+        Tests(ALL, "inbox-mongodb", "mongodb", "^conformance::cluster::", needs="mongodb", threads=4, load=HEAVY),
+        Tests(CI, "inbox-mongodb", "mongodb", needs="mongodb", threads=4, load=HEAVY),
+    ],
     "kafka": [
         Tests(CI, "inbox-kafka", "lib", needs="librdkafka"),
         Tests(CI, "inbox-kafka", "kafka", needs="librdkafka"),
@@ -124,14 +137,15 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
     ],
     "replicated": [
-        Tests(CI, "inbox-postgres", "replicated", needs=POSTGRES, needs_everything=True, load=HEAVY),
-        Tests(CI, "inbox-mysql", "replicated", needs="mariadb galera", load=HEAVY),
-        Tests(CI, "inbox-redis", "replicated", needs="redis valkey", load=HEAVY),
-        Tests(CI, "inbox-rabbitmq", "replicated", needs="rabbitmq", load=HEAVY),
+        Tests(ALL, "inbox-postgres", "replicated", needs=POSTGRES, needs_everything=True, load=HEAVY),
+        Tests(ALL, "inbox-mysql", "replicated", needs="mariadb galera", load=HEAVY),
+        Tests(ALL, "inbox-redis", "replicated", needs="redis valkey", load=HEAVY),
+        Tests(ALL, "inbox-rabbitmq", "replicated", needs="rabbitmq", load=HEAVY),
         # Only newer versions refuse a duplicate whose original is still being replicated.
         system(CI, "replicated", version="nats"),
     ],
     "system": [
+        system(ALL, "system", "^on_each_broker::rabbitmq::", needs=SERVERS),
         system(CI, "system", needs=f"{SERVERS} promtool", is_slow=True),
         system(CI, "real_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
         system(CI, "emulated_sqs", needs="postgresql sqs", threads=8),
@@ -140,12 +154,13 @@ PARTS: dict[str, list[Row]] = {
     ],
     "faults": [
         Tests(CI, "inbox-fault-test", "bin", needs_everything=True),
+        faults(ALL, "fault", "rabbitmq", needs=""),
         faults(CI, "fault", needs=""),
-        faults(CI, "replicated", needs=""),
-        faults(CI, "real_kafka", needs="kafka"),
-        faults(CI, "emulated_sqs", needs="sqs"),
-        faults(CI, "mongodb", needs="mongodb"),
-        each_fault_once(CI, "galera", "postgres-standby", "redis-sentinel", "redis-cluster"),
+        faults(ALL, "replicated", needs=""),
+        faults(ALL, "real_kafka", needs="kafka"),
+        faults(ALL, "emulated_sqs", needs="sqs"),
+        faults(ALL, "mongodb", needs="mongodb"),
+        each_fault_once(ALL, "galera", "postgres-standby", "redis-sentinel", "redis-cluster", "postgres-older-sqlx"),
     ],
     "guide": [
         Tests(CI, "guide", "lib", needs_everything=True),
@@ -161,7 +176,8 @@ PARTS: dict[str, list[Row]] = {
     ],
     "release": [
         Tests(CI, "api", "bin"),
-        release(CI, "version dependencies api docs old-examples oldest-rust"),
+        release(CI, "version dependencies api docs old-examples"),
+        release(ALL, "oldest-rust"),
         Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_all_targets=True, load=HEAVY),
     ],
 }
