@@ -41,6 +41,7 @@ static CHOSEN: OnceLock<Propagation> = OnceLock::new();
 /// # Errors
 ///
 /// Returns [`ErrorKind::InvalidInput`] if the process has called this function before. The first call stays in force.
+#[allow(clippy::implicit_hasher, reason = "the library creates the maps")]
 pub fn propagate_traces(
     adopt: fn(&Span, &HashMap<String, String>),
     inject: fn(&Span, &mut HashMap<String, String>),
