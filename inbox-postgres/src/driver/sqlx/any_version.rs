@@ -6,7 +6,7 @@ use inbox_core::{BoxError, ErrorKind, async_trait};
 
 use super::{
     Acquire, Column as _, DatabaseError, Error, PgArguments, PgColumn, PgConnection, PgListener, PgPool, PgRow,
-    PgTransaction, PoolConnection, Postgres, SqlxConnection as _, SqlxQuery, SqlxRow as _, TypeInfo as _,
+    PoolConnection, Postgres, SqlxConnection as _, SqlxQuery, SqlxRow as _, SqlxTransaction, TypeInfo as _,
     queue_rollback, raw_sql, trusted,
 };
 use crate::driver::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Value};
@@ -107,7 +107,7 @@ impl Connection for PgConnection {
 
 forward! {
     PoolConnection<Postgres>: |conn| &mut **conn,
-    PgTransaction<'_>: |tx| &mut **tx,
+    SqlxTransaction<'_, Postgres>: |tx| &mut **tx,
 }
 
 fn prepare<'q>(query: &'q Query<'_>) -> SqlxQuery<'q, Postgres, PgArguments> {

@@ -12,10 +12,10 @@ use sqlx_core_0_8::pool::PoolConnection;
 use sqlx_core_0_8::query::{Query as SqlxQuery, query};
 use sqlx_core_0_8::raw_sql::raw_sql;
 use sqlx_core_0_8::row::Row as SqlxRow;
-use sqlx_core_0_8::transaction::TransactionManager;
+use sqlx_core_0_8::transaction::{Transaction as SqlxTransaction, TransactionManager};
 use sqlx_core_0_8::type_info::TypeInfo;
 use sqlx_postgres_0_8::{
-    PgArguments, PgColumn, PgConnection, PgListener, PgPool, PgRow, PgTransaction, PgTransactionManager, Postgres,
+    PgArguments, PgColumn, PgConnection, PgListener, PgPool, PgRow, PgTransactionManager, Postgres,
 };
 
 use crate::driver::Transaction;
@@ -29,4 +29,4 @@ fn queue_rollback(conn: &mut PgConnection) -> Ready<()> {
 }
 
 /// This version cannot tell whether it has prepared a statement, so each enqueue guards itself against a cancellation.
-impl Transaction for PgTransaction<'_> {}
+impl Transaction for SqlxTransaction<'_, Postgres> {}

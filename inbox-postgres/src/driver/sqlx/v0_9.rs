@@ -9,7 +9,7 @@ use sqlx::postgres::{PgArguments, PgColumn, PgListener, PgRow, PgTypeInfo};
 use sqlx::query::Query as SqlxQuery;
 use sqlx::{
     Acquire, AssertSqlSafe as trusted, Column, Connection as SqlxConnection, Error, Executor, PgConnection, PgPool,
-    PgTransaction, Postgres, Row as SqlxRow, SqlSafeStr, Type, TypeInfo, query, raw_sql,
+    Postgres, Row as SqlxRow, SqlSafeStr, Transaction as SqlxTransaction, Type, TypeInfo, query, raw_sql,
 };
 
 use crate::driver::Transaction;
@@ -22,7 +22,7 @@ async fn queue_rollback(conn: &mut PgConnection) {
     drop(conn.begin_with("").await);
 }
 
-impl Transaction for PgTransaction<'_> {
+impl Transaction for SqlxTransaction<'_, Postgres> {
     /// sqlx has no method for this. But it looks a statement up by its text alone, and if it has none, it cannot ask the server
     /// to prepare one with more parameters than the protocol allows.
     fn has_prepared(&mut self, sql: &str) -> bool {
