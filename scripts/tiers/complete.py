@@ -1,5 +1,6 @@
 """Fails unless each test of each test program belongs to a tier, and CONTRIBUTING.md has each name of the table."""
 
+import re
 import sys
 from pathlib import Path
 
@@ -10,6 +11,9 @@ from table import PARTS, rows_of_program
 # `scripts/mutants`.
 STARTED_BY_SCRIPTS = {("inbox-system-tests", "released"), ("inbox-conformance", "first_failure")}
 
+# Further to the right, `#[test]` is part of a macro that creates tests in other crates.
+UNIT_TEST = re.compile(r"^ *#\[cfg\((all\()?test\b|^ {0,4}#\[(\w+::)?test\b", re.MULTILINE)
+
 
 def has_tests(target: dict) -> bool:
     if target["kind"] == ["test"]:
@@ -19,12 +23,8 @@ def has_tests(target: dict) -> bool:
         return False
     # A library owns the files of its folder.
     if target["kind"] == ["bin"] and source.with_name("lib.rs").exists():
-        return "test]" in source.read_text()
-    return any("#[test]" in text or "::test" in text for text in map(code_of, source.parent.rglob("*.rs")))
-
-
-def code_of(file: Path) -> str:
-    return "\n".join(line for line in file.read_text().splitlines() if line.lstrip().startswith("#["))
+        return bool(UNIT_TEST.search(source.read_text()))
+    return any(UNIT_TEST.search(file.read_text()) for file in source.parent.rglob("*.rs"))
 
 
 def faults() -> list[str]:
