@@ -95,7 +95,7 @@ async fn set_timer(url: &str) {
     let inbox = Inbox::new(store, "billing").unwrap();
     let timer = Timer::new("remind", "17").unwrap().id("remind-17").subject("reminders");
     let mut tx = inbox.store().begin().await.unwrap();
-    let in_a_day = timer.after(Duration::from_hours(24));
+    let in_a_day = timer.after(Duration::from_secs(24 * 3600));
     inbox.set_timer(&mut tx, in_a_day).await.unwrap();
     inbox.store().commit(tx).await.unwrap();
 }
