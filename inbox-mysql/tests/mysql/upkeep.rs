@@ -201,10 +201,14 @@ async fn many_records_are_estimated() {
                 WITH RECURSIVE numbers AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM numbers WHERE n < 450) \
                 SELECT UNHEX(LPAD(HEX(a.n * 1000 + b.n), 32, '0')), 'billing', UTC_TIMESTAMP(6) - INTERVAL a.n SECOND \
                 FROM numbers a CROSS JOIN numbers b";
+    let started = std::time::Instant::now();
     database.run(fill).await;
     let counts = inbox.store().count_records(inbox.group()).await.unwrap();
     assert!(counts.is_estimate && counts.total >= 200_000, "{counts:?}");
-    assert!(counts.per_minute.iter().all(|count| *count > 0), "{counts:?}");
+    // The records age while a slow server inserts them, and the latest minutes then have none.
+    let empty_minutes = usize::try_from((started.elapsed().as_secs() + 1) / 60).unwrap();
+    let mut minutes = counts.per_minute.iter().skip(empty_minutes);
+    assert!(minutes.all(|count| *count > 0), "{counts:?}");
 }
 
 #[tokio::test]
