@@ -3,10 +3,13 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Purge, PurgeCursor, duration_to_micros};
 
-use super::fragments::{EPOCH, NOW, is_group, literal, time};
+use super::fragments::{EPOCH, NOW, are_messages, is_group, literal, time};
 use super::schema::Schema;
 
-const IDS_PER_STATEMENT: usize = 1_000;
+const IDS_PER_DELETE: usize = 1_000;
+
+/// MariaDB turns a list of 1,000 values into a subquery, and may then read other rows.
+const IDS_PER_LOCK: usize = 500;
 
 pub(crate) struct Old {
     table: String,
@@ -68,12 +71,16 @@ impl Old {
 
     /// Locks those of the records that are still old, and that nobody else has locked. Selects their ids.
     pub(crate) fn lock_records(&self, group: &ConsumerGroup, purge: &Purge, ids: &[Uuid]) -> Vec<String> {
-        let cutoff = cutoff(purge);
+        let (table, cutoff) = (&self.table, cutoff(purge));
+        // No join as in `delete`, because MySQL refuses `FOR UPDATE` beside `JSON_TABLE`.
         let statement = |ids| {
-            let records = rows_with(&self.table, group, ids);
-            format!("SELECT r.event_id FROM {records} WHERE r.processed_at < {cutoff} FOR UPDATE SKIP LOCKED")
+            format!(
+                "SELECT event_id FROM {table} FORCE INDEX (PRIMARY) WHERE {} AND processed_at < {cutoff} \
+                 FOR UPDATE SKIP LOCKED",
+                are_messages(group, ids)
+            )
         };
-        ids.chunks(IDS_PER_STATEMENT).map(statement).collect()
+        ids.chunks(IDS_PER_LOCK).map(statement).collect()
     }
 
     pub(crate) fn delete_pending(&self, group: &ConsumerGroup, ids: &[Uuid]) -> Vec<String> {
@@ -90,21 +97,17 @@ fn cutoff(purge: &Purge) -> String {
     format!("{NOW} - INTERVAL {} MICROSECOND", duration_to_micros(purge.older_than))
 }
 
-fn delete(table: &str, group: &ConsumerGroup, ids: &[Uuid], condition: &str) -> Vec<String> {
-    let statement = |ids| format!("DELETE r FROM {} WHERE {condition}", rows_with(table, group, ids));
-    ids.chunks(IDS_PER_STATEMENT).map(statement).collect()
-}
-
-/// Returns a join in which `r` is the row with each id.
-///
 /// Unlike a list after `IN`, a join never reads other rows, and so never waits for a consumer. The server reads the ids from
 /// JSON much faster than from a union.
-fn rows_with(table: &str, group: &ConsumerGroup, ids: &[Uuid]) -> String {
-    let ids: Vec<String> = ids.iter().map(|id| format!("\"{}\"", id.simple())).collect();
-    format!(
-        "JSON_TABLE('[{}]', '$[*]' COLUMNS (id CHAR(32) CHARACTER SET ascii PATH '$')) ids \
-         STRAIGHT_JOIN {table} r FORCE INDEX (PRIMARY) ON r.event_id = UNHEX(ids.id) AND r.{}",
-        ids.join(","),
-        is_group(group)
-    )
+fn delete(table: &str, group: &ConsumerGroup, ids: &[Uuid], condition: &str) -> Vec<String> {
+    let statement = |ids: &[Uuid]| {
+        let ids: Vec<String> = ids.iter().map(|id| format!("\"{}\"", id.simple())).collect();
+        format!(
+            "DELETE r FROM JSON_TABLE('[{}]', '$[*]' COLUMNS (id CHAR(32) CHARACTER SET ascii PATH '$')) ids \
+             STRAIGHT_JOIN {table} r FORCE INDEX (PRIMARY) ON r.event_id = UNHEX(ids.id) AND r.{} WHERE {condition}",
+            ids.join(","),
+            is_group(group)
+        )
+    };
+    ids.chunks(IDS_PER_DELETE).map(statement).collect()
 }
