@@ -148,7 +148,7 @@ PARTS: dict[str, list[Row]] = {
         system(ALL, "system", "^on_each_broker::rabbitmq::", needs=SERVERS),
         system(CI, "system", needs=f"{SERVERS} promtool", is_slow=True),
         system(CI, "real_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
-        system(CI, "emulated_sqs", needs="postgresql sqs", threads=8),
+        system(ALL, "emulated_sqs", needs="postgresql sqs", threads=8, load=HEAVY),
         system(CI, "mongodb", needs="mongodb nats-server", threads=4, load=HEAVY),
         Tests(CI, "inbox-test-servers", "servers", needs="postgresql"),
     ],
