@@ -205,8 +205,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         tx.rollback().await
     }
 
-    /// Also fails if the role lacks a privilege that a consumer needs, and while synchronous standbys are missing,
-    /// because every commit would wait for them.
+    /// Also fails if the role lacks a privilege that a consumer needs, if the driver does not understand the server's
+    /// errors, and while synchronous standbys are missing, because every commit would wait for them.
     async fn ready(&self) -> Result<()> {
         let mut tx = self.begin_read_committed().await?;
         let state = format!("SELECT current_setting('transaction_read_only'), {HAS_STANDBYS}");
@@ -223,7 +223,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
             self.shared.spares.standbys.confirm(&self.pool, tx.conn()).await?;
         }
         self.warn_of_connection_limits(&mut tx).await;
-        tx.rollback().await
+        tx.rollback().await?;
+        self.require_language().await
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {

@@ -2,11 +2,13 @@
 
 use std::error::Error;
 
-use inbox_core::{BoxError, Health, Severity, Upkeep};
+use inbox_consumer::Consumer;
+use inbox_core::{BoxError, ErrorKind, Health, Inbox, Severity, Upkeep};
 use inbox_postgres::PostgresInbox;
 use inbox_postgres::driver::{Cause, Connection, Pool, Query, Row};
 use sqlx::PgPool;
 
+use crate::consumer::broker;
 use crate::database::Database;
 
 type Inner = <PgPool as Pool>::Connection;
@@ -65,4 +67,20 @@ async fn check_fails_if_a_driver_like_that_for_diesel_does_not_understand_the_se
     assert!(!has_fault_of_language(&english.check().await.unwrap()));
     let foreign = PostgresInbox::new(Inferring::<_, false>(database.pool.clone()));
     assert!(has_fault_of_language(&foreign.check().await.unwrap()));
+}
+
+#[tokio::test]
+async fn consumer_refuses_to_start_if_its_driver_does_not_understand_the_server() {
+    let database = Database::new(2).await;
+    database.inbox().await;
+    let english = PostgresInbox::new(Inferring::<_, true>(database.pool.clone()));
+    Inbox::new(english, "billing").unwrap().probe().await.unwrap();
+
+    let foreign = PostgresInbox::new(Inferring::<_, false>(database.pool.clone()));
+    let (inbox, broker) = (Inbox::new(foreign, "billing").unwrap(), broker(1));
+    let consumer = Consumer::new(broker.clone(), inbox).run(async |_, _| Ok::<_, BoxError>(()));
+    let error = Box::pin(consumer).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Schema, "{error}");
+    assert!(error.to_string().contains("lc_messages"), "{error}");
+    assert_eq!(broker.unacknowledged(), 1);
 }
