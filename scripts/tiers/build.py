@@ -6,7 +6,7 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from rows import Command, Row, Tests
+from rows import Row, Tests
 
 UNIT_TESTS = {"lib": "--lib", "bin": "--bins"}
 
@@ -39,14 +39,14 @@ def program_name(target: dict) -> str:
 
 
 def options(rows: list[Row]) -> list[str]:
-    """Returns the options of scripts/cargo that build what the rows need."""
+    """Returns the options of scripts/cargo that build what the rows need.
+
+    Cargo selects the programs with a name in all packages. So a program of a later tier needs a name of its own.
+    """
     tests = [row for row in rows if isinstance(row, Tests)]
-    needs_all_targets = any(isinstance(row, Command) and row.needs_all_targets for row in rows)
     chosen = {(UNIT_TESTS[row.program],) if row.program in UNIT_TESTS else ("--test", row.program) for row in tests}
-    if needs_all_targets:
-        chosen |= {("--tests",), ("--test", "*")}
-    if needs_all_targets or any(row.needs_everything for row in tests):
-        chosen |= {("--bins",), ("--examples",)}
+    if any(row.needs_everything for row in rows):
+        chosen |= {("--bin", "inbox"), ("--examples",)}
     else:
         for row in tests:
             chosen.add(("--package", row.package))
@@ -65,12 +65,14 @@ def build(rows: list[Row]) -> Build:
         return result
     # `cargo build` would leave out the unit tests, and `cargo test` would turn the examples into tests.
     tests = [word for word in chosen if word != "--examples"]
-    while "--example" in tests:
-        place = tests.index("--example")
-        del tests[place : place + 2]
-    read_build(["test", "--no-run", *tests], result)
+    for option in ("--example", "--bin"):
+        while option in tests:
+            place = tests.index(option)
+            del tests[place : place + 2]
+    if tests:
+        read_build(["test", "--no-run", *tests], result)
     if tests != chosen:
-        read_build(["build", *(word for word in chosen if word not in ("--lib", "--tests"))], result)
+        read_build(["build", *(word for word in chosen if word not in UNIT_TESTS.values())], result)
     return result
 
 

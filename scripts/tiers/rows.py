@@ -35,6 +35,8 @@ class Row:
     load: Load = Load.ORDINARY
     # Slow rows start first, so that none of them runs alone in the end.
     is_slow: bool = False
+    # Whether it needs all features of the workspace, the command `inbox` and the examples.
+    needs_everything: bool = False
     # Variables of the environment, as `NAME=VALUE`.
     settings: tuple[str, ...] = ()
 
@@ -53,9 +55,7 @@ class Tests(Row):
     program: str
     pattern: str = ""
     threads: int = 3
-    # Whether it needs all features of the workspace, and its commands and examples.
-    needs_everything: bool = False
-    # Otherwise, the features of its package, and the examples that it starts.
+    # Unless it needs everything, the features of its package, and the examples that it starts.
     features: tuple[str, ...] = ()
     examples: tuple[str, ...] = ()
     # Whether it repeats tests of other rows with other settings. It then takes no test away from them.
@@ -74,8 +74,6 @@ class Command(Row):
 
     tier: Tier
     line: str
-    # Whether all test programs and examples are built before it, and thereby linted.
-    needs_all_targets: bool = False
 
     def __str__(self) -> str:
         return " ".join([*self.settings, self.line])

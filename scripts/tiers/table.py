@@ -25,19 +25,18 @@ def on_mysql(tier: Tier, pattern: str) -> Tests:
     return Tests(tier, "inbox-mysql", "mysql", pattern, version="mysql-8.0", needs="mariadb", is_extra=True)
 
 
-def faults(tier: Tier, program: str, pattern: str = "", *, needs: str) -> Tests:
-    needs = f"{SERVERS} {needs}"
-    return Tests(tier, "inbox-fault-test", program, pattern, needs=needs, needs_everything=True, load=HEAVY)
+def faults(program: str, needs: str = "") -> Tests:
+    return Tests(ALL, "inbox-fault-test", program, needs=f"{SERVERS} {needs}", needs_everything=True, load=HEAVY)
 
 
 def release(tier: Tier, step: str) -> Command:
-    return Command(tier, f"scripts/check-release {step}", needs_all_targets=True, load=COMPUTES)
+    return Command(tier, f"scripts/check-release {step}", needs_everything=True, load=COMPUTES)
 
 
 def each_fault_once(tier: Tier, *stores: str) -> Command:
     runs = " ".join(f"'target/debug/fault-test --store {store} --minutes 0 --seed 1'" for store in stores)
     line = f"scripts/together 2 {runs}"
-    return Command(tier, line, needs=f"{SERVERS} galera", needs_all_targets=True, load=HEAVY)
+    return Command(tier, line, needs=f"{SERVERS} galera", needs_everything=True, load=HEAVY)
 
 
 PARTS: dict[str, list[Row]] = {
@@ -47,7 +46,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "consumer": [
         Tests(QUICK, "inbox-consumer", "lib"),
-        Tests(CI, "inbox-consumer", "consumer", SLOW_CONSUMERS, is_slow=True),
+        Tests(ALL, "inbox-consumer", "consumer", SLOW_CONSUMERS, is_slow=True),
         Tests(QUICK, "inbox-consumer", "consumer", is_slow=True),
     ],
     "suite": [
@@ -89,7 +88,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "simulation": [
         Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
-        Tests(CI, "inbox-simulation", "simulation", load=COMPUTES),
+        Tests(ALL, "inbox-simulation", "simulation", load=COMPUTES),
         Tests(ALL, "inbox-simulation", "checkpoints", "^model::|after_any_history|crash_at_any_time", load=COMPUTES),
         Tests(CI, "inbox-simulation", "checkpoints", load=COMPUTES),
     ],
@@ -130,7 +129,8 @@ PARTS: dict[str, list[Row]] = {
     ],
     "ui": [
         Tests(CI, "inbox-ui", "lib"),
-        Tests(CI, "inbox-ui", "ui", needs="chromium"),
+        Tests(ALL, "inbox-ui", "ui", "^browser::", needs="chromium"),
+        Tests(CI, "inbox-ui", "ui"),
     ],
     "cli": [
         Tests(CI, "inbox-cli", "lib", needs_everything=True),
@@ -142,24 +142,23 @@ PARTS: dict[str, list[Row]] = {
         Tests(ALL, "inbox-redis", "replicated", needs="redis valkey", load=HEAVY),
         Tests(ALL, "inbox-rabbitmq", "replicated", needs="rabbitmq", load=HEAVY),
         # Only newer versions refuse a duplicate whose original is still being replicated.
-        system(CI, "replicated", version="nats"),
+        system(ALL, "replicated", version="nats"),
     ],
     "system": [
-        system(ALL, "system", "^on_each_broker::rabbitmq::", needs=SERVERS),
+        system(ALL, "system", "^(on_each_broker|shards|status)::", needs=SERVERS, is_slow=True),
         system(CI, "system", needs=f"{SERVERS} promtool", is_slow=True),
-        system(CI, "real_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
-        system(ALL, "emulated_sqs", needs="postgresql sqs", threads=8, load=HEAVY),
-        system(CI, "mongodb", needs="mongodb nats-server", threads=4, load=HEAVY),
+        system(ALL, "on_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
+        system(ALL, "on_sqs", needs="postgresql sqs", threads=8, load=HEAVY),
+        system(ALL, "on_mongodb", needs="mongodb nats-server", threads=4, load=HEAVY),
         Tests(CI, "inbox-test-servers", "servers", needs="postgresql"),
     ],
     "faults": [
-        Tests(CI, "inbox-fault-test", "bin", needs_everything=True),
-        faults(ALL, "fault", "rabbitmq", needs=""),
-        faults(CI, "fault", needs=""),
-        faults(ALL, "replicated", needs=""),
-        faults(ALL, "real_kafka", needs="kafka"),
-        faults(ALL, "emulated_sqs", needs="sqs"),
-        faults(ALL, "mongodb", needs="mongodb"),
+        Tests(ALL, "inbox-fault-test", "bin", needs_everything=True),
+        faults("fault"),
+        faults("replicated"),
+        faults("faults_on_kafka", needs="kafka"),
+        faults("faults_on_sqs", needs="sqs"),
+        faults("faults_on_mongodb", needs="mongodb"),
         each_fault_once(ALL, "galera", "postgres-standby", "redis-sentinel", "redis-cluster", "postgres-older-sqlx"),
     ],
     "guide": [
@@ -172,13 +171,13 @@ PARTS: dict[str, list[Row]] = {
         Command(QUICK, "cargo fmt --all --check", load=COMPUTES),
         Command(QUICK, "python3 scripts/tiers/complete.py"),
         Command(CI, "scripts/lint-scripts", needs="pip", load=COMPUTES),
-        release(CI, "benches"),
+        Command(CI, "python3 scripts/tiers/lint.py", needs_everything=True, load=COMPUTES),
     ],
     "release": [
-        Tests(CI, "api", "bin"),
-        release(CI, "version dependencies api docs old-examples"),
-        release(ALL, "oldest-rust"),
-        Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_all_targets=True, load=HEAVY),
+        Tests(ALL, "api", "bin"),
+        release(CI, "version dependencies api old-examples"),
+        release(ALL, "docs oldest-rust"),
+        Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
     ],
 }
 
