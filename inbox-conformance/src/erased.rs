@@ -9,7 +9,7 @@ use std::any::Any;
 use std::error::Error as StdError;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::store::{Due, UnfinishedEnqueues};
@@ -359,6 +359,10 @@ impl<F: Fixture> Pending for Erased<F> {
         delay: Duration,
     ) -> Result<Vec<bool>> {
         self.inner()?.postpone_batch(group, leases, reason, delay).await
+    }
+
+    async fn bring_forward(&self, group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Result<Vec<SystemTime>> {
+        self.inner()?.bring_forward(group, reason, from, limit).await
     }
 
     fn can_replace(&self) -> bool {

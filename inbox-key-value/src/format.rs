@@ -120,6 +120,10 @@ impl Keys<'_> {
         self.index(index).start..self.key(index as u8, &[&time_bytes(end)])
     }
 
+    pub(crate) fn since(self, index: Index, start: SystemTime) -> Range<Vec<u8>> {
+        self.before(index, start).end..self.index(index).end
+    }
+
     pub(crate) fn entry(self, index: Index, time: SystemTime, id: MessageId) -> Vec<u8> {
         self.ranked(index, time, [0; 8], id.as_bytes())
     }

@@ -6,6 +6,7 @@
 //!
 //! The guide's page "Writing a store" has a whole example, and the crate `inbox-conformance` tests yours.
 
+mod bring_forward;
 mod checkpoints;
 mod database;
 mod format;

@@ -1,6 +1,6 @@
 //! The implementation of [`Pending`].
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Dead, Leased, Running, Waiting};
 use inbox_core::store::Due;
@@ -304,6 +304,16 @@ with_single_forms!(
                 }
                 answers
             })
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            self.make_due(group, reason, from, limit).await
         }
 
         async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {

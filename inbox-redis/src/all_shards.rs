@@ -450,6 +450,16 @@ with_single_forms!(
             Ok(queues)
         }
 
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            crate::pending::bring_forward::bring_forward(self.stores(), group, reason, from, limit).await
+        }
+
         async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
             operators::scan_pending(self.stores(), group, page).await
         }

@@ -20,6 +20,7 @@ macro_rules! script {
 
 pub(crate) static ACQUIRE: Script = script!("lua/acquire.lua");
 pub(crate) static BLOCKED_KEYS: Script = script!("lua/blocked_keys.lua");
+pub(crate) static BRING_FORWARD: Script = script!("lua/bring_forward.lua");
 pub(crate) static CHANGE: Script = script!("lua/wake.lua", "lua/change.lua");
 pub(crate) static CHECKPOINTS: Script = script!("lua/checkpoints.lua");
 pub(crate) static COUNT: Script = script!("lua/count.lua");

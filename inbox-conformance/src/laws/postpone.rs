@@ -1,10 +1,11 @@
-//! A postponed message waits, and holds its key. Its attempt should not count.
+//! A postponed message waits, and holds its key. Its attempt should not count, and it can be brought forward.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use inbox_core::InboxStore;
 use inbox_core::PendingState::Waiting;
 
-use crate::context::{Check, Context, Problem, recommend};
+use crate::context::{Check, Context, Problem, expect, recommend};
 use crate::pending::{Change, HOUR, LONG, POSTPONED, expect_same, ids_of};
 
 pub(super) async fn law(cx: &Context) -> Check {
@@ -37,9 +38,55 @@ pub(super) async fn law(cx: &Context) -> Check {
         consumer.take_these(&ids[1..3], LONG).await?;
     }
     let attempts = found.message.attempt;
+    bring_forward(cx).await?;
     recommend(
         attempts == 0,
         "that a postponed attempt does not count",
         format!("{attempts} attempt(s)"),
     )
+}
+
+/// A store may pass over messages, so this demands only that it changes no others, and nothing else about them.
+async fn bring_forward(cx: &Context) -> Check {
+    let consumer = cx.consumer("bring forward").await?;
+    cx.case(
+        "postponed messages beside a scheduled one, a failed one, and a follower",
+        "bring_forward ignores the group, the reason, the earliest time or the limit, or resets attempts",
+    );
+    let mut messages = consumer.messages(&[None, Some("a"), None, None, None, Some("a")]);
+    for message in &mut messages[..3] {
+        POSTPONED.clone_into(&mut message.error);
+    }
+    messages[2].message.attempt = 3;
+    messages[3].error = format!("{POSTPONED}, and it has failed");
+    for (hours, message) in [2, 3, 4, 1, 1, 0].into_iter().zip(&messages) {
+        consumer.park(std::slice::from_ref(message), hours * HOUR).await?;
+    }
+    let ids = ids_of(&messages);
+    consumer.take_these(&[], LONG).await?;
+
+    let store = consumer.pending()?;
+    let bring = async |group, from, limit| {
+        cx.step(format!("brought at most {limit} forward"));
+        cx.retry(|| store.bring_forward(group, POSTPONED, from, limit)).await
+    };
+    let other = consumer.of_group("other");
+    let last = consumer.find_pending(ids[2]).await?.and_then(|last| last.available_at);
+    let last = last.ok_or_else(|| Problem::new("a waiting message", "none"))?;
+    expect_same(&bring(&other.group, SystemTime::UNIX_EPOCH, 9).await?, &[])?;
+    expect_same(&bring(&consumer.group, last + HOUR, 9).await?, &[])?;
+    let mut brought = bring(&consumer.group, SystemTime::UNIX_EPOCH, 1).await?;
+    expect(brought.len() <= 1, "at most one message", brought.len())?;
+    brought.extend(bring(&consumer.group, SystemTime::UNIX_EPOCH, 9).await?);
+
+    let taken = consumer.take(9, LONG).await?;
+    expect(taken.len() == brought.len(), format!("{} due message(s)", brought.len()), taken.len())?;
+    for pending in &taken {
+        let parked = messages[..3].iter().find(|parked| parked.message.id == pending.message.id);
+        let parked = parked.ok_or_else(|| Problem::new("only postponed messages", pending.message.id.to_string()))?;
+        expect_same(&[pending.message.attempt], &[parked.message.attempt + 1])?;
+    }
+    // The default implementation needs the clock of the checkpoints, and cannot keep attempts.
+    let least = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
+    recommend(taken.len() >= least, "that postponed messages are brought forward", taken.len())
 }

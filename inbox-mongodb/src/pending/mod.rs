@@ -3,6 +3,7 @@
 //! Each change reads its messages, decides, and writes them in one transaction. Outside a transaction, a write would
 //! wait for a handler that has settled its message. Inside, it conflicts at once.
 
+mod bring_forward;
 mod enqueue;
 mod lease;
 mod operators;
@@ -13,7 +14,7 @@ pub(crate) mod row;
 mod take;
 
 use std::slice;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::store::Due;
 use inbox_core::store::internal::{lease_of, only, with_single_forms};
@@ -120,6 +121,16 @@ with_single_forms!(
         async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
             let ending = retry_after.map_or(Ending::Dead { error }, |delay| Ending::Failed { error, delay });
             only(self.end_leases(key.group(), &[lease_of(key, token)], ending).await?)
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            self.make_due(group, reason, from, limit).await
         }
 
         async fn replace(

@@ -1,5 +1,6 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
+mod bring_forward;
 mod enqueue;
 mod insert;
 mod lease;
@@ -13,7 +14,7 @@ mod search;
 mod take;
 
 use std::borrow::Cow;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::store::internal::with_single_forms;
 use inbox_core::store::{Blocker, Due};
@@ -121,6 +122,16 @@ with_single_forms!(
             let list = grouped(&self.sql.pending.list, group).bind(state.map(PendingState::as_str));
             let rows = self.read(list.bind(time).bind(id).bind(i64::from(limit))).await?;
             rows.iter().map(|row| row::message(row, group)).collect()
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            repeat_after_conflict(|| bring_forward::bring_forward(self, group, reason, from, limit)).await
         }
 
         async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {

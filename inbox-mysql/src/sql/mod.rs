@@ -5,6 +5,7 @@
 //!
 //! A statement that locks rows selects them by their primary key, see [`for_ids`].
 
+mod bring_forward;
 mod checkpoints;
 mod fragments;
 mod old;
@@ -43,6 +44,7 @@ pub(crate) struct Statements {
     pub(crate) pending: Pending,
     pub(crate) operators: operators::Operators,
     pub(crate) queue: queue::Queue,
+    pub(crate) bring_forward: bring_forward::BringForward,
     pub(crate) old: old::Old,
     pub(crate) checkpoints: checkpoints::Checkpoints,
 }
@@ -56,6 +58,7 @@ impl Statements {
             pending: Pending::new(&schema.pending),
             operators: operators::Operators::new(&schema.pending),
             queue: queue::Queue::new(&schema.pending),
+            bring_forward: bring_forward::BringForward::new(&schema.pending),
             old: old::Old::new(&schema),
             checkpoints: checkpoints::Checkpoints::new(&schema),
             schema,

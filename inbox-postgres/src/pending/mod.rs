@@ -12,7 +12,7 @@ mod settle;
 mod take;
 
 use std::collections::HashSet;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::store::internal::with_single_forms;
 use inbox_core::store::{Blocker, Due};
@@ -103,6 +103,20 @@ with_single_forms!(
             let fail = self.on_message(&self.sql.pending.fail, key).bind(token);
             self.change(fail.bind(text(error)).bind(retry_after.map(duration_to_micros)))
                 .await
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            let query = self.on_pending(&self.sql.bring_forward, group).bind(text(reason));
+            let query = query.bind(ticks(from)).bind(i64::from(limit));
+            let rows = self.run_with(&self.shared.with_indexes, query).await?;
+            let time = |mut row: Row| row::time(&mut row, 0).transpose();
+            rows.into_iter().filter_map(time).collect()
         }
 
         /// Takes one round trip, and one more for a message with an ordering key.

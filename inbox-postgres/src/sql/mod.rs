@@ -2,6 +2,7 @@
 
 mod access;
 mod bounds;
+mod bring_forward;
 mod checkpoints;
 mod claim;
 mod enqueue;
@@ -38,6 +39,7 @@ pub(crate) struct Statements {
     pub(crate) names: Names,
     pub(crate) access: access::AccessSql,
     pub(crate) bounds: bounds::BoundsSql,
+    pub(crate) bring_forward: String,
     pub(crate) checkpoints: checkpoints::CheckpointsSql,
     pub(crate) claim: claim::ClaimSql,
     pub(crate) enqueue: enqueue::EnqueueSql,
@@ -57,6 +59,7 @@ impl Statements {
         Self {
             access: access::AccessSql::new(&names),
             bounds: bounds::BoundsSql::new(&names),
+            bring_forward: bring_forward::bring_forward(&names),
             checkpoints: checkpoints::CheckpointsSql::new(&names),
             claim: claim::ClaimSql::new(&names),
             enqueue: enqueue::EnqueueSql::new(&names),

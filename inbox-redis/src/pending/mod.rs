@@ -24,6 +24,7 @@
 //! Transactions watch the hash. Renewing a lease does not change it, because only a sorted set contains the
 //! lease's end.
 
+pub(crate) mod bring_forward;
 pub(crate) mod operators;
 mod replace;
 
@@ -206,6 +207,16 @@ let is_taken = self.shared.script(&script::IS_TAKEN, group);
                 counts.set(state, number, oldest.and_then(|oldest| from_ticks(oldest, MICROSECOND)));
             }
             Ok(counts)
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            bring_forward::bring_forward(slice::from_ref(self), group, reason, from, limit).await
         }
 
         async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {

@@ -1,9 +1,10 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
+mod bring_forward;
 mod operators;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::store::internal::with_single_forms;
 use inbox_core::store::{Blocker, Due};
@@ -158,6 +159,16 @@ with_single_forms!(
                 counts.set(state, count.unsigned_abs(), from_ticks(oldest, MILLISECOND));
             }
             Ok(counts)
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            bring_forward::bring_forward(self, group, reason, from, limit).await
         }
 
         async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {

@@ -25,6 +25,10 @@ pub(crate) struct Pending {
     pub(crate) block: String,
     /// Also takes the delay, and the error or NULL.
     pub(crate) release: String,
+    /// Takes the group, the error, the earliest due time and the limit. Returns positions, tokens and due times.
+    pub(crate) find_postponed: String,
+    /// Takes the position and the token.
+    pub(crate) bring_forward: String,
     pub(crate) is_blocked: String,
     pub(crate) find: String,
     pub(crate) list: String,
@@ -88,6 +92,16 @@ impl Pending {
                 "UPDATE {pending} SET attempts = attempts - 1, available_at = {NOW} + ?4, token = token + 1,
                      error = coalesce(?5, error), state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
                  WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+            ),
+            find_postponed: format!(
+                "SELECT position, token, available_at FROM {pending} INDEXED BY {due}
+                 WHERE consumer_group = ?1 AND state = 'waiting' AND error = ?2
+                     AND available_at >= max(?3, {NOW} + 1) AND available_at < {NEVER}
+                 ORDER BY available_at LIMIT ?4",
+                due = names.of_pending("due"),
+            ),
+            bring_forward: format!(
+                "UPDATE {pending} SET available_at = {NOW} WHERE position = ?1 AND token = ?2 AND state = 'waiting'"
             ),
             is_blocked: format!(
                 "SELECT 1 FROM {pending} INDEXED BY {by_key}

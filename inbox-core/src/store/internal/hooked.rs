@@ -248,6 +248,7 @@ forward! {
         Commit change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
         Commit repair(repaired: &PendingMessage) -> bool;
         Commit postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
+        Commit bring_forward(group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Vec<SystemTime>;
         Commit block(key: &Key, token: i64, error: &str) -> bool;
         Listen listen(group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> ();
     }

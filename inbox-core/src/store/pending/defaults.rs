@@ -1,12 +1,15 @@
-//! The default implementations of the methods for operators, built from those that every store has.
+//! The default implementations of the optional methods, built from those that every store has.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::time::SystemTime;
 
 use crate::{
     ConsumerGroup, Error, ErrorKind, Key, KeyQueue, Pending, PendingChange, PendingState, Result, Revision, ScanPage,
     Scanned, stored_ordering_key,
 };
+
+const PAGE: u32 = 1_000;
 
 pub(super) async fn scan_pending(
     store: &(impl Pending + ?Sized),
@@ -51,13 +54,49 @@ pub(super) async fn change_batch(
     Ok(changed)
 }
 
+pub(super) async fn bring_forward(
+    store: &(impl Pending + ?Sized),
+    group: &ConsumerGroup,
+    reason: &str,
+    from: SystemTime,
+    limit: u32,
+) -> Result<Vec<SystemTime>> {
+    // Only checkpoints tell the store's time, and only a store that has them can have rate limits.
+    let Some(checkpoints) = store.checkpoints() else {
+        return Ok(Vec::new());
+    };
+    let now = checkpoints.read_checkpoints(group, "clock").await?.now;
+    let (mut chosen, mut times) = (Vec::new(), Vec::new());
+    let mut last = None;
+    while chosen.len() < limit as usize {
+        let page = ScanPage::new(Some(PendingState::Waiting), last.as_ref(), PAGE);
+        let page = store.scan_pending(group, page).await?;
+        last = page.get(PAGE as usize - 1).cloned();
+        for Scanned { pending, .. } in page {
+            let is_wanted = pending.error == reason && pending.message.attempt == 0 && chosen.len() < limit as usize;
+            if let Some(due) = pending.available_at.filter(|due| is_wanted && now < *due && from <= *due) {
+                let mut seen = Revision::from(&pending);
+                seen.token = Some(pending.message.token);
+                chosen.push(seen);
+                times.push(due);
+            }
+        }
+        if last.is_none() {
+            break;
+        }
+    }
+    if !chosen.is_empty() {
+        store.change_batch(group, PendingChange::Retry, &chosen).await?;
+    }
+    Ok(times)
+}
+
 pub(super) async fn queues(
     store: &(impl Pending + ?Sized),
     group: &ConsumerGroup,
     only: Option<&str>,
     limit: u32,
 ) -> Result<Vec<KeyQueue>> {
-    const PAGE: u32 = 1_000;
     let only = only.map(stored_ordering_key);
     let is_asked = |key: &String| only.as_ref().is_none_or(|only| *only == stored_ordering_key(key));
     // For each key, the position of its first message, and its length.

@@ -6,7 +6,7 @@ pub(crate) mod due;
 pub(crate) mod message;
 pub(crate) mod operators;
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
@@ -304,6 +304,22 @@ pub trait Pending: InboxStore {
             postponed.push(self.fail(&key, lease.token, reason, Some(delay)).await?);
         }
         Ok(postponed)
+    }
+
+    /// Makes at most `limit` messages due now that were [postponed](Self::postpone_batch) or [parked](Self::park) with exactly
+    /// the error `reason`. Returns the times at which they would have been due. A consumer calls this when a rate limit has room.
+    ///
+    /// It chooses among the waiting messages that are not due yet, and not before `from`, and should begin with the earliest. It
+    /// may pass over those that are locked, or that wait for another with their ordering key. Nothing else about them changes.
+    ///
+    /// The default implementation [scans](Self::scan_pending) the group, and [retries](Self::change_batch) the messages that have
+    /// no attempts to lose. Stores should use their index of due times.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn bring_forward(&self, group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Result<Vec<SystemTime>> {
+        defaults::bring_forward(self, group, reason, from, limit).await
     }
 
     /// Returns whether the store implements [`block`](Self::block). The default is `false`.

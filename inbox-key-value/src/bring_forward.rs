@@ -1,0 +1,87 @@
+//! Makes postponed messages due.
+
+use std::time::SystemTime;
+
+use inbox_core::{ConsumerGroup, MessageId, PendingMessage, PendingState, Result};
+
+use crate::format::{Index, Keys, MICROSECOND, Part, Queue, id_in};
+use crate::tx::{Work, alone};
+use crate::{Entry, KeyValue, KeyValueInbox};
+
+const PAGE: usize = 256;
+
+/// Some databases allow few operations in a transaction.
+const PER_TRANSACTION: usize = 16;
+
+impl<K: KeyValue> KeyValueInbox<K> {
+    pub(crate) async fn make_due(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
+        let from = from.max(self.clock(None).await?.now + MICROSECOND);
+        let is_postponed = |pending: &PendingMessage| {
+            pending.state == PendingState::Waiting && pending.error == reason && pending.available_at >= Some(from)
+        };
+        let found = self.find_due_later(Keys(group), from, is_postponed, limit as usize).await?;
+        let mut times = Vec::new();
+        for ids in found.chunks(PER_TRANSACTION) {
+            let changed: Result<Vec<_>> = alone!(self, group, |work| work.make_due(ids, is_postponed).await?);
+            times.extend(changed?);
+        }
+        Ok(times)
+    }
+
+    async fn find_due_later(
+        &self,
+        keys: Keys<'_>,
+        from: SystemTime,
+        is_meant: impl Fn(&PendingMessage) -> bool,
+        limit: usize,
+    ) -> Result<Vec<MessageId>> {
+        let mut found = Vec::new();
+        let mut pages = self.pages(keys.since(Index::Due, from), PAGE);
+        while let Some(page) = pages.next().await? {
+            for entry in page {
+                if found.len() == limit {
+                    return Ok(found);
+                }
+                let pending = self.message_of(keys, &entry).await?.filter(&is_meant);
+                // A queue can have several hints.
+                let id = pending.map(|pending| pending.message.id).filter(|id| !found.contains(id));
+                found.extend(id);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the message of an entry in [`Index::Due`]. For a hint, that is the first in its queue.
+    async fn message_of(&self, keys: Keys<'_>, (key, value): &Entry) -> Result<Option<PendingMessage>> {
+        let id = match Queue::try_from(&value[..]) {
+            Ok(queue) => match self.pages(keys.queue(&queue), 1).first().await?.pop() {
+                Some((first, _)) => id_in(&first)?,
+                None => return Ok(None),
+            },
+            Err(_) => id_in(key)?,
+        };
+        self.peek_pending(keys, id, Part::Row).await
+    }
+}
+
+impl<K: KeyValue> Work<'_, K> {
+    /// Returns the due times that the messages had.
+    async fn make_due(&mut self, ids: &[MessageId], is_meant: impl Fn(&PendingMessage) -> bool) -> Result<Vec<SystemTime>> {
+        let mut times = Vec::new();
+        for &id in ids {
+            let Some(old) = self.lock_free_row(id).await?.filter(|row| is_meant(&row.pending)) else {
+                continue;
+            };
+            let mut new = old.clone();
+            times.extend(new.pending.available_at.replace(self.now));
+            self.put_row(id, Some(&old), Some(&new));
+        }
+        Ok(times)
+    }
+}

@@ -1,0 +1,22 @@
+//! The statement that makes postponed messages due.
+
+use super::fragments::{POSIX, by_id, moment, ticks};
+use super::names::Names;
+
+/// Takes the group, the error, the earliest due time and the limit. Returns the due times that the messages had.
+///
+/// It reads the index of ready messages in its order. A message with the hint `is_behind` could not run anyway.
+pub(super) fn bring_forward(Names { pending, .. }: &Names) -> String {
+    format!(
+        "WITH found AS MATERIALIZED (
+             SELECT p.event_id, p.available_at FROM {pending} p
+             WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = 'waiting' AND NOT p.is_behind
+                 AND p.available_at >= greatest({from}, now()) AND (p.error = $2) IS TRUE
+             ORDER BY p.available_at LIMIT $4 FOR UPDATE SKIP LOCKED
+         ), changed AS (UPDATE {pending} p SET available_at = clock_timestamp() FROM {found})
+         SELECT {due} FROM found",
+        from = moment("$3"),
+        found = by_id("SELECT event_id FROM found"),
+        due = ticks("available_at"),
+    )
+}
