@@ -32,7 +32,7 @@ use inbox::store::internal::Hooked;
 use inbox::{Inbox, Pending, Transactions, Upkeep};
 
 use crate::args::{Command, Options, TIMEOUT};
-use crate::commands::{checkpoints, pause, pending, setup, show, stats, timers, ui, upkeep};
+use crate::commands::{checkpoints, holds, pause, pending, setup, show, stats, timers, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print};
 use crate::suggest::Suggester;
@@ -154,6 +154,7 @@ async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> R
         Command::Retry(options) => pending::retry(session, options).await,
         Command::Discard(options) => pending::discard(session, options).await,
         Command::Timers(options) => timers::run(session, options).await,
+        Command::Holds { command } => holds::run(session, command.as_ref()).await,
         Command::Pause => pause::pause(session).await,
         Command::Resume => pause::resume(session).await,
         Command::Check => upkeep::check(session).await,

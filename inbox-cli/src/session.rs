@@ -47,7 +47,10 @@ impl<S: Store> Session<S> {
         if let Some(group) = self.group.as_ref().filter(|group| !groups.contains(group)) {
             let inbox = self.inbox.for_group(group.clone())?;
             // A standby lists the groups, but refuses to read checkpoints.
-            if matches!(has_checkpoints(&inbox).await, Ok(true)) || matches!(inbox.paused_since().await, Ok(Some(_))) {
+            if matches!(has_checkpoints(&inbox).await, Ok(true))
+                || matches!(inbox.paused_since().await, Ok(Some(_)))
+                || matches!(inbox.timers_paused_since().await, Ok(Some(_)))
+            {
                 groups.push(group.clone());
             }
         }

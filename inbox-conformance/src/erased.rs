@@ -361,7 +361,13 @@ impl<F: Fixture> Pending for Erased<F> {
         self.inner()?.postpone_batch(group, leases, reason, delay).await
     }
 
-    async fn bring_forward(&self, group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Result<Vec<SystemTime>> {
+    async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
         self.inner()?.bring_forward(group, reason, from, limit).await
     }
 

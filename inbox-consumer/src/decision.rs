@@ -81,8 +81,10 @@ pub(crate) enum Decision {
     Retry(Error, Duration),
     /// The handler wants the message after this time, and this was no attempt.
     Postpone(Error, Duration),
-    /// It waits for its rate limit in the store, for this long. That is no attempt.
-    Defer(Duration),
+    /// It waits in the store for this reason, until it is called, or else for this long. That is no attempt.
+    Defer(String, Duration),
+    /// It waits in the store for an earlier message with its ordering key.
+    Queue,
     /// The attempt failed, and the message becomes a dead letter.
     Dead(Error),
     /// Another consumer is processing it. The broker redelivers it after this time.
@@ -236,7 +238,7 @@ mod tests {
             Decision::Again(Again::After(_) | Again::InLine(_)) => "later".into(),
             Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
             Decision::Retry(..) => "retry".into(),
-            Decision::Postpone(..) | Decision::Defer(_) => "postpone".into(),
+            Decision::Postpone(..) | Decision::Defer(..) | Decision::Queue => "postpone".into(),
             Decision::Dead(_) => "dead".into(),
             Decision::Return(_) => "nack".into(),
             Decision::NotStored(_) => "not-stored".into(),

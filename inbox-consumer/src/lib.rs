@@ -41,7 +41,9 @@ mod consumer;
 mod counts;
 mod decision;
 mod dispatch;
+mod durations;
 mod handler;
+mod home;
 mod ids;
 mod job;
 mod leases;
@@ -54,10 +56,12 @@ mod outbox;
 mod parts;
 mod pause;
 mod publisher;
+mod rate;
 mod receipts;
 mod retention;
 mod routes;
 mod run;
+mod schedule;
 mod scheduler;
 #[cfg(feature = "service")]
 mod service;
@@ -85,8 +89,8 @@ pub use publisher::Publisher;
 #[cfg(feature = "json")]
 pub use routes::Json;
 pub use routes::{Next, Payload, Route, RouteFn, Routes, StepFn, WrapperFn};
+pub use schedule::{Missed, Schedule};
 #[cfg(feature = "service")]
 pub use service::{Probes, Service, Stop};
 pub use status::{LiveStatus, Status};
 pub use test_kit::{Delivered, TestKit};
-pub use timers::{Missed, Schedule};

@@ -7,11 +7,12 @@ use std::time::Duration;
 use inbox_core::{Message, RetryPolicy};
 
 use crate::checkpointing::Checkpointing;
-use crate::limits::{Rate, RouteLimits};
-use crate::timers::Schedule;
+pub(crate) use crate::durations::YEAR;
+use crate::rate::Rate;
+use crate::schedule::Schedule;
 
-/// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
-pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// The limits of routes, each with the description of its route. The selector returns the place of a message's limit.
+pub(crate) type RouteLimits = (Vec<(String, Rate)>, Selector<Option<usize>>);
 
 #[derive(Debug)]
 pub(crate) struct Options {

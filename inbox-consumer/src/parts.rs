@@ -10,13 +10,13 @@ use crate::acks::Acknowledger;
 use crate::broker::Broker;
 use crate::commits::Commits;
 use crate::counts::LiveCounts;
+use crate::home::Home;
 use crate::leases::Leases;
 use crate::limits::Limits;
 use crate::options::Options;
 use crate::outage::{BrokerHealth, StoreHealth};
 use crate::pause::Pause;
 use crate::status::LiveStatus;
-use crate::timers::Lateness;
 use crate::worker::Throttle;
 
 pub(crate) struct Parts<B: Broker, S: Transactions> {
@@ -28,8 +28,8 @@ pub(crate) struct Parts<B: Broker, S: Transactions> {
     pub(crate) commits: Commits<S::Tx>,
     pub(crate) broker_health: Arc<BrokerHealth>,
     /// `None` if nothing is limited.
-    pub(crate) limits: Option<Limits<S>>,
-    pub(crate) lateness: Lateness,
+    pub(crate) limits: Option<Arc<Limits<S>>>,
+    pub(crate) home: Arc<Home<S>>,
     pub(crate) counts: LiveCounts,
     pub(crate) status: LiveStatus,
     /// Cancelled when the shutdown begins.
@@ -95,9 +95,10 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
             start: Arc::default(),
             inbox,
         };
+        let home = Arc::new(Home::new(inboxes.clone()));
         Ok(Self {
-            limits: Limits::new(&inboxes[0], &options)?,
-            lateness: Lateness::default(),
+            limits: Limits::new(&home, &options)?.map(Arc::new),
+            home,
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: inboxes.into_iter().map(shard).collect(),
             commits: Commits::new(),

@@ -13,7 +13,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::broker::{Broker, DeliveryOrder};
 use crate::checkpoints::Keepers;
@@ -27,8 +27,9 @@ use crate::scheduler::Batch;
 use crate::source::broker::BrokerSource;
 use crate::source::store::keep_listening;
 use crate::standby::{Election, Role};
+use crate::timers::Timers;
 use crate::worker::{self, Worked};
-use crate::{start, timers};
+use crate::{limits, start};
 
 /// A consumer that is about to run.
 pub(crate) struct Run<B: Broker, S: Transactions> {
@@ -84,8 +85,14 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         let work = async {
             // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
             // delivery counts.
-            let start = |shard| start::shard(shard, parts.options.group, retention.as_ref());
-            let mut starts: FuturesUnordered<_> = parts.shards.iter().map(start).collect();
+            let start = async |(position, shard)| {
+                start::shard(shard, parts.options.group, retention.as_ref()).await?;
+                match &parts.limits {
+                    Some(limits) if position == 0 => shard.health.ask(|| limits.check()).await,
+                    _ => Ok(()),
+                }
+            };
+            let mut starts: FuturesUnordered<_> = parts.shards.iter().enumerate().map(start).collect();
             starts.next().await.transpose()?;
             let other_shards = async {
                 while let Some(started) = starts.next().await {
@@ -149,6 +156,8 @@ struct Background {
     /// Tasks that release their leases after `stop`, even if the consumer is dropped.
     lease_holders: Vec<JoinHandle<()>>,
     stop: CancellationToken,
+    /// Stops the timers if the consumer is dropped.
+    timers: Option<DropGuard>,
     _waking: mpsc::Sender<()>,
 }
 
@@ -158,6 +167,7 @@ impl Background {
             tasks: JoinSet::new(),
             lease_holders: Vec::new(),
             stop: CancellationToken::new(),
+            timers: None,
             _waking: keep_waking(),
         };
         this.tasks.spawn(Arc::clone(&parts.acks).keep_sending());
@@ -168,7 +178,7 @@ impl Background {
         }
         let inboxes = parts.shards.iter().map(|shard| shard.inbox.clone());
         this.tasks.spawn(meter::keep_recording_shards(inboxes.collect()));
-        for (position, shard) in parts.shards.iter().enumerate() {
+        for shard in &parts.shards {
             if let Some(retention) = retention {
                 this.tasks.spawn(retention.purging(shard)?);
             }
@@ -177,10 +187,6 @@ impl Background {
             this.tasks.spawn(started.then(|_| looking));
             let pinging = Arc::clone(&shard.health).keep_pinging(shard.inbox.clone());
             this.until(&parts.shutdown, shard.started().then(|_| pinging));
-            if parts.options.clock == Clock::OfTheStore {
-                let firing = timers::keep_firing(Arc::clone(parts), position);
-                this.until(&parts.shutdown, shard.started().then(|_| firing));
-            }
             // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
             if parts.options.sources == Sources::Store {
                 let listening = keep_listening(shard.inbox.clone());
@@ -189,7 +195,30 @@ impl Background {
             let renewing = Arc::clone(&shard.leases).keep_renewing(this.stop.clone());
             this.lease_holders.push(tokio::spawn(renewing));
         }
+        if parts.options.clock == Clock::OfTheStore {
+            this.keep_time(parts);
+        }
         Ok(this)
+    }
+
+    /// Starts the tasks for timers, schedules and rate limits.
+    fn keep_time<B: Broker, S: Transactions>(&mut self, parts: &Arc<Parts<B, S>>) {
+        let (timers, stop) = (Timers::new(parts), parts.shutdown.child_token());
+        for position in 0..parts.shards.len() {
+            let firing = Arc::clone(&timers).keep_firing(position, stop.clone());
+            self.lease_holders.push(tokio::spawn(firing));
+        }
+        if !parts.options.schedules.is_empty() {
+            self.until(&stop, timers.keep_visiting());
+        }
+        let own = Arc::clone(parts);
+        let is_working =
+            move |position: usize| own.shards[position].health.is_available() && !own.shards[position].pause.is_on();
+        self.until(
+            &stop,
+            limits::keep_tending(Arc::clone(&parts.home), parts.limits.clone(), is_working),
+        );
+        self.timers = Some(stop.drop_guard());
     }
 
     fn until(&mut self, stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {

@@ -61,6 +61,7 @@ mod early_end;
 mod error;
 mod inbox;
 pub mod input;
+mod limit;
 mod memory;
 mod message;
 pub mod operators;

@@ -4,7 +4,8 @@
 
 pub use crate::checkpoint::{Anchor, Checkpoint, FormerFilter, Ranges, Sharding, Unsurveyed};
 pub use crate::inbox::operators::{
-    BlockedKey, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Scan, Selection, Snapshot, TimerInfo,
+    BlockedKey, ErrorCount, ErrorGroups, GroupStats, Hold, PendingFilter, RetryOutcome, Scan, ScheduleRuns, Selection,
+    Snapshot, TimerInfo, TimerPage,
 };
 pub use crate::store::pending::operators::Revision;
 pub use crate::timer::slot::TimerRequest;

@@ -25,7 +25,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
         let is_postponed = |pending: &PendingMessage| {
             pending.state == PendingState::Waiting && pending.error == reason && pending.available_at >= Some(from)
         };
-        let found = self.find_due_later(Keys(group), from, is_postponed, limit as usize).await?;
+        let found = self
+            .find_due_later(Keys(group), from, is_postponed, limit as usize)
+            .await?;
         let mut times = Vec::new();
         for ids in found.chunks(PER_TRANSACTION) {
             let changed: Result<Vec<_>> = alone!(self, group, |work| work.make_due(ids, is_postponed).await?);
@@ -50,7 +52,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
                 }
                 let pending = self.message_of(keys, &entry).await?.filter(&is_meant);
                 // A queue can have several hints.
-                let id = pending.map(|pending| pending.message.id).filter(|id| !found.contains(id));
+                let id = pending
+                    .map(|pending| pending.message.id)
+                    .filter(|id| !found.contains(id));
                 found.extend(id);
             }
         }
@@ -72,7 +76,11 @@ impl<K: KeyValue> KeyValueInbox<K> {
 
 impl<K: KeyValue> Work<'_, K> {
     /// Returns the due times that the messages had.
-    async fn make_due(&mut self, ids: &[MessageId], is_meant: impl Fn(&PendingMessage) -> bool) -> Result<Vec<SystemTime>> {
+    async fn make_due(
+        &mut self,
+        ids: &[MessageId],
+        is_meant: impl Fn(&PendingMessage) -> bool,
+    ) -> Result<Vec<SystemTime>> {
         let mut times = Vec::new();
         for &id in ids {
             let Some(old) = self.lock_free_row(id).await?.filter(|row| is_meant(&row.pending)) else {

@@ -39,6 +39,7 @@ mod filter;
 mod group;
 mod groups;
 mod guard;
+mod holds;
 mod html;
 mod message;
 mod names;

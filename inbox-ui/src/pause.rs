@@ -1,4 +1,4 @@
-//! Shows the pause of a group, and has the buttons that begin and end it.
+//! Shows the pause of a group or its timers, and has the buttons that begin and end it.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use axum::Form;
 use axum::extract::State;
 use axum::response::Redirect;
-use inbox_core::{Error, Pending, Upkeep, input};
+use inbox_core::{Error, Inbox, Pending, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -46,20 +46,36 @@ pub(crate) fn banner(group: &str, since: SystemTime, mode: Mode) -> Markup {
     }
 }
 
+/// Shows the button that pauses only timers and schedules.
+pub(crate) fn timers_button(group: &str) -> Markup {
+    html! {
+        form #pause method="post" action="pause-timers" {
+            (hidden(&[("group", group)]))
+            button.quiet title="None fires until somebody resumes them. Other messages continue" { "Pause the timers" }
+        }
+    }
+}
+
+/// Says that a group's timers and schedules are paused.
+pub(crate) fn timers_banner(group: &str, since: SystemTime, mode: Mode) -> Markup {
+    html! {
+        div #timers-paused .state.bad {
+            h2 { "Timers are paused" }
+            p { "Since " (absolute(since)) ", no timer fires and no schedule runs. Other messages continue." }
+            @if mode == Mode::ReadWrite {
+                form method="post" action="resume-timers" {
+                    (hidden(&[("group", group)])) button.primary { "Resume the timers" }
+                }
+            }
+        }
+    }
+}
+
 pub(crate) async fn pause<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
     Form(Which { group }): Form<Which>,
 ) -> Result<Redirect, Problem> {
-    let inbox = app.inbox_of(&group)?;
-    // No list would show the pause of a misspelled group.
-    let is_known = app.names().await.map_err(failed)?.contains(inbox.group())
-        || !app.in_time(inbox.checkpoints()).await.map_err(failed)?.is_empty();
-    if !is_known {
-        return Err(Problem {
-            live: false,
-            ..Problem::unknown_group(group)
-        });
-    }
+    let inbox = known(&app, &group).await?;
     if app.in_time(inbox.pause()).await.map_err(failed)? {
         tracing::info!(group = %input::printable(&group), change = "pause", "an operator paused the group");
     }
@@ -80,7 +96,43 @@ pub(crate) async fn resume<S: Upkeep + Pending>(
     Ok(Redirect::to(&link("group", &[("name", &group)])))
 }
 
-fn failed(error: Error) -> Problem {
+pub(crate) async fn pause_timers<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    Form(Which { group }): Form<Which>,
+) -> Result<Redirect, Problem> {
+    let inbox = known(&app, &group).await?;
+    if app.in_time(inbox.pause_timers()).await.map_err(failed)? {
+        tracing::info!(group = %input::printable(&group), change = "pause timers", "an operator paused the timers");
+    }
+    Ok(Redirect::to(&link("timers", &[("group", &group)])))
+}
+
+pub(crate) async fn resume_timers<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    Form(Which { group }): Form<Which>,
+) -> Result<Redirect, Problem> {
+    let inbox = app.inbox_of(&group)?;
+    if app.in_time(inbox.resume_timers()).await.map_err(failed)? {
+        tracing::info!(group = %input::printable(&group), change = "resume timers", "an operator resumed the timers");
+    }
+    Ok(Redirect::to(&link("timers", &[("group", &group)])))
+}
+
+/// No list would show the pause of a misspelled group.
+async fn known<S: Upkeep + Pending>(app: &App<S>, group: &str) -> Result<Inbox<S>, Problem> {
+    let inbox = app.inbox_of(group)?;
+    let is_known = app.names().await.map_err(failed)?.contains(inbox.group())
+        || !app.in_time(inbox.checkpoints()).await.map_err(failed)?.is_empty();
+    if !is_known {
+        return Err(Problem {
+            live: false,
+            ..Problem::unknown_group(group.to_owned())
+        });
+    }
+    Ok(inbox)
+}
+
+pub(crate) fn failed(error: Error) -> Problem {
     let is_retryable = error.is_retryable();
     let mut problem = Problem::of_change(error);
     if is_retryable {

@@ -13,7 +13,7 @@ use inbox_core::{Pending, Upkeep};
 use crate::app::App;
 use crate::options::Mode;
 use crate::problem::Problem;
-use crate::{change, download, group, groups, guard, message, pause, problem, repair, search, timers};
+use crate::{change, download, group, groups, guard, holds, message, pause, problem, repair, search, timers};
 
 pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
     let file = |format, text| get(async move || ([(CONTENT_TYPE, format)], text));
@@ -46,6 +46,9 @@ fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
     let routes = change::routes()
         .route("/repair", repair.layer(DefaultBodyLimit::max(repair::MAX_FORM)))
         .route("/request-timer", post(timers::request))
+        .route("/pause-timers", post(pause::pause_timers))
+        .route("/resume-timers", post(pause::resume_timers))
+        .route("/end-hold", post(holds::end))
         .route("/pause", post(pause::pause))
         .route("/resume", post(pause::resume));
     match mode {

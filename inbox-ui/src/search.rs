@@ -1,11 +1,13 @@
-//! Finds a message by its id, in all groups.
+//! Finds a message by its id, or a timer by its name, in all groups.
 
 use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
-use inbox_core::{Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result, Upkeep, input};
+use inbox_core::{
+    ConsumerGroup, Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result, Upkeep, input,
+};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -15,6 +17,7 @@ use crate::message::reasons;
 use crate::names::page_of;
 use crate::patience::patiently;
 use crate::problem::Problem;
+use crate::timers;
 
 #[derive(Deserialize)]
 pub(crate) struct Search {
@@ -46,10 +49,22 @@ pub(crate) async fn search<S: Upkeep + Pending>(
     if let [(_, _, only)] = found.as_slice() {
         return Ok(Redirect::to(only).into_response());
     }
+    let timers = if found.is_empty() {
+        groups_with_timers(&app, &groups, search.id.trim()).await?
+    } else {
+        Vec::new()
+    };
+    let timers_of = |group: &str| link("timers", &[("group", group), ("name", search.id.trim())]);
     let content = html! {
         h1 { (short(&search.id)) }
         @if found.is_empty() {
             p { "No group has a record of this message." }
+            @if !timers.is_empty() {
+                div.state {
+                    p { "But these groups have timers or schedules with this text in their name:" }
+                    div.buttons { @for group in &timers { a.button href=(timers_of(group)) { (group) } } }
+                }
+            }
             @if !groups.is_empty() && input::search_text(&search.id).is_ok() {
                 div.state {
                     p { "If this is not an id, but for example an order number, search the payloads and errors of a group:" }
@@ -73,11 +88,32 @@ pub(crate) async fn search<S: Upkeep + Pending>(
         }
     };
     let mut page = Page::new(search.id.as_str(), content);
-    if found.is_empty() {
+    if found.is_empty() && timers.is_empty() {
         page.status = StatusCode::NOT_FOUND;
     }
     page.search = search.id;
     Ok(page.into_response())
+}
+
+/// Returns the groups that have a timer or a schedule whose name contains `text`.
+async fn groups_with_timers<'g, S: Upkeep + Pending>(
+    app: &App<S>,
+    groups: &'g [ConsumerGroup],
+    text: &str,
+) -> Result<Vec<&'g str>, Problem> {
+    let mut found = Vec::new();
+    for group in groups {
+        let inbox = app.inbox_of(group.as_str())?;
+        if app.in_time(timers::find(&inbox, text)).await?.is_some()
+            || patiently(inbox.search_timers(text, 0..0, timers::LOOKED_AT))
+                .await?
+                .total
+                > 0
+        {
+            found.push(group.as_str());
+        }
+    }
+    Ok(found)
 }
 
 /// Finds the first pending messages to which producers gave this id, although the inbox has derived another one.

@@ -7,27 +7,33 @@ use axum::Form;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Redirect;
-use inbox_core::operators::{TimerInfo, TimerRequest};
-use inbox_core::{Error, Pending, Upkeep, input};
+use inbox_core::operators::{ScheduleRuns, TimerInfo, TimerPage, TimerRequest};
+use inbox_core::{Error, Inbox, Pending, Result, Timer, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::app::App;
-use crate::html::{Page, absolute, hidden, link, number, short};
+use crate::html::{Page, absolute, count, hidden, link, number, short};
 use crate::options::Mode;
 use crate::patience::patiently;
+use crate::pause;
+use crate::payload::PayloadText;
 use crate::problem::Problem;
 
 const SHOWN: usize = 50;
 
 /// The list reads at most this many timers, so that the page stays fast with millions.
-const LOOKED_AT: usize = 10_000;
+pub(crate) const LOOKED_AT: usize = 10_000;
 
 #[derive(Deserialize)]
 pub(crate) struct Which {
     group: String,
+    /// A whole name, or a part of some.
     #[serde(default)]
     name: String,
+    /// How many rows the earlier pages have.
+    #[serde(default)]
+    skip: usize,
     /// On the page, this asks for a confirmation.
     request: Option<TimerRequest>,
 }
@@ -38,21 +44,40 @@ pub(crate) fn link_to(group: &str) -> Markup {
 
 pub(crate) async fn timers<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(Which { group, name, request }): Query<Which>,
+    Query(Which {
+        group,
+        name,
+        skip,
+        request,
+    }): Query<Which>,
 ) -> Result<Page, Problem> {
-    let inbox = app.inbox_of(&group)?;
-    let timers = if name.is_empty() {
-        patiently(inbox.timers(SHOWN, LOOKED_AT)).await?
-    } else {
-        Vec::from_iter(app.in_time(inbox.find_timer(&name)).await?)
+    let (inbox, mode, skip) = (app.inbox_of(&group)?, app.options.mode, skip.min(LOOKED_AT));
+    // The exact name is also found among millions.
+    let exact = app.in_time(find(&inbox, &name)).await?;
+    let mut found = match request {
+        Some(_) if !name.is_empty() => TimerPage::default(),
+        _ => patiently(inbox.search_timers(&name, skip..skip + SHOWN, LOOKED_AT)).await?,
     };
-    let request = request.filter(|_| !name.is_empty());
+    found.timers.retain(|timer| Some(timer) != exact.as_ref());
+    let exact = exact.filter(|_| skip == 0);
+    let setting = match &exact {
+        Some(timer) if timer.schedule.is_none() => app.in_time(inbox.read_timer(&name)).await?,
+        _ => None,
+    };
+    let timers: Vec<&TimerInfo> = exact.iter().chain(&found.timers).collect();
+    let schedules = timers.iter().filter(|timer| timer.schedule.is_some());
+    let schedules: Vec<&str> = schedules.map(|timer| timer.name.as_str()).collect();
+    let mut runs = patiently(inbox.schedule_runs(&schedules, LOOKED_AT)).await?.into_iter();
+    let pause = app.in_time(inbox.timers_paused_since()).await;
+    let can_pause = mode == Mode::ReadWrite && matches!(pause, Ok(None)) && inbox.store().checkpoints().is_some();
     let content = html! {
         h1 { "Timers of " a href=(link("group", &[("name", &group)])) { (group) } }
+        @if let Ok(Some(since)) = pause { (pause::timers_banner(&group, since, mode)) }
+        @if can_pause { (pause::timers_button(&group)) }
         form #filter action="timers" aria-label="Filter" {
             (hidden(&[("group", &group)]))
             label {
-                span.quiet { "Name" }
+                span.quiet { "Name, or a part of it" }
                 input name="name" value=(short(&name)) autocomplete="off" autocapitalize="none" spellcheck="false";
             }
             button { "Find" }
@@ -64,25 +89,88 @@ pub(crate) async fn timers<S: Upkeep + Pending>(
             }
         }
         ul.rows {
-            @for timer in &timers {
-                li { (summary(timer)) @if app.options.mode == Mode::ReadWrite { (buttons(&group, timer, request)) } }
+            @for (place, timer) in timers.iter().enumerate() {
+                @let runs = timer.schedule.as_ref().and_then(|_| runs.next());
+                li {
+                    (summary(&group, timer, runs.as_ref(), setting.as_ref().filter(|_| place == 0)))
+                    @if mode == Mode::ReadWrite { (buttons(&group, timer, request.filter(|_| exact.is_some()))) }
+                }
             }
         }
-        @if timers.len() == SHOWN {
-            p.quiet {
-                "These are the next of the " (number(LOOKED_AT as u64)) " that were set first. Find others by their name, or "
-                "with the command " code { "inbox timers" } "."
-            }
-        }
+        @if request.is_none() { (pages(&group, &name, skip, &found)) }
     };
     Ok(Page::new(format!("Timers of {group}"), content))
 }
 
-fn summary(timer: &TimerInfo) -> Markup {
+/// Returns the timer or schedule with exactly this name. Any text can be asked for.
+pub(crate) async fn find<S: Pending>(inbox: &Inbox<S>, name: &str) -> Result<Option<TimerInfo>> {
+    match Timer::new(name, []) {
+        Ok(_) => inbox.find_timer(name).await,
+        Err(_) => Ok(None),
+    }
+}
+
+fn pages(group: &str, name: &str, skip: usize, found: &TimerPage) -> Markup {
+    let page = |skip: usize| {
+        link(
+            "timers",
+            &[("group", group), ("name", name), ("skip", &skip.to_string())],
+        )
+    };
+    let (total, end) = (found.total, found.total.min(skip + SHOWN));
+    html! {
+        @if skip < end { p.quiet { (number(skip as u64 + 1)) " to " (number(end as u64)) " of " (number(total as u64)) } }
+        @if !found.is_complete {
+            p.quiet {
+                "This list covers the " (number(LOOKED_AT as u64)) " that were set first. Find others by their whole name, or "
+                "with the command " code { "inbox timers" } "."
+            }
+        }
+        @if skip > 0 || end < total {
+            nav.pages aria-label="Pages" {
+                @if skip > 0 { a href=(page(0)) { "First page" } }
+                @if end < total { a rel="next" href=(page(end)) { "Next page" } }
+            }
+        }
+    }
+}
+
+fn how_runs_fare(group: &str, schedule: &TimerInfo, runs: &ScheduleRuns) -> Markup {
+    let dead_letters = link(
+        "group",
+        &[("name", group), ("state", "dead"), ("subject", &schedule.name)],
+    );
+    html! {
+        p {
+            @if let Some(last) = schedule.last { "Last run for " (absolute(last)) ". " }
+            @if runs.dead > 0 { a.bad href=(dead_letters) { (count(runs.dead, "dead letter")) } ". " }
+            @if runs.unfinished > 0 { (count(runs.unfinished, "unfinished run")) "." }
+        }
+        @if let Some(error) = runs.error.lines().next() { p.error { (short(error)) } }
+    }
+}
+
+fn payload(timer: &Timer) -> Markup {
+    let shown = PayloadText::new(timer.payload());
+    html! {
+        p.quiet {
+            "Payload: " (shown.format) ", " (count(timer.payload().len() as u64, "byte")) "."
+            @if shown.is_cut { " Only the beginning is shown." }
+        }
+        @if !timer.payload().is_empty() { pre.binary[shown.format == "binary"] { (shown.text) } }
+    }
+}
+
+fn summary(group: &str, timer: &TimerInfo, runs: Option<&ScheduleRuns>, setting: Option<&Timer>) -> Markup {
     html! {
         div {
-            p { b { (timer.name) } " " span.quiet { (short(timer.schedule.as_ref().unwrap_or(&timer.subject))) } }
+            p {
+                a href=(link("timers", &[("group", group), ("name", &timer.name)])) { b { (timer.name) } }
+                " " span.quiet { (short(timer.schedule.as_ref().unwrap_or(&timer.subject))) }
+            }
             p { @if timer.next < SystemTime::now() { b.bad { "Due since" } } @else { "Next" } " " (absolute(timer.next)) }
+            @if let Some(runs) = runs { (how_runs_fare(group, timer, runs)) }
+            @if let Some(setting) = setting { (payload(setting)) }
             @if let Some(request) = timer.request {
                 p role="status" { "Requested: " (label(timer, request)) ". A consumer of the group carries this out." }
             } @else if !timer.error.is_empty() {

@@ -17,7 +17,7 @@ use clap_complete::Shell;
 use inbox::ConsumerGroup;
 
 pub(crate) use self::pending::{Choice, Discard, Export, Filter, List, Pending, Repair, Restore, Retry};
-pub(crate) use self::timers::{TimerCommand, Timers};
+pub(crate) use self::timers::{HoldCommand, TimerCommand, Timers};
 pub(crate) use self::values::Id;
 use self::values::{address, age, seconds};
 use crate::failure::{Failure, Result};
@@ -190,9 +190,16 @@ pub(crate) enum Command {
     #[command(hide = true)]
     Discard(Discard),
 
-    /// List, run or cancel timers and schedules
+    /// List, run, cancel or pause timers and schedules
     #[command(after_help = timers::HELP, alias = "schedules")]
     Timers(Timers),
+
+    /// List the rate limits that a handler holds back, or end such a hold
+    #[command(after_help = timers::HOLDS)]
+    Holds {
+        #[command(subcommand)]
+        command: Option<HoldCommand>,
+    },
 
     /// Pause the consumers or relays of one group, in all processes
     #[command(after_help = PAUSE)]

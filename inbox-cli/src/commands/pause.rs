@@ -50,7 +50,7 @@ pub(super) fn describe(since: SystemTime) -> String {
 }
 
 /// Returns the inbox of the group in `--group`. A forgotten option must not stop or start all groups.
-async fn chosen<S: Store>(session: &Session<S>) -> Result<Inbox<S>> {
+pub(super) async fn chosen<S: Store>(session: &Session<S>) -> Result<Inbox<S>> {
     let inbox = match session.group {
         Some(_) => session.inboxes().await?.pop(),
         None => None,

@@ -6,6 +6,7 @@ use inbox::Inbox;
 use inbox::operators::{TimerInfo, TimerRequest};
 use serde_json::{Value, json};
 
+use super::pause::{chosen, describe};
 use crate::args::{TimerCommand, Timers};
 use crate::failure::{Failure, Result};
 use crate::session::{Session, Store, names, note, print, print_json};
@@ -17,6 +18,8 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, options: &Timers) -> Res
         Some(TimerCommand::Show { name }) => show(session, &find(session, name).await?),
         Some(TimerCommand::Run { name }) => request(session, name, TimerRequest::Run).await,
         Some(TimerCommand::Cancel { name }) => request(session, name, TimerRequest::Cancel).await,
+        Some(TimerCommand::Pause) => pause(session).await,
+        Some(TimerCommand::Resume) => resume(session).await,
     }
 }
 
@@ -28,6 +31,17 @@ async fn list<S: Store>(session: &Session<S>, limit: usize) -> Result<()> {
             let group = clean(inbox.group().as_str());
             note(&format!(
                 "{group} has more than {limit} timers; raise --limit to see them"
+            ));
+        }
+        // A standby refuses to read the pause, but lists the timers.
+        if let Ok(Some(since)) = inbox.timers_paused_since().await {
+            let (group, resume) = (
+                clean(inbox.group().as_str()),
+                session.suggest.in_group(inbox.group(), "timers resume"),
+            );
+            note(&format!(
+                "the timers of {group} are {}; to continue: {resume}",
+                describe(since)
             ));
         }
         timers.extend(found.into_iter().take(limit).map(|timer| (inbox.clone(), timer)));
@@ -88,7 +102,7 @@ fn show<S: Store>(session: &Session<S>, timers: &[(Inbox<S>, TimerInfo)]) -> Res
     print(fit(&table(&rows)))
 }
 
-fn when(next: SystemTime) -> String {
+pub(super) fn when(next: SystemTime) -> String {
     match next.duration_since(SystemTime::now()) {
         Ok(left) => format!("{} (in {})", time(next), duration(left)),
         Err(_) => format!("{} ({} late)", time(next), age(next)),
@@ -127,4 +141,36 @@ async fn request<S: Store>(session: &Session<S>, name: &str, request: TimerReque
         (_, Some(_)) => "gets an additional run as soon as a consumer of the group sees this".into(),
     };
     session.print(&to_json(inbox, &timer), &format!("{group}: {name} {result}."))
+}
+
+async fn pause<S: Store>(session: &Session<S>) -> Result<()> {
+    let inbox = chosen(session).await?;
+    let group = clean(inbox.group().as_str());
+    let (result, state) = if inbox.pause_timers().await? {
+        tracing::info!(%group, change = "pause timers", "an operator paused the timers");
+        ("paused", "paused. Its other messages continue")
+    } else {
+        ("unchanged", "already paused")
+    };
+    let since = inbox.timers_paused_since().await?;
+    let resume = session.suggest.in_group(inbox.group(), "timers resume");
+    session.print(
+        &json!({"group": inbox.group().as_str(), "result": result, "paused_since": since.map(time)}),
+        &format!("{group}: its timers and schedules are {state}.\nTo continue: {resume}"),
+    )
+}
+
+async fn resume<S: Store>(session: &Session<S>) -> Result<()> {
+    let inbox = chosen(session).await?;
+    let group = clean(inbox.group().as_str());
+    let (result, state) = if inbox.resume_timers().await? {
+        tracing::info!(%group, change = "resume timers", "an operator resumed the timers");
+        ("resumed", "resumed")
+    } else {
+        ("unchanged", "not paused")
+    };
+    session.print(
+        &json!({"group": inbox.group().as_str(), "result": result, "paused_since": null}),
+        &format!("{group}: its timers and schedules are {state}."),
+    )
 }

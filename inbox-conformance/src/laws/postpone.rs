@@ -80,13 +80,23 @@ async fn bring_forward(cx: &Context) -> Check {
     brought.extend(bring(&consumer.group, SystemTime::UNIX_EPOCH, 9).await?);
 
     let taken = consumer.take(9, LONG).await?;
-    expect(taken.len() == brought.len(), format!("{} due message(s)", brought.len()), taken.len())?;
+    expect(
+        taken.len() == brought.len(),
+        format!("{} due message(s)", brought.len()),
+        taken.len(),
+    )?;
     for pending in &taken {
-        let parked = messages[..3].iter().find(|parked| parked.message.id == pending.message.id);
+        let parked = messages[..3]
+            .iter()
+            .find(|parked| parked.message.id == pending.message.id);
         let parked = parked.ok_or_else(|| Problem::new("only postponed messages", pending.message.id.to_string()))?;
         expect_same(&[pending.message.attempt], &[parked.message.attempt + 1])?;
     }
     // The default implementation needs the clock of the checkpoints, and cannot keep attempts.
     let least = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
-    recommend(taken.len() >= least, "that postponed messages are brought forward", taken.len())
+    recommend(
+        taken.len() >= least,
+        "that postponed messages are brought forward",
+        taken.len(),
+    )
 }

@@ -16,15 +16,15 @@ use crate::checkpointing::Checkpointing;
 use crate::counts::{ConsumerCounts, LiveCounts};
 use crate::handler::application::{AnyError, BatchClosure, Batches, Parallel, Single};
 use crate::handler::{BatchHandler, Handler};
-use crate::limits::Rate;
 use crate::no_broker::NoBroker;
 use crate::options::{Options, Selector, Sources, Step, YEAR};
 use crate::parts::Parts;
+use crate::rate::Rate;
 use crate::retention::Retention;
 use crate::routes::Routes;
 use crate::run::Run;
+use crate::schedule::Schedule;
 use crate::status::LiveStatus;
-use crate::timers::Schedule;
 
 /// Fetches messages from a [`Broker`], processes each in a transaction of the store, and acknowledges it after the
 /// commit.
@@ -338,7 +338,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Adds a recurring message. The handler gets it with the schedule's name as its subject, and with a
     /// [due time](Message::due_at). With routes, call [`Routes::schedule`] instead.
     ///
-    /// This requires a store that [has timers](inbox_core::Pending::can_replace). With shards, the first one keeps the schedule.
+    /// This requires a store that [has timers](inbox_core::Pending::can_replace). With shards, one of them keeps the schedule:
+    /// the one that was first in the list when the group began to have schedules.
     pub fn schedule(mut self, schedule: Schedule) -> Self {
         self.options.schedules.push(schedule);
         self

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use inbox_core::Message;
 
-use crate::limits::RouteLimits;
-use crate::options::{Options, Selector, Step};
-use crate::timers::Schedule;
+use crate::options::{Options, RouteLimits, Selector, Step};
+use crate::schedule::Schedule;
 
 /// What routes need of their consumer.
 #[derive(Debug, Default)]

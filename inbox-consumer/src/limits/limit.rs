@@ -2,46 +2,54 @@
 
 use std::time::Duration;
 
-use inbox_core::{Error, Inbox, Result, Transactions};
+use inbox_core::{Inbox, Result, Transactions};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::line;
 use super::row::{Draw, Row};
-use crate::options::YEAR;
-
-/// A process draws at most the runs of this time, but at least one.
-const LARGEST_SHARE: Duration = Duration::from_millis(100);
+use crate::durations::YEAR;
+use crate::rate::Rate;
 
 /// Runs that have not begun this long after their draw are lost. This, the largest share and the row's credit are the burst.
 const VALIDITY: Duration = Duration::from_millis(150);
 
-/// Messages wait in the process for at most this long, and only so many of them. Others go to the store.
+/// Messages wait in the process for about this long at most, and only so many of them. Others go to the store.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
-const LONGEST_LINE: u32 = 500;
+const MOST_WAITING: u32 = 500;
+
+/// A message that was called from the store may wait so many times as long, because it would lose its place there.
+const PATIENCE_OF_THE_CALLED: u32 = 3;
+
+/// The hints of the messages in the store begin at most this far ahead, whatever a hold says.
+pub(super) const LONGEST_HOLD_HINT: Duration = Duration::from_secs(60 * 60);
 
 /// The pause after a draw has failed.
-const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
+pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// At most `runs` per `period`.
+/// Where a message is in the order of those under a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Rate {
-    pub(crate) runs: u32,
-    pub(crate) period: Duration,
-    /// Whether a run is the step of a route. Its handler is then free, so that no result of a step is thrown away.
-    pub(crate) counts_steps: bool,
+pub(super) enum Standing {
+    /// It has not waited yet.
+    New,
+    /// It has waited in this process.
+    Waiting,
+    /// It has waited in the store.
+    Called,
 }
 
 /// Where and how long a message waits for its turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     Here(Instant),
+    /// With its hint.
     InTheStore(Duration),
 }
 
 pub(super) struct Limit {
-    row: Row,
-    /// The time that one run uses up.
-    interval: Duration,
+    pub(super) row: Row,
+    /// The reason of its [line](line).
+    pub(super) reason: String,
     pub(super) counts_steps: bool,
     state: Mutex<State>,
 }
@@ -52,48 +60,140 @@ struct State {
     left: u32,
     valid_until: Instant,
     next_draw: Instant,
-    /// When the next message that waits here, or in the store, comes back. They come at the limit's rate.
-    line_here: Instant,
-    line_in_store: Instant,
+    /// When the last message that waits here comes back. They come at the limit's rate.
+    last_turn: Option<Instant>,
+    /// The same for the hints of those that this process has sent to the store.
+    last_hint: Option<Instant>,
+    /// Whether messages are thought to wait in the store.
+    has_line: bool,
+    /// Whether a message has joined the line, or come from there, since [`Limit::room`] has last said so.
+    has_seen_line: bool,
     has_warned: bool,
 }
 
+/// What a process can do with messages from the store.
+pub(super) struct Room {
+    pub(super) messages: u32,
+    pub(super) has_seen_line: bool,
+}
+
 impl Limit {
-    pub(super) fn new(
-        scope: &str,
-        Rate {
-            runs,
-            period,
-            counts_steps,
-        }: Rate,
-    ) -> Result<Self> {
-        let interval = period
-            .checked_div(runs)
-            .filter(|interval| (Duration::from_micros(1)..=YEAR).contains(interval));
-        let interval = interval.ok_or_else(|| {
-            let why = format!("allow {scope} from one run per year to a million per second");
-            Error::invalid("rate limit", &format!("{runs} per {period:?}"), why)
-        })?;
-        let now = Instant::now();
+    pub(super) fn new(scope: String, rate: Rate) -> Result<Self> {
+        let (interval, now) = (rate.interval(&scope)?, Instant::now());
         Ok(Self {
-            row: Row::of(scope)?,
-            interval,
-            counts_steps,
+            reason: line::reason(&scope),
+            row: Row::new(scope, interval)?,
+            counts_steps: rate.counts_steps,
             state: Mutex::new(State {
                 drawn: 1,
                 left: 1,
                 valid_until: now,
                 next_draw: now,
-                line_here: now,
-                line_in_store: now,
+                last_turn: None,
+                last_hint: None,
+                has_line: false,
+                has_seen_line: false,
                 has_warned: false,
             }),
         })
     }
 
-    /// Uses up one run if there is one. Without an answer of the store, there is none.
-    pub(super) async fn try_run<S: Transactions>(&self, inbox: &Inbox<S>) -> bool {
+    /// Uses up a run of a route's limit, or says how the message waits. A new one does not overtake the line.
+    pub(super) async fn ask<S: Transactions>(&self, home: Option<&Inbox<S>>, standing: Standing) -> Option<Wait> {
         let mut state = self.state.lock().await;
+        state.has_seen_line |= standing == Standing::Called;
+        let is_behind_the_line = standing == Standing::New && state.has_line;
+        if !is_behind_the_line && self.try_run(&mut state, home).await {
+            return None;
+        }
+        let now = Instant::now();
+        let (first, turn) = (state.next_draw.max(now), self.next_turn(&state, now));
+        let patience = if standing == Standing::Called {
+            PATIENCE_OF_THE_CALLED
+        } else {
+            1
+        };
+        if !is_behind_the_line && first <= now + LONGEST_WAIT && turn <= first + self.longest_wait() * patience {
+            state.last_turn = Some(turn);
+            return Some(Wait::Here(turn));
+        }
+        let first_hint = turn.min(now + LONGEST_HOLD_HINT);
+        let hint = state
+            .last_hint
+            .map_or(first_hint, |last| first_hint.max(last + self.row.interval));
+        let hint = hint.min(now + 10 * YEAR);
+        state.last_hint = Some(hint);
+        state.note_line();
+        Some(Wait::InTheStore(hint - now))
+    }
+
+    /// Like [`ask`](Self::ask), for a message that must stay in this process. Returns when it asks again.
+    pub(super) async fn ask_here<S: Transactions>(&self, home: Option<&Inbox<S>>) -> Option<Instant> {
+        let mut state = self.state.lock().await;
+        if self.try_run(&mut state, home).await {
+            return None;
+        }
+        let now = Instant::now();
+        let turn = self.next_turn(&state, now);
+        // A later turn would not follow a change, such as the end of a hold.
+        if now + LONGEST_WAIT < turn {
+            return Some(now + LONGEST_WAIT);
+        }
+        state.last_turn = Some(turn);
+        Some(turn)
+    }
+
+    /// Takes back a run that has not happened.
+    pub(super) async fn give_back(&self) {
+        let mut state = self.state.lock().await;
+        state.left = state.drawn.min(state.left + 1);
+    }
+
+    /// Lets no process run anything for this long. The caller sends its message to the line.
+    pub(super) async fn hold<S: Transactions>(&self, home: &Inbox<S>, delay: Duration, reason: &str) {
+        let mut state = self.state.lock().await;
+        let (now, delay) = (Instant::now(), delay.min(YEAR));
+        state.valid_until = now;
+        state.next_draw = state.next_draw.max(now + delay);
+        state.note_line();
+        if let Err(error) = self.row.hold(home, delay, reason).await {
+            let (group, error) = (home.group(), format!("{error:#}"));
+            tracing::warn!(%group, error, "cannot hold the other processes back; they stop when they get the same answer");
+        }
+    }
+
+    /// Notes the time until the next draw, as the row says it now.
+    pub(super) async fn follow(&self, pause: Duration) {
+        let next_draw = Instant::now() + pause.min(YEAR);
+        self.state.lock().await.next_draw = next_draw;
+    }
+
+    /// Returns the time that a page of messages from the store lasts. The next is called when as much is left.
+    pub(super) fn supply(&self) -> Duration {
+        self.longest_wait() / 2
+    }
+
+    /// Returns `None` unless the limit is about to have a run for which no message waits here.
+    pub(super) async fn room(&self) -> Option<Room> {
+        let mut state = self.state.lock().await;
+        let now = Instant::now();
+        (self.next_turn(&state, now) <= now + self.supply()).then(|| Room {
+            messages: self.row.runs_in(self.supply()),
+            has_seen_line: std::mem::take(&mut state.has_seen_line),
+        })
+    }
+
+    /// Notes whether the line had enough messages for the room.
+    pub(super) async fn found_line(&self, has_line: bool) {
+        let mut state = self.state.lock().await;
+        state.has_line = has_line;
+        if !has_line {
+            state.last_hint = None;
+        }
+    }
+
+    /// Uses up one run if there is one. Without an answer of the store, there is none.
+    async fn try_run<S: Transactions>(&self, state: &mut State, home: Option<&Inbox<S>>) -> bool {
         let now = Instant::now();
         if state.left > 0 && now < state.valid_until {
             state.left -= 1;
@@ -102,24 +202,30 @@ impl Limit {
         if now < state.next_draw {
             return false;
         }
+        let Some(home) = home else {
+            state.next_draw = now + PAUSE_AFTER_ERROR;
+            return false;
+        };
         // Runs that this process does not use are lost to the others, so the share follows its demand.
         let wanted = if state.left == 0 {
             2 * state.drawn
         } else {
             state.drawn - state.left
         };
-        let runs = wanted.clamp(1, self.runs_in(LARGEST_SHARE));
-        let draw = self.row.draw(inbox, runs, self.interval).await;
+        let runs = wanted.clamp(1, self.row.largest_share());
+        let draw = self.row.draw(home, runs).await;
         let now = Instant::now();
         let pause = match &draw {
             Ok(Draw::Granted(pause)) => {
-                (state.drawn, state.left, state.valid_until) = (runs, runs - 1, now + VALIDITY);
+                state.drawn = runs;
+                state.left = runs - 1;
+                state.valid_until = now + VALIDITY;
                 *pause
             }
             Ok(Draw::Refused(pause)) => *pause,
             Err(error) if error.is_retryable() || state.has_warned => PAUSE_AFTER_ERROR,
             Err(error) => {
-                let (group, error) = (inbox.group(), format!("{error:#}"));
+                let (group, error) = (home.group(), format!("{error:#}"));
                 tracing::error!(%group, error, "cannot read the rate limit, so its messages wait");
                 PAUSE_AFTER_ERROR
             }
@@ -129,47 +235,23 @@ impl Limit {
         matches!(draw, Ok(Draw::Granted(_)))
     }
 
-    /// Takes back a run that has not happened.
-    pub(super) async fn give_back(&self) {
-        let mut state = self.state.lock().await;
-        state.left = state.drawn.min(state.left + 1);
+    /// Returns the first time at which no message that waits here is going to ask for a run.
+    fn next_turn(&self, state: &State, now: Instant) -> Instant {
+        let after_the_last = state
+            .last_turn
+            .filter(|last| now < *last)
+            .map(|last| last + self.row.interval);
+        state.next_draw.max(after_the_last.unwrap_or(now))
     }
 
-    /// Returns the turn of a message that has got no run, and must stay in this process.
-    pub(super) async fn wait_here(&self) -> Instant {
-        let mut state = self.state.lock().await;
-        let turn = state.line_here.max(state.next_draw).max(Instant::now());
-        state.line_here = turn + self.interval;
-        turn
+    fn longest_wait(&self) -> Duration {
+        LONGEST_WAIT.min(self.row.interval * MOST_WAITING)
     }
+}
 
-    /// Returns a place in line for a message that has got no run. It stays here if its turn is soon.
-    pub(super) async fn wait(&self) -> Wait {
-        let mut state = self.state.lock().await;
-        let now = Instant::now();
-        let first = state.next_draw.max(now);
-        let turn = state.line_here.max(first);
-        if first <= now + LONGEST_WAIT && turn <= first + LONGEST_WAIT.min(self.interval * LONGEST_LINE) {
-            state.line_here = turn + self.interval;
-            return Wait::Here(turn);
-        }
-        let turn = state.line_in_store.max(turn);
-        state.line_in_store = (turn + self.interval).min(now + 10 * YEAR);
-        Wait::InTheStore(turn - now)
-    }
-
-    /// Lets no process run anything for this long.
-    pub(super) async fn hold<S: Transactions>(&self, inbox: &Inbox<S>, delay: Duration) {
-        let mut state = self.state.lock().await;
-        let now = Instant::now();
-        (state.valid_until, state.next_draw) = (now, state.next_draw.max(now + delay.min(YEAR)));
-        if let Err(error) = self.row.hold(inbox, delay.min(YEAR)).await {
-            let (group, error) = (inbox.group(), format!("{error:#}"));
-            tracing::warn!(%group, error, "cannot hold the other processes back; they stop when they get the same answer");
-        }
-    }
-
-    fn runs_in(&self, time: Duration) -> u32 {
-        u32::try_from(time.as_nanos() / self.interval.as_nanos()).map_or(u32::MAX, |runs| runs.max(1))
+impl State {
+    const fn note_line(&mut self) {
+        self.has_line = true;
+        self.has_seen_line = true;
     }
 }

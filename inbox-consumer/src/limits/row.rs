@@ -1,4 +1,4 @@
-//! [`Row`]: what the processes of a group share of a rate limit. Its name and text are part of the stored format.
+//! [`Row`]: reads and changes what the processes of a group share of a rate limit.
 //!
 //! A process *draws* some runs at once. The next draw is possible when these runs would be over at the limit's rate. So nobody
 //! has to give anything back, and a process that dies keeps nothing.
@@ -6,8 +6,11 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::answer;
-use inbox_core::{Error, ErrorKind, Inbox, MessageId, Result, Transactions, duration_to_micros, to_ticks};
-use serde_json::{Value, json};
+use inbox_core::for_consumers::limits::{LimitRow, PREFIX};
+use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, Result, Transactions, duration_to_micros, to_ticks};
+
+/// A process draws at most the runs of this time, but at least one.
+const LARGEST_SHARE: Duration = Duration::from_millis(100);
 
 /// A draw counts from up to this long ago, so that the time between two draws is not lost.
 const CREDIT: Duration = Duration::from_millis(50);
@@ -15,11 +18,21 @@ const CREDIT: Duration = Duration::from_millis(50);
 /// A draw that is further in the future shows that the clock has gone back. It must not stop the route for that long.
 const CLOCK_STEP: Duration = Duration::from_secs(1);
 
+/// The row changes at least this often while a process declares the limit.
+pub(super) const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+
 /// How often a hold is tried beside the draws of other processes.
 const ATTEMPTS: usize = 10;
 
+/// The most characters of a handler's reason that the row keeps.
+const LONGEST_REASON: usize = 500;
+
 pub(super) struct Row {
-    name: String,
+    pub(super) name: String,
+    /// What is limited, in the same words in all processes.
+    pub(super) scope: String,
+    /// The time that one run uses up.
+    pub(super) interval: Duration,
 }
 
 /// The answer to a draw.
@@ -30,79 +43,53 @@ pub(super) enum Draw {
     Refused(Duration),
 }
 
-/// Times are in microseconds since 1970. The end of the last draw is not stored, because a deployment can change the rate.
-#[derive(Default)]
-struct State {
-    drawn_at: i64,
-    runs: u32,
-    held_until: i64,
-}
-
-impl State {
-    /// A damaged row counts as none.
-    fn read(text: Option<&String>) -> Self {
-        let json: Value = text
-            .and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default();
-        let number = |name: &str| json[name].as_i64().unwrap_or_default();
-        Self {
-            drawn_at: number("drawn_at"),
-            runs: u32::try_from(number("runs")).unwrap_or_default(),
-            held_until: number("held_until"),
-        }
-    }
-
-    fn text(&self) -> String {
-        json!({"drawn_at": self.drawn_at, "runs": self.runs, "held_until": self.held_until}).to_string()
-    }
-
-    fn free_at(&self, interval: Duration) -> i64 {
-        let length = duration_to_micros(interval.saturating_mul(self.runs));
-        self.drawn_at.saturating_add(length).max(self.held_until)
-    }
-}
-
 impl Row {
-    /// `scope` says what is limited, in the same words in all processes.
-    pub(super) fn of(scope: &str) -> Result<Self> {
-        let name = format!("limit/{}", MessageId::from_parts([scope])?);
-        Ok(Self { name })
-    }
-
-    /// Draws `runs`, of which the limit allows one per `interval`.
-    pub(super) async fn draw<S: Transactions>(&self, inbox: &Inbox<S>, runs: u32, interval: Duration) -> Result<Draw> {
-        let mut draw = Draw::Refused(Duration::ZERO);
-        let is_written = self.change(inbox, |state, now| {
-            if state.drawn_at > now + duration_to_micros(CLOCK_STEP) {
-                (state.drawn_at, state.runs) = (now, 0);
-            }
-            let free_at = state.free_at(interval);
-            if now < free_at {
-                draw = Draw::Refused(between(now, free_at));
-                return false;
-            }
-            (state.drawn_at, state.runs) = (free_at.max(now - duration_to_micros(CREDIT)), runs);
-            draw = Draw::Granted(between(now, state.free_at(interval)));
-            true
-        });
-        Ok(match (is_written.await?, draw) {
-            // Another process was faster, and has drawn at least one run.
-            (false, Draw::Granted(_)) => Draw::Refused(interval.min(CREDIT)),
-            (_, draw) => draw,
+    pub(super) fn new(scope: String, interval: Duration) -> Result<Self> {
+        Ok(Self {
+            name: LimitRow::name(&scope)?,
+            scope,
+            interval,
         })
     }
 
+    /// Returns how many runs the limit allows in a time, but at least one.
+    pub(super) fn runs_in(&self, time: Duration) -> u32 {
+        u32::try_from(time.as_nanos() / self.interval.as_nanos()).map_or(u32::MAX, |runs| runs.max(1))
+    }
+
+    pub(super) fn largest_share(&self) -> u32 {
+        self.runs_in(LARGEST_SHARE)
+    }
+
+    pub(super) async fn draw<S: Transactions>(&self, inbox: &Inbox<S>, runs: u32) -> Result<Draw> {
+        let read = read(inbox, &self.name).await?;
+        let (mut state, now) = (self.state(&read), micros(read.now));
+        let free_at = self.free_at(&state, now);
+        if now < free_at {
+            return Ok(Draw::Refused(between(now, free_at)));
+        }
+        state.drawn_at = free_at.max(now - duration_to_micros(CREDIT));
+        state.runs = runs;
+        let pause = between(now, self.free_at(&state, now));
+        if self.write(inbox, &read, state).await? {
+            return Ok(Draw::Granted(pause));
+        }
+        // Another process was faster, and has probably drawn a run.
+        Ok(Draw::Refused(self.interval.min(CREDIT)))
+    }
+
     /// Lets no process draw for this long.
-    pub(super) async fn hold<S: Transactions>(&self, inbox: &Inbox<S>, delay: Duration) -> Result<()> {
+    pub(super) async fn hold<S: Transactions>(&self, inbox: &Inbox<S>, delay: Duration, reason: &str) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            let mut is_held = false;
-            let is_written = self.change(inbox, |state, now| {
-                let until = now.saturating_add(duration_to_micros(delay));
-                is_held = until <= state.held_until;
-                state.held_until = until;
-                !is_held
-            });
-            if is_written.await? || is_held {
+            let read = read(inbox, &self.name).await?;
+            let mut state = self.state(&read);
+            let until = micros(read.now).saturating_add(duration_to_micros(delay));
+            if until <= state.held_until {
+                return Ok(());
+            }
+            state.held_until = until;
+            state.held_for = reason.chars().take(LONGEST_REASON).collect();
+            if self.write(inbox, &read, state).await? {
                 return Ok(());
             }
         }
@@ -112,27 +99,75 @@ impl Row {
         ))
     }
 
-    /// Writes the state if `change`, which also gets the store's time, returns `true`. Returns whether it was written.
-    async fn change<S: Transactions>(
+    /// Shows the other processes that this one declares the limit, unless the row says that already.
+    pub(super) async fn declare<S: Transactions>(&self, inbox: &Inbox<S>, read: &CheckpointRows) -> Result<()> {
+        let state = self.state(read);
+        if micros(read.now).abs_diff(state.declared_at) < duration_to_micros(SIGN_OF_LIFE).unsigned_abs() {
+            return Ok(());
+        }
+        self.write(inbox, read, state).await.map(drop)
+    }
+
+    /// Returns the time until the next draw is possible.
+    pub(super) fn pause(&self, read: &CheckpointRows) -> Duration {
+        let now = micros(read.now);
+        between(now, self.free_at(&self.state(read), now))
+    }
+
+    pub(super) fn state(&self, read: &CheckpointRows) -> LimitRow {
+        LimitRow::read(read.rows.get(&self.name))
+    }
+
+    fn free_at(&self, state: &LimitRow, now: i64) -> i64 {
+        // At a higher rate, the last draw can have been larger than any at this one.
+        let length = self.interval.saturating_mul(state.runs.min(self.largest_share()));
+        let has_clock_gone_back = state.drawn_at > now + duration_to_micros(CLOCK_STEP);
+        let end = if has_clock_gone_back {
+            now
+        } else {
+            state.drawn_at.saturating_add(duration_to_micros(length))
+        };
+        end.max(state.held_until)
+    }
+
+    /// Returns `false` if the row has changed since it was `read`.
+    async fn write<S: Transactions>(
         &self,
         inbox: &Inbox<S>,
-        change: impl FnOnce(&mut State, i64) -> bool,
+        read: &CheckpointRows,
+        mut state: LimitRow,
     ) -> Result<bool> {
-        let (store, group) = (inbox.store().checkpoints().ok_or_else(unsupported)?, inbox.group());
-        let read = answer(inbox, store.read_checkpoints(group, &self.name)).await?;
-        let mut state = State::read(read.rows.get(&self.name));
-        if !change(&mut state, micros(read.now)) {
-            return Ok(false);
-        }
-        answer(
-            inbox,
-            store.swap_checkpoint(group, read.swap(&self.name, Some(&state.text()))),
-        )
-        .await
+        state.scope.clone_from(&self.scope);
+        state.declared_at = micros(read.now);
+        swap(inbox, read, &self.name, Some(&state.text())).await
     }
 }
 
-pub(crate) fn unsupported() -> Error {
+/// Reads the rows whose names begin with `prefix`.
+pub(super) async fn read<S: Transactions>(inbox: &Inbox<S>, prefix: &str) -> Result<CheckpointRows> {
+    let store = inbox.store().checkpoints().ok_or_else(unsupported)?;
+    answer(inbox, store.read_checkpoints(inbox.group(), prefix)).await
+}
+
+pub(super) async fn swap<S: Transactions>(
+    inbox: &Inbox<S>,
+    read: &CheckpointRows,
+    name: &str,
+    new: Option<&str>,
+) -> Result<bool> {
+    let store = inbox.store().checkpoints().ok_or_else(unsupported)?;
+    answer(inbox, store.swap_checkpoint(inbox.group(), read.swap(name, new))).await
+}
+
+/// Fails unless rows can be read and changed. It changes none.
+pub(super) async fn check<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
+    let name = format!("{PREFIX}check");
+    let mut read = read(inbox, &name).await?;
+    read.rows.insert(name.clone(), "0".into());
+    swap(inbox, &read, &name, Some("1")).await.map(drop)
+}
+
+pub(super) fn unsupported() -> Error {
     let text = "this store has no rate limits; ask its author to implement `InboxStore::checkpoints`";
     Error::new(ErrorKind::Unsupported, text)
 }

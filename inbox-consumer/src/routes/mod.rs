@@ -26,9 +26,9 @@ pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
 use crate::handler::Handler;
 use crate::handler::plan::{Plan, Stepped};
-use crate::limits::{Rate, RouteLimits};
-use crate::options::Selector;
-use crate::timers::Schedule;
+use crate::options::{RouteLimits, Selector};
+use crate::rate::Rate;
+use crate::schedule::Schedule;
 
 /// A route without an endpoint ignores its messages.
 type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);

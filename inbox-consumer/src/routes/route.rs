@@ -12,8 +12,8 @@ use inbox_core::{Message, Result};
 
 use super::Payload;
 use super::candidate::Candidate;
-use crate::limits::Rate;
 use crate::options::Selector;
+use crate::rate::Rate;
 
 /// Reads an ordering key. Returns `None` if the payload cannot be decoded.
 pub(super) type KeyFn = Selector<Option<String>>;
@@ -108,11 +108,11 @@ impl Route {
     /// burst of what the limit allows in 0.3 seconds, plus one.
     ///
     /// A message that has to wait uses no attempt and no worker, and holds up only later messages with its ordering key. After
-    /// about a second, it waits in the store. A handler can stop the whole route with
+    /// about a second, it waits in the store, until the limit has room. A handler can stop the whole route with
     /// [`Error::hold_back`](inbox_core::Error::hold_back).
     ///
-    /// This requires a store with [checkpoints](inbox_core::Checkpoints). The consumer refuses to start unless the rate is from
-    /// one per year to a million per second.
+    /// This requires a store with [checkpoints](inbox_core::Checkpoints). The consumer refuses to start without their table, and
+    /// unless the rate is from one per year to a million per second.
     pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
         self.rate = Some(Rate {
             runs,

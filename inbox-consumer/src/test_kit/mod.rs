@@ -22,8 +22,8 @@ use crate::memory_broker::MemoryBroker;
 use crate::options::{Clock, Patience, YEAR};
 use crate::outbox::Outbox;
 use crate::publisher::Publisher;
+use crate::schedule::Schedule;
 use crate::status::{LiveStatus, Status};
-use crate::timers::Schedule;
 
 /// A delivery ends with an error after this many skipped delays, or runs of one message.
 const LIMIT: usize = 1_000;

@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 use inbox_core::for_consumers::timers::{Content, Slot};
 use inbox_core::{ConsumerGroup, Inbox, Key, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
 
-use crate::timers::{Schedule, Slots};
+use crate::schedule::Schedule;
+use crate::timers::{Moment, Slots};
 
 const PAGE: u32 = 1_000;
 
@@ -34,7 +35,19 @@ pub(super) struct Timeline {
 enum Waiting {
     Message(Key),
     /// With the position of its inbox.
-    Slot(usize, Box<PendingMessage>),
+    Timer(usize, Box<PendingMessage>),
+    /// With its place among the schedules.
+    Schedule(usize),
+}
+
+impl Waiting {
+    /// Timers for the past are all due at once, and still fire in the order of their times.
+    fn time(&self) -> Option<SystemTime> {
+        match self {
+            Self::Timer(_, row) => row.message.published_at,
+            Self::Message(_) | Self::Schedule(_) => None,
+        }
+    }
 }
 
 impl Timeline {
@@ -53,14 +66,23 @@ impl Timeline {
         let of = |(position, inbox)| Slots::of(inbox, if position == 0 { schedules } else { &[] });
         let slots: Vec<Option<Slots<S>>> = inboxes.iter().copied().enumerate().map(of).collect();
         let mut waiting = Vec::new();
+        if let Some(slots) = &slots[0] {
+            waiting.extend(self.schedules(slots, schedules, horizon).await?);
+        }
         for (position, inbox) in inboxes.iter().enumerate() {
             waiting.extend(self.messages(inbox).await?);
             if let Some(slots) = &slots[position] {
-                let timers = self.timers(inbox, slots, schedules, horizon).await?.into_iter();
-                waiting.extend(timers.map(|(due, row)| (due, Waiting::Slot(position, Box::new(row)))));
+                let timers = self.timers(inbox, slots).await?.into_iter();
+                waiting.extend(timers.map(|(due, row)| (due, Waiting::Timer(position, Box::new(row)))));
             }
         }
-        waiting.sort_by_key(|(due, _)| *due);
+        let present = self.time();
+        waiting.sort_by_key(|(due, waiting)| {
+            (
+                self.now.max(*due),
+                waiting.time().filter(|time| *time < present).unwrap_or(present),
+            )
+        });
         let next = waiting.first().map(|(due, _)| *due);
         let next = match horizon {
             Horizon::Until(end) if next.is_none_or(|next| end < next) => {
@@ -75,15 +97,53 @@ impl Timeline {
             match (waiting, inboxes[0].store().pending()) {
                 // Messages that were enqueued together are due together.
                 (Waiting::Message(key), Some(store)) if due < self.now + TOGETHER => drop(store.retry(&key).await?),
-                (Waiting::Slot(position, row), _) if due <= self.now => {
+                (Waiting::Timer(position, row), _) if due <= self.now => {
                     if let Some(slots) = &slots[position] {
                         self.fire(slots, *row).await?;
+                    }
+                }
+                (Waiting::Schedule(place), _) if due <= self.now => {
+                    if let Some(slots) = &slots[0] {
+                        slots.visit(&schedules[place], self.moment(false), None).await?;
                     }
                 }
                 _ => {}
             }
         }
         Ok(true)
+    }
+
+    /// Declares the schedules, and returns when they are due.
+    async fn schedules<S: Transactions>(
+        &self,
+        slots: &Slots<'_, S>,
+        schedules: &[Schedule],
+        horizon: Horizon,
+    ) -> Result<Vec<(Duration, Waiting)>> {
+        let mut waiting = Vec::new();
+        for (place, schedule) in schedules.iter().enumerate() {
+            let due = match slots.visit(schedule, self.moment(true), None).await? {
+                Some(visited) if visited.has_request => self.now,
+                Some(visited) if horizon != Horizon::Rest => {
+                    between(self.start.unwrap_or_else(SystemTime::now), visited.due)
+                }
+                _ => continue,
+            };
+            waiting.push((due, Waiting::Schedule(place)));
+        }
+        Ok(waiting)
+    }
+
+    /// A visit during a pause fires nothing.
+    fn moment(&self, is_paused: bool) -> Moment {
+        Moment {
+            now: self.time(),
+            is_paused,
+        }
+    }
+
+    fn time(&self) -> SystemTime {
+        self.start.unwrap_or_else(SystemTime::now) + self.now
     }
 
     /// Returns the waiting messages that are the first of their ordering keys, and when they are due.
@@ -104,15 +164,12 @@ impl Timeline {
         Ok(heads)
     }
 
-    /// Returns the slots of timers and schedules, and when they are due. Removes those that point to processed messages.
+    /// Returns the slots of timers, and when they are due. Removes those that point to processed messages.
     async fn timers<S: Transactions>(
         &mut self,
         inbox: &Inbox<S>,
         slots: &Slots<'_, S>,
-        schedules: &[Schedule],
-        horizon: Horizon,
     ) -> Result<Vec<(Duration, PendingMessage)>> {
-        slots.declare().await?;
         let mut timers = Vec::new();
         let Some(store) = inbox.store().pending() else {
             return Ok(timers);
@@ -122,18 +179,15 @@ impl Timeline {
                 continue;
             };
             let slot = Slot::read(&row)?;
-            let is_declared = schedules.iter().any(|schedule| schedule.name() == slot.name);
-            let due = match (&slot.content, slot.content.time()) {
-                (Content::Fired { .. }, _) => {
+            let due = match &slot.content {
+                Content::Fired { .. } => {
                     self.fire(slots, row).await?;
                     continue;
                 }
-                (Content::Schedule { .. }, _) if !is_declared => continue,
-                _ if slot.request.is_some() => self.now,
-                (Content::Schedule { .. }, None) => self.now,
-                (Content::Schedule { .. }, _) if horizon == Horizon::Rest => continue,
-                (Content::Timer { message, .. }, None) => self.now + message.delay,
-                (_, Some(time)) => between(self.start.unwrap_or_else(SystemTime::now), time),
+                Content::Schedule(_) => continue,
+                Content::Timer { .. } if slot.request.is_some() => self.now,
+                Content::Timer { message, at: None } => self.now + message.delay,
+                Content::Timer { at: Some(time), .. } => between(self.start.unwrap_or_else(SystemTime::now), *time),
             };
             timers.push((self.remember(&row, due), row));
         }
@@ -142,12 +196,12 @@ impl Timeline {
 
     /// Fires a slot as if it had been written on this timeline.
     async fn fire<S: Transactions>(&self, slots: &Slots<'_, S>, mut row: PendingMessage) -> Result<()> {
-        let (now, slot) = (self.start.unwrap_or_else(SystemTime::now) + self.now, Slot::read(&row)?);
+        let (now, slot) = (self.time(), Slot::read(&row)?);
         row.created_at = match &slot.content {
             Content::Timer { message, .. } => now - message.delay,
             _ => now,
         };
-        slots.fire_at(row, now).await
+        slots.fire_at(&row, now).await
     }
 
     fn remember(&mut self, pending: &PendingMessage, due: Duration) -> Duration {

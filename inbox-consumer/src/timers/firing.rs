@@ -1,13 +1,11 @@
-//! [`Firing`]: what becomes of a due slot. It does no I/O and reads no clock.
+//! [`Firing`]: what becomes of a due timer, or of a pointer to its message. It does no I/O and reads no clock.
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::timers::{Content, Slot, TICK, whole};
+use inbox_core::for_consumers::timers::{Content, Slot, whole};
 use inbox_core::operators::TimerRequest;
 use inbox_core::store::Due;
-use inbox_core::{ConsumerGroup, Key, Message, MessageId, NewMessage, PendingMessage, PendingState, Result};
-
-use super::{DECLARE_INTERVAL, Schedule};
+use inbox_core::{Message, MessageId, NewMessage, PendingMessage, PendingState};
 
 /// The time until a consumer looks again whether a message is processed grows between these limits.
 pub(super) const FIRST_LOOK: Duration = Duration::from_secs(5);
@@ -19,25 +17,15 @@ const PAUSE_WHILE_DEAD: Duration = Duration::from_secs(60 * 60);
 /// A timer that is taken earlier than this waits again. "Retry all" of an older program makes all slots due.
 const EARLIEST: Duration = Duration::from_secs(1);
 
-/// The ordering key of a schedule's runs begins with this. It is part of the stored format.
-const RUNS_KEY: &str = "Inbox-Schedule ";
-
 /// The changes for one slot, which are committed together.
 pub(super) struct Firing {
     /// The slot as it was read. If it has changed since, nothing must happen.
     pub(super) seen: PendingMessage,
     pub(super) next: Option<(Slot, Due)>,
-    pub(super) work: Work,
+    /// The message to enqueue.
+    pub(super) message: Option<NewMessage>,
     /// How long one of its messages has been due without being processed.
     pub(super) lateness: Duration,
-}
-
-/// What a [`Firing`] enqueues.
-pub(super) enum Work {
-    Nothing,
-    Timer(Box<NewMessage>),
-    /// With a pointer to the first of them, by which a consumer notices that it is late.
-    Runs(Vec<NewMessage>, Key, Box<Slot>),
 }
 
 impl Firing {
@@ -45,7 +33,7 @@ impl Firing {
         Self {
             seen,
             next: None,
-            work: Work::Nothing,
+            message: None,
             lateness: Duration::ZERO,
         }
     }
@@ -79,7 +67,7 @@ impl Firing {
         let pointer = pointer(&seen.message.original_id, message.message.id, late_from);
         Self {
             next: Some((pointer, Due::After(FIRST_LOOK))),
-            work: Work::Timer(Box::new(with_due_time(message, due))),
+            message: Some(with_due_time(message, due)),
             lateness,
             seen,
         }
@@ -100,58 +88,11 @@ impl Firing {
         }
     }
 
-    /// `rule` and `next` are those of the slot. `schedule` is what this consumer declares.
-    pub(super) fn of_schedule(
-        seen: PendingMessage,
-        request: Option<TimerRequest>,
-        (rule, next): (&str, Option<SystemTime>),
-        (schedule, group): (&Schedule, &ConsumerGroup),
-        now: SystemTime,
-    ) -> Result<Self> {
-        let start = match next {
-            None => seen.created_at + TICK,
-            Some(next) if request == Some(TimerRequest::Cancel) => next + TICK,
-            Some(next) if rule == schedule.rule() => next,
-            // In a rolling deployment, both versions rewrite the slot by turns, and neither may lose its times in between.
-            Some(next) => next.min(seen.created_at.max(now - 2 * DECLARE_INTERVAL) + TICK),
-        };
-        // For the same reason, a time of the other version that has just come is owed.
-        let is_owed = |time: &SystemTime| (now - DECLARE_INTERVAL..=now).contains(time) && rule != schedule.rule();
-        let owed = next.filter(|time| is_owed(time) && request != Some(TimerRequest::Cancel));
-        let (mut times, next) = schedule.runs(start, now);
-        times.extend(owed);
-        times.sort_unstable();
-        times.dedup();
-        let name = schedule.name();
-        let mut runs: Vec<NewMessage> = times.iter().map(|time| run(name, *time, "")).collect::<Result<_>>()?;
-        if request == Some(TimerRequest::Run) {
-            runs.push(run(name, now, "/requested")?);
-        }
-        let due = times.first().copied().unwrap_or(now);
-        let work = match runs.first().map(|first| first.message.id) {
-            Some(id) => Work::Runs(runs, Slot::of_run(group, id)?, Box::new(pointer(name, id, due))),
-            None => Work::Nothing,
-        };
-        let content = Content::Schedule {
-            rule: schedule.rule(),
-            next,
-        };
-        Ok(Self {
-            next: next.map(|time| (Slot::new(name.into(), content), Due::At(time))),
-            work,
-            lateness: since(due, now),
-            seen,
-        })
+    /// Returns its place in the order in which timers fire: by their times, and then as they were set.
+    pub(super) fn place(&self) -> (Option<SystemTime>, SystemTime) {
+        let due = self.message.as_ref().and_then(|message| message.message.due_at());
+        (due, self.seen.created_at)
     }
-}
-
-/// Returns whether a pending message is the run of a schedule.
-pub(crate) fn is_run(pending: &PendingMessage) -> bool {
-    let key = pending
-        .ordering_key
-        .as_deref()
-        .and_then(|key| key.strip_prefix(RUNS_KEY));
-    key == Some(&pending.message.subject)
 }
 
 /// Returns a slot that points to a message.
@@ -159,16 +100,7 @@ pub(super) fn pointer(name: &str, id: MessageId, due: SystemTime) -> Slot {
     Slot::new(name.into(), Content::Fired { id, due })
 }
 
-/// The id is part of the stored format. It is the same after a restore, so receivers recognize the run's follow-ups.
-fn run(name: &str, time: SystemTime, suffix: &str) -> Result<NewMessage> {
-    let run = NewMessage::new(format!("{name}@{}{suffix}", text(time)), [])?;
-    Ok(with_due_time(
-        run.subject(name).ordering_key(format!("{RUNS_KEY}{name}")),
-        time,
-    ))
-}
-
-fn with_due_time(mut message: NewMessage, due: SystemTime) -> NewMessage {
+pub(super) fn with_due_time(mut message: NewMessage, due: SystemTime) -> NewMessage {
     message.message.headers.remove(Message::DUE_HEADER);
     message.header(Message::DUE_HEADER, text(due)).delay(Duration::ZERO)
 }
@@ -177,6 +109,6 @@ fn text(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(whole(time)).to_string()
 }
 
-fn since(time: SystemTime, now: SystemTime) -> Duration {
+pub(super) fn since(time: SystemTime, now: SystemTime) -> Duration {
     now.duration_since(time).unwrap_or_default()
 }

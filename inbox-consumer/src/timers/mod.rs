@@ -1,164 +1,262 @@
-//! Fires timers and schedules: each consumer and relay takes due [slots](inbox_core::for_consumers::timers::Slot), and enqueues
-//! their messages in the transaction that changes them. So no process leads, and none can fire a slot twice.
+//! Fires timers and schedules. Each waits in a [slot](inbox_core::for_consumers::timers::Slot), and its messages are enqueued in
+//! the transaction that changes the slot. So none can fire twice.
+//!
+//! Timers keep their order, because one consumer or relay at a time has the [turn] to fire them, in [rounds](round). Schedules do
+//! not queue behind them, because each process [visits](visit) those that it declares.
 
-#[cfg(feature = "cron")]
-mod cron;
+mod clock;
 mod firing;
-mod schedule;
+mod lateness;
+mod round;
 mod slots;
+mod turn;
+mod visit;
 
-use std::slice;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::{self, answer, meter};
-use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take, Transactions};
-use tokio::time::{Instant, sleep};
+use inbox_core::{ConsumerGroup, Error, Result, RetryPolicy, Transactions};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 
-use self::firing::Firing;
-pub(crate) use self::firing::is_run;
-pub use self::schedule::{Missed, Schedule};
-use self::slots::Committed;
+use self::clock::Clock;
+use self::firing::since;
+use self::lateness::Lateness;
+use self::round::PAUSE_AFTER_REFUSAL;
 pub(crate) use self::slots::Slots;
+use self::turn::Turn;
+pub(crate) use self::visit::Moment;
 use crate::broker::Broker;
 use crate::parts::Parts;
-
-/// A crash delays the slots that its process has taken by this much.
-const LEASE: Duration = Duration::from_secs(10);
-const BATCH: u32 = 100;
+pub(crate) use crate::schedule::Schedule;
 
 /// Most groups have no timers, so a consumer asks this rarely until it has seen one.
 const POLL_WITHOUT_TIMERS: Duration = Duration::from_secs(2);
 
-/// How often a consumer compares its schedules with the stored ones. So the last deployment wins.
-const DECLARE_INTERVAL: Duration = Duration::from_secs(60);
+/// The process that has the turn polls for all, so it does so at least this often. The others ask for the turn as often.
+const LONGEST_POLL: Duration = Duration::from_secs(1);
 
-/// A schedule is deleted when consumers that do not declare it have passed it on this often, for about an hour.
-const PASSES: u32 = 2_400;
-const PASS_PAUSE: RetryPolicy = RetryPolicy::never().with_pauses(Duration::from_secs(1), Duration::from_secs(1));
+/// A schedule is visited at its times, and this often in between.
+const VISIT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The pause after an error that does not pass by itself.
-const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(60);
+/// The shortest time between two visits, unless runs are left over. So the runs of a very fast schedule come in batches.
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Fires the timers of one shard, in an endless loop. Only the first shard has the schedules.
-pub(crate) async fn keep_firing<B: Broker, S: Transactions>(parts: Arc<Parts<B, S>>, position: usize) {
-    let (shard, options) = (&parts.shards[position], &parts.options);
-    let schedules = if position == 0 { &options.schedules[..] } else { &[] };
-    let Some(slots) = Slots::of(&shard.inbox, schedules) else {
-        return;
-    };
-    let Ok(of_slots) = shard.inbox.for_group(slots.group.clone()) else {
-        return;
-    };
-    let mut was_set = for_consumers::wakeups(&of_slots);
-    let mut has_timers = !schedules.is_empty();
-    let mut next_declaration = Instant::now();
-    loop {
-        let round = async {
-            if next_declaration <= Instant::now() {
-                slots.declare().await?;
-                next_declaration = Instant::now() + DECLARE_INTERVAL;
-            }
-            fire_due(&slots, &parts.lateness).await
+/// The pause after a visit has failed. Its jitter separates the processes.
+const VISIT_PAUSE: RetryPolicy =
+    RetryPolicy::never().with_pauses(Duration::from_millis(100), Duration::from_millis(100));
+
+/// The timers and schedules of a running consumer.
+pub(crate) struct Timers<B: Broker, S: Transactions> {
+    parts: Arc<Parts<B, S>>,
+    lateness: Lateness,
+    visit_is_wanted: Notify,
+}
+
+/// What a process knows of the timers of one shard.
+struct Firer<'a, S: Transactions> {
+    turn: Turn<'a, S>,
+    clock: Clock,
+    has_timers: bool,
+    /// Reports an operator's pause for as long as it is kept.
+    pause: Option<meter::Outage>,
+}
+
+/// What a process knows of a schedule that it declares.
+struct Visitor<'a> {
+    schedule: &'a Schedule,
+    next_visit: Instant,
+    /// By the store's clock, and only if the process could work all the time since then.
+    last_visit: Option<SystemTime>,
+}
+
+impl<B: Broker, S: Transactions> Timers<B, S> {
+    pub(crate) fn new(parts: &Arc<Parts<B, S>>) -> Arc<Self> {
+        Arc::new(Self {
+            parts: Arc::clone(parts),
+            lateness: Lateness::default(),
+            visit_is_wanted: Notify::new(),
+        })
+    }
+
+    /// Fires the timers of one shard until `stop`. It finishes its round first, or the next process would overtake those timers.
+    pub(crate) async fn keep_firing(self: Arc<Self>, position: usize, stop: CancellationToken) {
+        let (shard, poll_interval) = (&self.parts.shards[position], self.parts.options.poll_interval);
+        let Some(slots) = Slots::of(&shard.inbox, &self.parts.options.schedules) else {
+            return;
         };
-        let is_working = shard.health.is_available() && !shard.pause.is_on();
-        let taken = if is_working { round.await } else { Ok(0) };
-        meter::lateness(shard.inbox.group(), parts.lateness.current());
-        match taken {
-            Ok(1..) => {
-                has_timers = true;
+        let (Ok(of_slots), Ok(turn)) = (shard.inbox.for_group(slots.group.clone()), Turn::new(&slots)) else {
+            return;
+        };
+        let mut was_set = for_consumers::wakeups(&of_slots);
+        let mut firer = Firer {
+            turn,
+            clock: Clock::default(),
+            has_timers: false,
+            pause: None,
+        };
+        stop.run_until_cancelled(shard.started()).await;
+        while let Some(may_fire) = stop
+            .run_until_cancelled(self.may_fire(position, &slots, &mut firer))
+            .await
+        {
+            let pause = match may_fire {
+                Ok(true) => tokio::select! {
+                    biased;
+                    pause = self.fire(position) => pause,
+                    never = firer.turn.keep() => match never {},
+                },
+                Ok(false) if firer.has_timers => Ok(LONGEST_POLL),
+                Ok(false) => Ok(poll_interval.max(POLL_WITHOUT_TIMERS)),
+                Err(error) => Err(error),
+            };
+            meter::lateness(shard.inbox.group(), self.lateness.current());
+            let pause = pause.unwrap_or_else(|error| pause_after(shard.inbox.group(), &error, LONGEST_POLL));
+            if pause.is_zero() {
                 // A store that never waits would otherwise keep the thread.
                 tokio::task::yield_now().await;
-            }
-            Err(error) if !error.is_retryable() => {
-                tracing::warn!(group = %shard.inbox.group(), error = format!("{error:#}"), "cannot fire timers; trying again later");
-                sleep(PAUSE_AFTER_REFUSAL).await;
-            }
-            _ if has_timers => sleep(options.poll_interval).await,
-            _ => {
-                let pause = options.poll_interval.max(POLL_WITHOUT_TIMERS);
-                has_timers = matches!(tokio::time::timeout(pause, was_set.changed()).await, Ok(Ok(())));
+            } else if firer.has_timers {
+                stop.run_until_cancelled(sleep(pause)).await;
+            } else {
+                let woken = stop.run_until_cancelled(timeout(pause, was_set.changed())).await;
+                firer.has_timers = matches!(woken, Some(Ok(Ok(()))));
             }
         }
+        firer.turn.resign().await;
+    }
+
+    async fn may_fire(&self, position: usize, slots: &Slots<'_, S>, firer: &mut Firer<'_, S>) -> Result<bool> {
+        let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
+        if !shard.health.is_available() || shard.pause.is_on() {
+            return Ok(false);
+        }
+        if !firer.has_timers {
+            let first = answer(slots.inbox, slots.store.list_pending(&slots.group, None, None, 1)).await?;
+            firer.has_timers = !first.is_empty();
+        }
+        if !firer.has_timers || !firer.turn.claim().await? {
+            firer.pause = None;
+            return Ok(false);
+        }
+        let is_paused = firer.clock.is_paused(slots).await?;
+        if is_paused && firer.pause.is_none() {
+            tracing::warn!(%group, "an operator has paused the timers; `inbox timers resume` continues them");
+            firer.pause = Some(meter::timers_paused(group));
+        } else if !is_paused && firer.pause.take().is_some() {
+            tracing::info!(%group, "an operator has resumed the timers");
+        }
+        Ok(!is_paused)
+    }
+
+    /// Fires some due timers, and returns the pause until the next round.
+    async fn fire(&self, position: usize) -> Result<Duration> {
+        let Parts {
+            shards, options, home, ..
+        } = &*self.parts;
+        let is_home = home.known().is_none_or(|home| home == position);
+        let schedules = if is_home { &options.schedules[..] } else { &[] };
+        let Some(slots) = Slots::of(&shards[position].inbox, schedules) else {
+            return Ok(LONGEST_POLL);
+        };
+        let round = slots.fire_due().await?;
+        self.lateness.note(round.lateness);
+        if round.calls_for_a_visit {
+            self.visit_is_wanted.notify_one();
+        }
+        Ok(if round.taken > 0 {
+            Duration::ZERO
+        } else {
+            options.poll_interval.min(LONGEST_POLL)
+        })
+    }
+
+    /// Visits the schedules that the consumer declares, in an endless loop.
+    pub(crate) async fn keep_visiting(self: Arc<Self>) {
+        let Parts {
+            shards, options, home, ..
+        } = &*self.parts;
+        let group = shards[0].inbox.group();
+        for schedule in &options.schedules {
+            if let Some(reason) = schedule.times().doubt() {
+                let schedule = schedule.name();
+                tracing::warn!(%group, schedule, reason, "the cron expression may not mean what it seems to");
+            }
+        }
+        let shard = loop {
+            match home.find().await {
+                Ok(position) => break &shards[position],
+                Err(error) => sleep(pause_after(group, &error, VISIT_PAUSE.pause_after(1) * 3)).await,
+            }
+        };
+        shard.started().await;
+        let Some(slots) = Slots::of(&shard.inbox, &options.schedules) else {
+            return;
+        };
+        let visitor = |schedule| Visitor {
+            schedule,
+            next_visit: Instant::now(),
+            last_visit: None,
+        };
+        let mut visitors: Vec<Visitor<'_>> = options.schedules.iter().map(visitor).collect();
+        let mut clock = Clock::default();
+        while let Some(visitor) = visitors.iter_mut().min_by_key(|visitor| visitor.next_visit) {
+            if timeout_at(visitor.next_visit, self.visit_is_wanted.notified())
+                .await
+                .is_ok()
+            {
+                visitors
+                    .iter_mut()
+                    .for_each(|visitor| visitor.next_visit = Instant::now());
+                continue;
+            }
+            let pause = if shard.health.is_available() {
+                let visited = self.visit(&slots, visitor, &mut clock, shard.pause.is_on()).await;
+                visited.unwrap_or_else(|error| pause_after(group, &error, VISIT_PAUSE.pause_after(1)))
+            } else {
+                visitor.last_visit = None;
+                VISIT_PAUSE.pause_after(1)
+            };
+            visitor.next_visit = Instant::now() + pause;
+        }
+    }
+
+    /// Returns the time until the next visit.
+    async fn visit(
+        &self,
+        slots: &Slots<'_, S>,
+        visitor: &mut Visitor<'_>,
+        clock: &mut Clock,
+        is_paused: bool,
+    ) -> Result<Duration> {
+        let mut moment = clock.moment(slots).await?;
+        let read_at = Instant::now();
+        moment.is_paused |= is_paused;
+        if moment.is_paused {
+            visitor.last_visit = None;
+        }
+        let Some(visited) = slots.visit(visitor.schedule, moment, visitor.last_visit).await? else {
+            return Ok(SHORTEST_INTERVAL);
+        };
+        if moment.is_paused {
+            return Ok(LONGEST_POLL * 2);
+        }
+        visitor.last_visit = Some(moment.now);
+        self.lateness.note(visited.lateness);
+        if visited.due <= moment.now {
+            return Ok(Duration::ZERO);
+        }
+        let left = since(moment.now, visited.due).saturating_sub(read_at.elapsed());
+        Ok(left.clamp(SHORTEST_INTERVAL, VISIT_INTERVAL))
     }
 }
 
-/// Fires some due slots, and returns how many it has taken.
-async fn fire_due<S: Transactions>(slots: &Slots<'_, S>, lateness: &Lateness) -> Result<usize> {
-    let take = Take::new(BATCH, LEASE).bytes(4 << 20).isolates_interrupted(false);
-    let rows = answer(slots.inbox, slots.store.take_batch(&slots.group, take)).await?;
-    let (taken, mut firings) = (rows.len(), Vec::new());
-    for row in rows {
-        let now = row.available_at.map_or(row.created_at, |end| end - LEASE);
-        match slots.plan(row.clone(), now).await {
-            Ok(Some(firing)) => firings.push(firing),
-            Ok(None) if row.message.attempt > PASSES => {
-                let (group, schedule) = (slots.inbox.group(), &row.message.original_id);
-                tracing::info!(%group, schedule, "removing a schedule that no consumer has declared for an hour");
-                firings.push(Firing::delete(row));
-            }
-            Ok(None) => {
-                let why = "it waits for a consumer that declares it, and is removed after an hour without one";
-                give_back(slots, &row, why, PASS_PAUSE.pause_after(1)).await?;
-            }
-            Err(error) => fail(slots, &row, &error).await?,
-        }
-    }
-    for firing in &firings {
-        lateness.note(firing.lateness);
-    }
-    while !firings.is_empty() {
-        match slots.commit(&firings).await {
-            Ok(Committed::All) => break,
-            Ok(Committed::NoneBecauseOf(place)) => drop(firings.remove(place)),
-            // One at a time, so that one slot holds no other up.
-            Err(_) => {
-                for firing in firings.drain(..) {
-                    if let Err(error) = slots.commit(slice::from_ref(&firing)).await {
-                        fail(slots, &firing.seen, &error).await?;
-                    }
-                }
-            }
-        }
-    }
-    Ok(taken)
-}
-
-async fn fail<S: Transactions>(slots: &Slots<'_, S>, row: &PendingMessage, error: &Error) -> Result<()> {
+/// Returns the `usual` pause, unless the error does not pass by itself.
+fn pause_after(group: &ConsumerGroup, error: &Error, usual: Duration) -> Duration {
     if error.is_retryable() {
-        return give_back(slots, row, &error.details(), PASS_PAUSE.pause_after(1)).await;
+        return usual;
     }
-    let (group, timer) = (slots.inbox.group(), &row.message.original_id);
-    tracing::warn!(%group, timer, error = format!("{error:#}"), "cannot fire the timer; trying again later");
-    give_back(slots, row, &error.details(), PAUSE_AFTER_REFUSAL).await
-}
-
-async fn give_back<S: Transactions>(
-    slots: &Slots<'_, S>,
-    row: &PendingMessage,
-    why: &str,
-    pause: Duration,
-) -> Result<()> {
-    let key = row.key();
-    answer(slots.inbox, slots.store.fail(&key, row.message.token, why, Some(pause)))
-        .await
-        .map(drop)
-}
-
-/// The greatest lateness that a consumer has seen, for as long as no later look at its slot would have renewed it.
-#[derive(Default)]
-pub(crate) struct Lateness(parking_lot::Mutex<Option<(Duration, Instant)>>);
-
-impl Lateness {
-    fn note(&self, lateness: Duration) {
-        if lateness > self.current() {
-            let lasts = (lateness / 2).clamp(firing::FIRST_LOOK, firing::LONGEST_PAUSE) + LEASE;
-            *self.0.lock() = Some((lateness, Instant::now() + lasts));
-        }
-    }
-
-    fn current(&self) -> Duration {
-        let current = self.0.lock().filter(|(_, until)| Instant::now() < *until);
-        current.map_or(Duration::ZERO, |(lateness, _)| lateness)
-    }
+    tracing::warn!(%group, error = format!("{error:#}"), "cannot fire timers; trying again later");
+    PAUSE_AFTER_REFUSAL
 }

@@ -1,23 +1,24 @@
-//! [`Slots`]: reads and changes the timers and schedules of one shard.
+//! [`Slots`]: reads and changes the slots of one shard.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::timers::{Content, Slot};
 use inbox_core::for_consumers::{self, answer, meter};
 use inbox_core::store::Due;
 use inbox_core::{
-    ConsumerGroup, Enqueued, Error, ErrorKind, Inbox, Key, MessageId, Pending, PendingMessage, PendingState, Result,
-    Transactions,
+    ConsumerGroup, Enqueued, Error, ErrorKind, Inbox, Key, MessageId, NewMessage, Pending, PendingMessage,
+    PendingState, Result, Transactions,
 };
 
-use super::Schedule;
-use super::firing::{FIRST_LOOK, Firing, Work, pointer};
+use super::firing::{FIRST_LOOK, Firing, pointer};
+use crate::schedule::Schedule;
 
 pub(crate) struct Slots<'a, S: Transactions> {
     pub(super) inbox: &'a Inbox<S>,
     pub(super) store: &'a dyn Pending<Tx = S::Tx>,
     /// The group that has the slots.
     pub(crate) group: ConsumerGroup,
+    /// The schedules that this consumer declares, if this shard keeps them.
     pub(super) schedules: &'a [Schedule],
 }
 
@@ -40,116 +41,91 @@ impl<'a, S: Transactions> Slots<'a, S> {
         })
     }
 
-    /// Creates the slots of new schedules, and makes those with other times due, so that they are rewritten.
-    pub(crate) async fn declare(&self) -> Result<()> {
-        for schedule in self.schedules {
-            let key = Slot::of_schedule(self.inbox.group(), schedule.name())?;
-            let Some(row) = answer(self.inbox, self.store.find_pending(&key)).await? else {
-                self.create(&key, schedule).await?;
-                continue;
-            };
-            let is_same =
-                matches!(Slot::read(&row)?.content, Content::Schedule { rule, .. } if rule == schedule.rule());
-            // Somebody may have discarded it with an older program.
-            if !is_same || !matches!(row.state, PendingState::Waiting | PendingState::Running) {
-                answer(self.inbox, self.store.retry(&key)).await?;
-            }
-        }
-        Ok(())
+    /// Decides about a due slot. Returns `None` for a schedule.
+    pub(super) async fn plan(&self, row: &PendingMessage, now: SystemTime) -> Result<Option<Firing>> {
+        let slot = Slot::read(row)?;
+        Ok(match slot.content {
+            Content::Timer { message, at } => Some(Firing::of_timer(row.clone(), slot.request, (*message, at), now)),
+            Content::Fired { id, .. } => Some(Firing::of_pointer(row.clone(), slot, self.state_of(id).await?, now)),
+            Content::Schedule(_) => None,
+        })
     }
 
-    async fn create(&self, key: &Key, schedule: &Schedule) -> Result<()> {
-        let content = Content::Schedule {
-            rule: schedule.rule(),
-            next: None,
-        };
-        let (due, slot) = (content.due(), Slot::new(schedule.name().into(), content));
-        let mut tx = answer(self.inbox, self.inbox.store().begin()).await?;
-        match self.replace(&mut tx, key, Some((slot, due))).await {
-            Ok(None) => for_consumers::commit(self.inbox, tx).await,
-            // Another process was faster.
-            other => for_consumers::roll_back(self.inbox, tx).await.and(other.map(drop)),
-        }
+    /// Returns the state of a message of the group, if that is pending.
+    pub(super) async fn state_of(&self, id: MessageId) -> Result<Option<PendingState>> {
+        let pending = answer(self.inbox, self.store.find_pending(&self.inbox.key(id))).await?;
+        Ok(pending.map(|pending| pending.state))
     }
 
-    /// Decides about a due slot. Returns `None` for a schedule that this consumer does not declare.
-    pub(super) async fn plan(&self, row: PendingMessage, now: SystemTime) -> Result<Option<Firing>> {
-        let (slot, group) = (Slot::read(&row)?, self.inbox.group());
-        Ok(Some(match slot.content {
-            Content::Timer { message, at } => Firing::of_timer(row, slot.request, (*message, at), now),
-            Content::Fired { id, .. } => {
-                let pending = answer(self.inbox, self.store.find_pending(&self.inbox.key(id))).await?;
-                Firing::of_pointer(row, slot, pending.map(|pending| pending.state), now)
-            }
-            Content::Schedule { rule, next } => {
-                let Some(schedule) = self.schedules.iter().find(|schedule| schedule.name() == slot.name) else {
-                    return Ok(None);
-                };
-                Firing::of_schedule(row, slot.request, (&rule, next), (schedule, group), now)?
-            }
-        }))
-    }
-
-    /// Fires a slot at the time of a test. Does nothing for a schedule that is not declared.
-    pub(crate) async fn fire_at(&self, row: PendingMessage, now: SystemTime) -> Result<()> {
+    /// Fires a timer at the time of a test.
+    pub(crate) async fn fire_at(&self, row: &PendingMessage, now: SystemTime) -> Result<()> {
         let firing = self.plan(row, now).await?;
         self.commit(firing.as_slice()).await.map(drop)
     }
 
-    /// Carries the firings out in one transaction.
+    /// Carries the firings out in one transaction, in this order.
     pub(super) async fn commit(&self, firings: &[Firing]) -> Result<Committed> {
         let mut tx = answer(self.inbox, self.inbox.store().begin()).await?;
         let mut dead_letters = Vec::new();
-        for (place, firing) in firings.iter().enumerate() {
-            let stopped = match self.write(&mut tx, firing, &mut dead_letters).await {
-                Ok(true) => continue,
-                Ok(false) => Ok(Committed::NoneBecauseOf(place)),
-                Err(error) => Err(error),
-            };
+        let written = self.write(&mut tx, firings, &mut dead_letters).await;
+        if !matches!(written, Ok(Committed::All)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
-            return stopped;
+            return written;
         }
         for_consumers::commit(self.inbox, tx).await?;
-        for PendingMessage {
-            group, message, error, ..
-        } in dead_letters
-        {
-            meter::dead_letter(&group);
-            tracing::error!(%group, message_id = message.original_id, error, "the timer is a dead letter now");
+        for dead in dead_letters {
+            meter::dead_letter(&dead.group);
+            let message_id = dead.message.original_id;
+            tracing::error!(group = %dead.group, message_id, error = dead.error, "the timer is a dead letter now");
         }
-        if firings.iter().any(|firing| !matches!(firing.work, Work::Nothing)) {
+        if firings.iter().any(|firing| firing.message.is_some()) {
             self.inbox.wake_consumers();
         }
         Ok(Committed::All)
     }
 
-    /// Returns `false` if the slot has changed. The transaction must then be rolled back.
-    async fn write(&self, tx: &mut S::Tx, firing: &Firing, dead_letters: &mut Vec<PendingMessage>) -> Result<bool> {
-        let (seen, group) = (&firing.seen, self.inbox.group());
-        let previous = self.replace(tx, &seen.key(), firing.next.clone()).await?;
-        let is_same = |row: PendingMessage| {
-            (row.message.token, &row.message.headers) == (seen.message.token, &seen.message.headers)
-        };
-        if !previous.is_some_and(is_same) {
-            return Ok(false);
-        }
-        match &firing.work {
-            Work::Nothing => {}
-            Work::Timer(message) => {
-                let (pending, delay) = message.clone().into_pending(group.clone());
-                if answer(self.inbox, self.inbox.store().enqueue(tx, &pending, delay)).await? == Enqueued::Duplicate {
-                    dead_letters.push(self.give_up(tx, seen, pending).await?);
-                }
-            }
-            Work::Runs(runs, key, pointer) => {
-                let runs: Vec<_> = runs.iter().map(|run| run.clone().into_pending(group.clone())).collect();
-                let runs: Vec<_> = runs.iter().map(|(pending, delay)| (pending, *delay)).collect();
-                answer(self.inbox, self.inbox.store().enqueue_batch(tx, &runs)).await?;
-                let pointer = (Slot::clone(pointer), Due::After(FIRST_LOOK));
-                self.replace(tx, key, Some(pointer)).await?;
+    async fn write(
+        &self,
+        tx: &mut S::Tx,
+        firings: &[Firing],
+        dead_letters: &mut Vec<PendingMessage>,
+    ) -> Result<Committed> {
+        for (place, Firing { seen, next, .. }) in firings.iter().enumerate() {
+            let previous = self.replace(tx, &seen.key(), next.clone()).await?;
+            let is_same = |row: PendingMessage| {
+                row.message.token == seen.message.token && row.message.headers == seen.message.headers
+            };
+            if !previous.is_some_and(is_same) {
+                return Ok(Committed::NoneBecauseOf(place));
             }
         }
-        Ok(true)
+        let with_message = firings
+            .iter()
+            .filter_map(|firing| Some((&firing.seen, firing.message.clone()?)));
+        let (slots, messages): (Vec<_>, Vec<_>) = with_message.unzip();
+        for (slot, (pending, answer)) in slots.into_iter().zip(self.enqueue(tx, messages).await?) {
+            if answer == Enqueued::Duplicate {
+                dead_letters.push(self.give_up(tx, slot, pending).await?);
+            }
+        }
+        Ok(Committed::All)
+    }
+
+    /// Enqueues messages for the group. Returns each with its answer.
+    pub(super) async fn enqueue(
+        &self,
+        tx: &mut S::Tx,
+        messages: Vec<NewMessage>,
+    ) -> Result<Vec<(PendingMessage, Enqueued)>> {
+        if messages.is_empty() {
+            return Ok(Vec::new());
+        }
+        let into_pending = |message: NewMessage| message.into_pending(self.inbox.group().clone()).0;
+        let messages: Vec<PendingMessage> = messages.into_iter().map(into_pending).collect();
+        let batch: Vec<_> = messages.iter().map(|pending| (pending, Duration::ZERO)).collect();
+        let answers = answer(self.inbox, self.inbox.store().enqueue_batch(tx, &batch)).await?;
+        let answers: Vec<Enqueued> = answers.into_iter().collect::<Result<_>>()?;
+        Ok(messages.into_iter().zip(answers).collect())
     }
 
     /// Keeps the message of a timer whose id is taken, as a dead letter with another id. Only a person can tell whether it is a
@@ -164,7 +140,7 @@ impl<'a, S: Transactions> Slots<'a, S> {
         );
         let park = async {
             let claim = self.inbox.store().try_claim(tx, &dead.group, id.into()).await?;
-            Ok(claim.is_new() && self.store.park(tx, &dead, std::time::Duration::ZERO).await?)
+            Ok(claim.is_new() && self.store.park(tx, &dead, Duration::ZERO).await?)
         };
         if !answer(self.inbox, park).await? {
             return Err(Error::new(ErrorKind::Conflict, "another consumer is firing the timer"));
@@ -173,7 +149,12 @@ impl<'a, S: Transactions> Slots<'a, S> {
         self.replace(tx, &slot.key(), Some(pointer)).await.map(|_| dead)
     }
 
-    async fn replace(&self, tx: &mut S::Tx, key: &Key, new: Option<(Slot, Due)>) -> Result<Option<PendingMessage>> {
+    pub(super) async fn replace(
+        &self,
+        tx: &mut S::Tx,
+        key: &Key,
+        new: Option<(Slot, Due)>,
+    ) -> Result<Option<PendingMessage>> {
         let new = new.map(|(slot, due)| (slot.into_row(key), due));
         let new = new.as_ref().map(|(row, due)| (row, *due));
         answer(self.inbox, self.store.replace(tx, key, new)).await

@@ -75,9 +75,8 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
                 Box::pin(self.fail(job, &error, Some(delay))).await?;
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
-            Decision::Defer(delay) => {
-                Box::pin(self.defer(job, "it waits for the rate limit of its route".into(), delay)).await?;
-            }
+            Decision::Defer(reason, hint) => Box::pin(self.defer(job, reason, hint)).await?,
+            Decision::Queue => self.park(job, Parking::Unattempted),
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
             Decision::NotStored(error) => self.not_stored(job, &error),
@@ -193,17 +192,19 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
 
     /// Ends a run that does not count as an attempt.
     async fn postpone(&mut self, mut job: Job<T>, reason: &Error, delay: Duration) -> Result<()> {
+        job.pending.error = reason.stored_text();
+        self.parts.counts.postponed(&job, delay);
         if let Some(Delay::HoldBack(_)) = reason.delay() {
-            let is_held = match &self.parts.limits {
-                Some(limits) => limits.hold(job.message(), delay).await,
-                None => self.parts.options.clock == Clock::OfATest,
-            };
-            if !is_held {
+            if let Some(limits) = &self.parts.limits {
+                // It waits like the others, so that it comes back with them if an operator ends the hold.
+                if let Some((reason, hint)) = limits.hold(job.message(), delay, &job.pending.error).await {
+                    return self.defer(job, reason, hint).await;
+                }
+            }
+            if self.parts.options.clock == Clock::OfTheStore {
                 tracing::warn!(parent: &job.span, "only this message is held back; give its route a `rate_limit` to stop the others");
             }
         }
-        job.pending.error = reason.stored_text();
-        self.parts.counts.postponed(&job, delay);
         self.defer(job, reason.stored_text(), delay).await
     }
 

@@ -17,7 +17,6 @@ use crate::broker::Broker;
 use crate::decision::{Context, Ending, Suspicion, decide};
 use crate::handler::application::Application;
 use crate::job::{Job, Progress, Task};
-use crate::options::Step;
 use crate::parts::{Parts, Shard};
 use crate::scheduler::{Batch, Finished, Source};
 use crate::source::store::Outlook;
@@ -40,7 +39,7 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     let Batch { mut jobs, turn } = batch;
     let shard = &parts.shards[turn.shard];
     let limited = match &parts.limits {
-        Some(limits) => Box::pin(limits.admit(&mut jobs)).await,
+        Some(limits) => Box::pin(limits.admit(&shard.inbox, &mut jobs)).await,
         None => Vec::new(),
     };
 
@@ -83,7 +82,7 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     let mut applied = Ok(());
     for job in jobs {
         let decision = decide(&job, &context);
-        if let Some(limits) = parts.limits.as_ref().filter(|_| has_not_used_its_run(parts, &job)) {
+        if let Some(limits) = parts.limits.as_ref().filter(|_| has_not_run(&job)) {
             Box::pin(limits.give_back(job.message())).await;
         }
         // Continue after an error, because later messages may have a record and need a pending message.
@@ -96,9 +95,9 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     applied.map(|()| results.into_worked(turn, started.elapsed()))
 }
 
-/// Returns whether a job was admitted by its rate limits, but no code of the application has run for it.
-fn has_not_used_its_run<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, job: &Job<T>) -> bool {
-    parts.options.step == Step::None && matches!(job.task, Task::Handle) && !job.progress.has_run()
+/// Returns whether a job was admitted by its rate limits, but its handler has not run.
+const fn has_not_run<T>(job: &Job<T>) -> bool {
+    matches!(job.task, Task::Handle) && !job.progress.has_run()
 }
 
 async fn transaction<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(

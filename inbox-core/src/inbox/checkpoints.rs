@@ -138,6 +138,7 @@ impl<S: InboxStore> Inbox<S> {
                 "when the reason is gone, run `inbox resume` with this `--group`",
             );
         }
+        self.check_holds_and_timers(health).await;
         if let Some(neglect) = neglect(&tables, &self.group) {
             health.warning(neglect, NEGLECT_REMEDY);
         }

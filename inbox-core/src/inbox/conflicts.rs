@@ -28,6 +28,12 @@ pub(crate) fn handled_message() -> Option<(ConsumerGroup, MessageId)> {
     HANDLED.try_with(only).ok().flatten()
 }
 
+/// Returns the group whose handler is running for several messages at once.
+pub(crate) fn handled_batch() -> Option<ConsumerGroup> {
+    let several = |(group, ids): &(ConsumerGroup, Vec<MessageId>)| (ids.len() > 1).then(|| group.clone());
+    HANDLED.try_with(several).ok().flatten()
+}
+
 /// What happens if a different message has the id of a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnConflict {

@@ -23,9 +23,16 @@ use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transac
 /// How timers and schedules are stored. Only for the crates of this project.
 #[doc(hidden)]
 pub mod timers {
+    pub use crate::inbox::pause::TIMERS_PAUSED;
     pub use crate::timer::change::{Rest, TimerChange};
     pub use crate::timer::check_timer_name;
-    pub use crate::timer::slot::{Content, Slot, TICK, whole};
+    pub use crate::timer::slot::{Content, Recurrence, Slot, TICK, Version, whole};
+}
+
+/// How rate limits are stored. Only for the crates of this project.
+#[doc(hidden)]
+pub mod limits {
+    pub use crate::limit::{LimitRow, PREFIX};
 }
 
 /// Begins a transaction, and claims messages in it. Returns one answer per delivery, in the same order.
@@ -137,7 +144,7 @@ pub async fn finish<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Resu
 ///
 /// Returns the same errors as [`Inbox::pause`], also if the table is missing.
 pub async fn is_paused<S: Transactions>(inbox: &Inbox<S>) -> Result<bool> {
-    Ok(answer(inbox, inbox.read_pause()).await?.is_some())
+    Ok(answer(inbox, inbox.read_pause(super::pause::PAUSED)).await?.is_some())
 }
 
 /// Subscribes to hints that this process has enqueued messages for the inbox's group.

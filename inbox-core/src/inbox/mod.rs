@@ -9,7 +9,7 @@ mod enqueue;
 pub mod for_consumers;
 mod lease;
 pub(crate) mod operators;
-mod pause;
+pub(crate) mod pause;
 mod probe;
 pub(crate) mod process;
 mod purge;

@@ -158,6 +158,29 @@ impl<W: Send + 'static> MemoryInbox<W> {
         }
     }
 
+    /// Takes all that is stored back to a [backup](Self::backup), but not the clock. No transaction may be open.
+    #[doc(hidden)]
+    pub fn restore(&self, backup: &Self)
+    where
+        W: Clone,
+    {
+        let old = backup.shared.lock().clone();
+        let mut state = self.shared.lock();
+        state.records = old.records;
+        state.answers = old.answers;
+        state.pending = old.pending;
+        state.checkpoints = old.checkpoints;
+        self.shared.value().clone_from(&backup.shared.value());
+    }
+
+    /// Sets the store's clock, also back. Simulations do that.
+    #[doc(hidden)]
+    pub fn set_clock(&self, time: SystemTime) {
+        let mut state = self.shared.lock();
+        state.created = (time, Instant::now());
+        state.clock_ahead = Duration::ZERO;
+    }
+
     /// Calls `look` until it returns an answer instead of a transaction to wait for.
     async fn wait_for<T>(
         &self,

@@ -36,6 +36,9 @@ mod on {
     const RELAYS: &str = "inbox.relays";
     const PAUSED: &str = "inbox.paused";
     const LATENESS: &str = "inbox.timers.lateness";
+    const TIMERS_PAUSED: &str = "inbox.timers.paused";
+    const SKIPPED_RUNS: &str = "inbox.schedules.skipped";
+    const HOLD: &str = "inbox.limits.hold";
     const POSTPONED: &str = "inbox.postponed";
     const PURGED: &str = "inbox.purged_records";
     const OLDEST_RECORD: &str = "inbox.oldest_record.age";
@@ -94,6 +97,9 @@ mod on {
             describe_gauge!(PAUSED, Count, "Consumers and relays that an operator has paused");
             describe_counter!(POSTPONED, Count, "Times that a handler has postponed a message");
             describe_gauge!(LATENESS, Seconds, "How long a timer or a run of a schedule has been due without being processed");
+            describe_gauge!(TIMERS_PAUSED, Count, "Above 0 while an operator has paused the timers");
+            describe_counter!(SKIPPED_RUNS, Count, "Times of schedules that have got no run");
+            describe_gauge!(HOLD, Seconds, "How much longer a handler holds a rate limit back");
             describe_gauge!(RELAYS, Count, "Relays that are running for an outbox");
             describe_gauge!(OLDEST_RECORD, Seconds, "Age of the oldest record that a purge may delete");
             describe_gauge!(RETENTION, Seconds, "Age at which the background purge deletes records");
@@ -112,7 +118,9 @@ mod on {
             outages(group, server).increment(0.0);
         }
         gauge!(PAUSED, GROUP => name(group)).increment(0.0);
-        gauge!(LATENESS, GROUP => name(group)).increment(0.0);
+        for gauge in [LATENESS, TIMERS_PAUSED, HOLD] {
+            gauge!(gauge, GROUP => name(group)).increment(0.0);
+        }
         for outcome in ["processed", "duplicate", "in_flight"] {
             messages(group, outcome).increment(0);
         }
@@ -134,6 +142,7 @@ mod on {
             REREAD,
             UNCHECKED,
             POSTPONED,
+            SKIPPED_RUNS,
         ] {
             counter!(rare, GROUP => name(group)).increment(0);
         }
@@ -264,6 +273,24 @@ mod on {
     /// Counts a message that its handler has postponed.
     pub fn postponed(group: &ConsumerGroup) {
         counter!(POSTPONED, GROUP => name(group)).increment(1);
+    }
+
+    /// Reports that an operator has paused the timers, until the result is dropped.
+    #[doc(hidden)]
+    pub fn timers_paused(group: &ConsumerGroup) -> Outage {
+        Outage::begin(gauge!(TIMERS_PAUSED, GROUP => name(group)))
+    }
+
+    /// Counts times of a schedule that get no run.
+    #[doc(hidden)]
+    pub fn skipped_runs(group: &ConsumerGroup, times: u64) {
+        counter!(SKIPPED_RUNS, GROUP => name(group)).increment(times);
+    }
+
+    /// Reports what is left of the longest hold of a consumer's rate limits.
+    #[doc(hidden)]
+    pub fn hold(group: &ConsumerGroup, left: Duration) {
+        gauge!(HOLD, GROUP => name(group)).set(left.as_secs_f64());
     }
 
     /// Reports how late the latest timer or run is that this process knows of.
@@ -432,6 +459,15 @@ mod off {
 
     pub fn postponed(_: &ConsumerGroup) {}
     pub fn lateness(_: &ConsumerGroup, _: Duration) {}
+    #[doc(hidden)]
+    pub fn skipped_runs(_: &ConsumerGroup, _: u64) {}
+    #[doc(hidden)]
+    pub fn hold(_: &ConsumerGroup, _: Duration) {}
+
+    #[doc(hidden)]
+    pub fn timers_paused(_: &ConsumerGroup) -> Outage {
+        Outage
+    }
 
     pub fn paused(_: &ConsumerGroup) -> impl Send + use<> {
         Outage

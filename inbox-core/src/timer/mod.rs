@@ -7,11 +7,12 @@
 pub(crate) mod change;
 pub(crate) mod slot;
 
+use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use crate::inbox::conflicts::handled_message;
+use crate::inbox::conflicts::{handled_batch, handled_message};
 use crate::{Error, ErrorKind, Message, MessageId, NewMessage, PendingMessage, PendingState, Result, check_name};
 
 const LONGEST_NAME: usize = 255;
@@ -105,6 +106,20 @@ impl Timer {
         self
     }
 
+    /// Returns the payload of its message.
+    pub fn payload(&self) -> &[u8] {
+        &self.message.message.payload
+    }
+
+    pub(crate) fn stored(name: &str, message: NewMessage, at: SystemTime) -> Self {
+        Self {
+            name: name.into(),
+            id: Some(message.message.original_id.clone()),
+            message,
+            at: Some(at),
+        }
+    }
+
     /// Gives the message its id, and lets `change` adapt it. For the outbox.
     ///
     /// # Errors
@@ -123,6 +138,7 @@ impl Timer {
 /// This text is part of the stored format. A random id would repeat the message's follow-ups after a restore.
 fn derived_id(name: &str) -> Result<String> {
     let Some((group, cause)) = handled_message() else {
+        warn_of_batch(name);
         let text = format!(
             "the timer {name:?} needs an id, because no consumer's handler for one message sets it; call `Timer::id` with \
              a text that differs each time you set this name"
@@ -130,6 +146,21 @@ fn derived_id(name: &str) -> Result<String> {
         return Err(Error::new(ErrorKind::InvalidInput, text));
     };
     Ok(format!("{name}@{group}/{cause}"))
+}
+
+/// The consumer halves a batch until its handler succeeds, so nobody would see the error.
+fn warn_of_batch(timer: &str) {
+    static ONCE: Once = Once::new();
+    if let Some(group) = handled_batch() {
+        ONCE.call_once(|| {
+            tracing::warn!(
+                %group,
+                timer,
+                "a handler for batches sets a timer without an id, so its batches shrink to one message; give the timer an \
+                 `.id(..)`"
+            );
+        });
+    }
 }
 
 /// Checks the name of a timer or a schedule.

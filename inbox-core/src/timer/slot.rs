@@ -62,12 +62,31 @@ pub enum Content {
         due: SystemTime,
     },
     /// A schedule.
-    Schedule {
-        /// The description of its times.
-        rule: String,
-        /// The first run that is neither enqueued nor skipped. `None` until a consumer has read the store's clock.
-        next: Option<SystemTime>,
-    },
+    Schedule(Recurrence),
+}
+
+/// What is stored of a schedule. Version 0.1.4 knows only the first two fields, and drops the others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Recurrence {
+    /// The description of its times, in the version that has written the slot.
+    pub rule: String,
+    /// The first time of that version that is neither enqueued nor skipped. `None` in a slot that 0.1.4 has just created.
+    pub next: Option<SystemTime>,
+    /// All its versions, during a deployment that changes the times. Otherwise none.
+    pub versions: Vec<Version>,
+    /// The time of the last run that was enqueued, unless an operator had requested it.
+    pub last: Option<SystemTime>,
+}
+
+/// The times that a schedule has, or has had, in some processes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    /// The description of the times.
+    pub rule: String,
+    /// The first of them that is neither enqueued nor skipped.
+    pub next: SystemTime,
+    /// The version is known to have been in force until then.
+    pub until: SystemTime,
 }
 
 /// What an operator can do with a timer or a schedule. See [`Inbox::request_timer`](crate::Inbox::request_timer).
@@ -112,6 +131,10 @@ enum Details {
     },
     Schedule {
         rule: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        versions: Vec<Version>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        last: Option<SystemTime>,
     },
 }
 
@@ -120,14 +143,14 @@ impl Content {
         match self {
             Self::Timer { .. } => "timer",
             Self::Fired { .. } => FIRED,
-            Self::Schedule { .. } => SCHEDULE,
+            Self::Schedule(_) => SCHEDULE,
         }
     }
 
     /// Returns the time at which it is or was due, unless that follows from a delay.
     pub const fn time(&self) -> Option<SystemTime> {
         match self {
-            Self::Timer { at: time, .. } | Self::Schedule { next: time, .. } => *time,
+            Self::Timer { at: time, .. } | Self::Schedule(Recurrence { next: time, .. }) => *time,
             Self::Fired { due, .. } => Some(*due),
         }
     }
@@ -193,6 +216,16 @@ impl Slot {
         key(group, "Inbox-Run", &id.to_string())
     }
 
+    /// Returns the id of a schedule's run. It is the same after a restore, so receivers recognize the run's follow-ups.
+    pub fn run_id(name: &str, time: SystemTime) -> String {
+        format!("{name}@{}", humantime::format_rfc3339_millis(whole(time)))
+    }
+
+    /// Returns the ordering key of a schedule's runs.
+    pub fn runs_key(name: &str) -> String {
+        format!("Inbox-Schedule {name}")
+    }
+
     /// Returns the slot as the store keeps it.
     pub fn into_row(self, key: &Key) -> PendingMessage {
         let mut row = Message::new(key.id(), []);
@@ -210,7 +243,9 @@ impl Slot {
                 }
             }
             Content::Fired { id, .. } => Details::Fired { id: id.to_string() },
-            Content::Schedule { rule, .. } => Details::Schedule { rule },
+            Content::Schedule(Recurrence {
+                rule, versions, last, ..
+            }) => Details::Schedule { rule, versions, last },
         };
         let request = self.request;
         let header = serde_json::to_vec(&Header { details, request });
@@ -254,10 +289,12 @@ impl Slot {
                 id: MessageId::new(id)?,
                 due: row.published_at.unwrap_or(pending.created_at),
             },
-            Details::Schedule { rule } => Content::Schedule {
+            Details::Schedule { rule, versions, last } => Content::Schedule(Recurrence {
                 rule,
                 next: row.published_at,
-            },
+                versions,
+                last,
+            }),
         };
         Ok(Self {
             name: row.original_id.clone(),

@@ -40,9 +40,14 @@ impl MongoInbox {
         let found: Vec<Brief> = work::read(&self.0.pending, by_time(), pipeline).await.during(READ)?;
         if !found.is_empty() {
             let found = &found[..];
-            self.transact(|mut work| Box::pin(async move { work.make_due(group, found).await })).await?;
+            self.transact(|mut work| Box::pin(async move { work.make_due(group, found).await }))
+                .await?;
         }
-        Ok(found.iter().filter_map(|row| row.available_at).map(DateTime::to_system_time).collect())
+        Ok(found
+            .iter()
+            .filter_map(|row| row.available_at)
+            .map(DateTime::to_system_time)
+            .collect())
     }
 }
 
@@ -50,7 +55,11 @@ impl Work<'_, '_> {
     async fn make_due(&mut self, group: &ConsumerGroup, found: &[Brief]) -> Result<()> {
         let ids: Vec<MessageId> = found.iter().map(Brief::id).collect();
         let mut rows = self.rows(group, &ids).await?;
-        let was_found = |row: &Brief| found.iter().any(|seen| seen.token == row.token && seen.id() == row.id());
+        let was_found = |row: &Brief| {
+            found
+                .iter()
+                .any(|seen| seen.token == row.token && seen.id() == row.id())
+        };
         rows.retain(|row| row.state == Stage::Waiting && was_found(row));
         let ids: Vec<MessageId> = rows.iter().map(Brief::id).collect();
         self.set(group, &ids, &doc! { "available_at": "$$NOW" }).await

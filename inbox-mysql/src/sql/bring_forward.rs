@@ -11,7 +11,9 @@ pub(crate) struct BringForward {
 
 impl BringForward {
     pub(super) fn new(table: &str) -> Self {
-        Self { table: table.to_owned() }
+        Self {
+            table: table.to_owned(),
+        }
     }
 
     /// Selects ids and due times, without a lock. `from` is in microseconds since 1970.
@@ -38,5 +40,8 @@ impl BringForward {
 }
 
 fn is_postponed(reason: &str) -> String {
-    format!("state = 'waiting' AND available_at > {NOW} AND CAST(error AS BINARY) = {}", literal(reason))
+    format!(
+        "state = 'waiting' AND available_at > {NOW} AND CAST(error AS BINARY) = {}",
+        literal(reason)
+    )
 }

@@ -29,7 +29,7 @@ pub(crate) mod operators;
 mod replace;
 
 use std::slice;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::store::Due;
 use inbox_core::store::internal::with_single_forms;

@@ -71,9 +71,19 @@ pub(crate) async fn group<S: Upkeep + Pending>(
         ),
     };
     let can_pause = view.mode == Mode::ReadWrite && matches!(pause, Ok(None)) && inbox.store().checkpoints().is_some();
+    // If the store fails, the rest of the page says so.
+    let (timers_pause, holds) = match pause {
+        Ok(_) => (
+            app.in_time(inbox.timers_paused_since()).await,
+            app.in_time(inbox.holds()).await,
+        ),
+        Err(_) => (Ok(None), Ok(Vec::new())),
+    };
     let content = html! {
         (history(&group, can_pause))
         @if let Ok(Some(since)) = pause { (pause::banner(&view.group, since, view.mode)) }
+        @if let Ok(Some(since)) = timers_pause { (pause::timers_banner(&view.group, since, view.mode)) }
+        @for hold in &holds.unwrap_or_default() { (crate::holds::banner(&view.group, hold, view.mode)) }
         (tabs(&group, &view, inbox.store().can_replace())) (view.filter.form(&view.group)) (results)
         (checkpoints::section(checkpoints))
     };

@@ -25,9 +25,9 @@ use crate::broker::Broker;
 use crate::job::{Company, Job, JobState, Origin, Task};
 use crate::options::Sources;
 use crate::parts::Parts;
+use crate::schedule::is_run;
 use crate::scheduler::{Batch, Draining, Finished, Place, Scheduler, Source};
 use crate::shard::shard_of;
-use crate::timers::is_run;
 use crate::worker::Worked;
 
 /// One take gets at most this share of the bytes, so that the next can run while its messages do.

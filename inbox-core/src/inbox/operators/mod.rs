@@ -8,6 +8,7 @@ mod error_pattern;
 mod error_text;
 mod export;
 mod filter;
+mod holds;
 mod outcome;
 mod repair;
 mod search;
@@ -18,11 +19,12 @@ mod timers;
 pub use blocked::BlockedKey;
 pub use error_groups::{ErrorCount, ErrorGroups};
 pub use filter::PendingFilter;
+pub use holds::Hold;
 pub use outcome::RetryOutcome;
 pub use search::Scan;
 pub use selection::{Selection, Snapshot};
 pub use stats::GroupStats;
-pub use timers::TimerInfo;
+pub use timers::{ScheduleRuns, TimerInfo, TimerPage};
 
 use crate::{
     Error, ErrorKind, Inbox, MessageId, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Result,

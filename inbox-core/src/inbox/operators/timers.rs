@@ -1,9 +1,12 @@
 //! Shows timers and schedules to operators, and takes their requests.
 
-use std::time::SystemTime;
+use std::ops::Range;
+use std::time::{Duration, SystemTime};
 
 use crate::timer::slot::{Content, FIRED, SCHEDULE, Slot, TimerRequest};
-use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Key, Pending, PendingMessage, PendingState, Result, Upkeep};
+use crate::{
+    ConsumerGroup, Error, ErrorKind, Inbox, Key, Pending, PendingMessage, PendingState, Result, ScanPage, Timer, Upkeep,
+};
 
 const PAGE: u32 = 1_000;
 
@@ -23,16 +26,42 @@ pub struct TimerInfo {
     pub request: Option<TimerRequest>,
     /// Why a consumer could not fire it. Empty if none has tried.
     pub error: String,
+    /// For a schedule, the time of its last run, if a version after 0.1.4 has enqueued that.
+    pub last: Option<SystemTime>,
+}
+
+/// The result of [`Inbox::search_timers`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TimerPage {
+    /// Schedules and then timers, each with the next one first.
+    pub timers: Vec<TimerInfo>,
+    /// How many the search has found, on all its pages.
+    pub total: usize,
+    /// Whether it has looked at all timers.
+    pub is_complete: bool,
+}
+
+/// The runs of a schedule that are not processed. See [`Inbox::schedule_runs`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScheduleRuns {
+    /// The runs that wait or are running.
+    pub unfinished: u64,
+    /// The runs that are dead letters.
+    pub dead: u64,
+    /// The error of the latest of all these that has one. Otherwise empty.
+    pub error: String,
 }
 
 impl TimerInfo {
     /// Returns `None` for a timer that has fired. Its message is an ordinary pending one.
     fn of(row: &PendingMessage) -> Result<Option<Self>> {
         let Slot { name, content, request } = Slot::read(row)?;
-        let (subject, schedule, delay) = match content {
+        let (subject, schedule, last, delay) = match content {
             Content::Fired { .. } => return Ok(None),
-            Content::Timer { message, .. } => (message.message.subject, None, message.delay),
-            Content::Schedule { rule, .. } => (name.clone(), Some(rule), std::time::Duration::ZERO),
+            Content::Timer { message, .. } => (message.message.subject, None, None, message.delay),
+            Content::Schedule(stored) => (name.clone(), Some(stored.rule), stored.last, Duration::ZERO),
         };
         Ok(Some(Self {
             name,
@@ -41,7 +70,23 @@ impl TimerInfo {
             schedule,
             request,
             error: row.error.clone(),
+            last,
         }))
+    }
+}
+
+impl ScheduleRuns {
+    fn of(runs: &[PendingMessage]) -> Self {
+        let dead = runs.iter().filter(|run| run.state == PendingState::Dead).count();
+        let failed = runs.iter().filter(|run| !run.error.is_empty());
+        Self {
+            unfinished: (runs.len() - dead) as u64,
+            dead: dead as u64,
+            error: failed
+                .max_by_key(|run| run.created_at)
+                .map(|run| run.error.clone())
+                .unwrap_or_default(),
+        }
     }
 }
 
@@ -68,32 +113,97 @@ impl<S: Pending> Inbox<S> {
     ///
     /// Returns the errors of [`Pending::list_pending`], and [`ErrorKind::Store`] if a newer version has written a timer.
     pub async fn timers(&self, limit: usize, look_at: usize) -> Result<Vec<TimerInfo>> {
+        Ok(self.search_timers("", 0..limit, look_at).await?.timers)
+    }
+
+    /// Like [`timers`](Self::timers), for those whose name contains `text`, in upper or lower case. It counts them, and returns
+    /// those at some `places` of the list.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`timers`](Self::timers).
+    pub async fn search_timers(&self, text: &str, places: Range<usize>, look_at: usize) -> Result<TimerPage> {
+        let mut result = TimerPage::default();
         let Ok(group) = Slot::group(self.group()) else {
-            return Ok(Vec::new());
+            result.is_complete = true;
+            return Ok(result);
+        };
+        let text = text.to_lowercase();
+        let is_found = |row: &PendingMessage| {
+            row.message.origin != FIRED && row.message.original_id.to_lowercase().contains(&text)
         };
         let (mut first, mut last, mut seen) = (Vec::new(), None, 0);
-        while seen < look_at {
+        while seen < look_at && !result.is_complete {
             let size = u32::try_from(look_at - seen).map_or(PAGE, |left| left.min(PAGE));
-            let page = self.store.list_pending(&group, None, last.as_ref(), size).await?;
-            (seen, last) = (seen + page.len(), page.last().cloned());
-            if last.is_none() {
-                break;
-            }
-            first.extend(page.into_iter().filter(|row| row.message.origin != FIRED));
+            let mut page = self.store.list_pending(&group, None, last.as_ref(), size).await?;
+            seen += page.len();
+            last = page.last().cloned();
+            result.is_complete = page.is_empty();
+            page.retain(is_found);
+            result.total += page.len();
+            first.extend(page);
             first.sort_by_key(|row| {
                 (
                     row.message.origin != SCHEDULE,
                     row.message.published_at.or(row.available_at),
                 )
             });
-            first.truncate(limit);
+            first.truncate(places.end);
         }
-        let mut timers = Vec::with_capacity(first.len());
-        for row in first {
+        for row in first.into_iter().skip(places.start) {
             let whole = self.store.find_pending(&row.key()).await?;
-            timers.extend(whole.as_ref().map(TimerInfo::of).transpose()?.flatten());
+            result
+                .timers
+                .extend(whole.as_ref().map(TimerInfo::of).transpose()?.flatten());
         }
-        Ok(timers)
+        Ok(result)
+    }
+
+    /// Returns how the runs of some schedules fare, in the order of their `names`. It reads at most about `look_at` of the group's
+    /// pending messages in each state. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::scan_pending`].
+    pub async fn schedule_runs(&self, names: &[&str], look_at: usize) -> Result<Vec<ScheduleRuns>> {
+        let keys: Vec<String> = names.iter().map(|name| Slot::runs_key(name)).collect();
+        let mut found = vec![Vec::new(); names.len()];
+        for state in [PendingState::Dead, PendingState::Running, PendingState::Waiting] {
+            let (mut last, mut seen) = (None, 0);
+            while !names.is_empty() && seen < look_at {
+                let page = ScanPage::new(Some(state), last.as_ref(), PAGE);
+                let page = self.store.scan_pending(self.group(), page).await?;
+                seen += page.len();
+                last = page.get(PAGE as usize - 1).cloned();
+                for scanned in page {
+                    let key = scanned.pending.ordering_key.as_ref();
+                    if let Some(place) = keys.iter().position(|own| Some(own) == key) {
+                        found[place].push(scanned.pending);
+                    }
+                }
+                if last.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(found.iter().map(|runs| ScheduleRuns::of(runs)).collect())
+    }
+
+    /// Returns a timer as the application has set it, but [at its time](Timer::at), unless it has fired. To move it to another
+    /// shard, set it there and cancel it here. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`find_timer`](Self::find_timer).
+    pub async fn read_timer(&self, name: &str) -> Result<Option<Timer>> {
+        let Some(row) = self.store.find_pending(&Slot::of_timer(self.group(), name)?).await? else {
+            return Ok(None);
+        };
+        let Content::Timer { message, at } = Slot::read(&row)?.content else {
+            return Ok(None);
+        };
+        let at = at.unwrap_or(row.created_at + message.delay);
+        Ok(Some(Timer::stored(name, *message, at)))
     }
 
     /// Returns the schedule with this name, or else the timer. Cancel safe.

@@ -210,18 +210,29 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         Ok(postponed)
     }
 
-    async fn bring_forward(&self, group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Result<Vec<SystemTime>> {
+    async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
         let mut state = self.shared.lock();
         let now = state.now();
         let mut waiting: Vec<&mut PendingMessage> = (state.pending.values_mut())
             .filter(|row| row.locked_by.is_none())
             .map(|row| &mut row.message)
             .filter(|message| message.state == PendingState::Waiting && message.group == *group)
-            .filter(|message| message.error == reason && message.available_at.is_some_and(|due| now < due && from <= due))
+            .filter(|message| {
+                message.error == reason && message.available_at.is_some_and(|due| now < due && from <= due)
+            })
             .collect();
         waiting.sort_by_key(|message| message.available_at);
         waiting.truncate(limit as usize);
-        Ok(waiting.into_iter().filter_map(|message| message.available_at.replace(now)).collect())
+        Ok(waiting
+            .into_iter()
+            .filter_map(|message| message.available_at.replace(now))
+            .collect())
     }
 
     fn can_replace(&self) -> bool {

@@ -74,7 +74,10 @@ pub(super) async fn bring_forward(
         last = page.get(PAGE as usize - 1).cloned();
         for Scanned { pending, .. } in page {
             let is_wanted = pending.error == reason && pending.message.attempt == 0 && chosen.len() < limit as usize;
-            if let Some(due) = pending.available_at.filter(|due| is_wanted && now < *due && from <= *due) {
+            if let Some(due) = pending
+                .available_at
+                .filter(|due| is_wanted && now < *due && from <= *due)
+            {
                 let mut seen = Revision::from(&pending);
                 seen.token = Some(pending.message.token);
                 chosen.push(seen);

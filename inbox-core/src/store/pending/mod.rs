@@ -318,7 +318,13 @@ pub trait Pending: InboxStore {
     /// # Errors
     ///
     /// Returns driver errors.
-    async fn bring_forward(&self, group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Result<Vec<SystemTime>> {
+    async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
         defaults::bring_forward(self, group, reason, from, limit).await
     }
 

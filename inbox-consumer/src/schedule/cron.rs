@@ -1,0 +1,211 @@
+//! [`Cron`]: a cron expression in a time zone.
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use inbox_core::{Error, Result, from_ticks, to_ticks};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
+
+/// Counting more times than this would keep the thread for too long.
+const MOST_COUNTED: u64 = 100_000;
+
+const ADVICE: &str =
+    "write minute, hour, day, month and weekday, as in \"0 3 * * *\", with optional seconds in front and no year";
+
+const MONTHS: &[&str] = &[
+    "JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC",
+];
+const WEEKDAYS: &[&str] = &["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
+
+/// The six fields, of which the first is optional.
+const FIELDS: [Field; 6] = [
+    Field::new("second", 0, 59, &[]),
+    Field::new("minute", 0, 59, &[]),
+    Field::new("hour", 0, 23, &[]),
+    Field::new("day", 1, 31, &[]),
+    Field::new("month", 1, 12, MONTHS),
+    Field::new("weekday", 0, 6, WEEKDAYS),
+];
+
+#[derive(Debug, Clone)]
+pub(crate) struct Cron {
+    expression: croner::Cron,
+    zone: TimeZone,
+    /// Both, as the application has written them.
+    text: String,
+    pub(super) doubt: Option<String>,
+}
+
+impl Cron {
+    pub(super) fn new(expression: &str, time_zone: &str) -> Result<Self> {
+        let invalid = |why: &dyn fmt::Display| Error::invalid("cron expression", expression, why.to_string());
+        let unknown = |_| Error::invalid("time zone", time_zone, "use a name such as Europe/Berlin or UTC");
+        let cron = Self {
+            expression: parse(expression).map_err(|why| invalid(&why))?,
+            zone: TimeZone::get(time_zone).map_err(unknown)?,
+            text: format!("{expression} in {time_zone}"),
+            doubt: doubt(expression),
+        };
+        match cron.after(SystemTime::UNIX_EPOCH) {
+            Some(_) => Ok(cron),
+            None => Err(invalid(&format!("it never matches; {ADVICE}"))),
+        }
+    }
+
+    /// Returns the first time after `time`.
+    pub(super) fn after(&self, time: SystemTime) -> Option<SystemTime> {
+        time_of(
+            &self
+                .expression
+                .find_next_occurrence(&self.second_of(time)?, false)
+                .ok()?,
+        )
+    }
+
+    /// Returns the last of the times from `first` to `end`, and how many they are.
+    pub(super) fn span(&self, first: SystemTime, end: SystemTime) -> (SystemTime, u64) {
+        let (mut last, mut count) = (first, 1);
+        while let Some(time) = self.after(last).filter(|time| *time <= end) {
+            if count == MOST_COUNTED {
+                return (self.last_until(end).unwrap_or(time), count);
+            }
+            last = time;
+            count += 1;
+        }
+        (last, count)
+    }
+
+    fn last_until(&self, end: SystemTime) -> Option<SystemTime> {
+        let last = self.expression.find_previous_occurrence(&self.second_of(end)?, true);
+        time_of(&last.ok()?)
+    }
+
+    fn second_of(&self, time: SystemTime) -> Option<ZonedDateTime> {
+        let second = Timestamp::from_second(to_ticks(time, Duration::from_secs(1))).ok()?;
+        Some(second.to_zoned_datetime(self.zone.clone()))
+    }
+}
+
+fn time_of(time: &ZonedDateTime) -> Option<SystemTime> {
+    from_ticks(time.timestamp().as_second(), Duration::from_secs(1))
+}
+
+impl fmt::Display for Cron {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// Programs rely on the times of a standard expression, so a doubt about that is only a warning. Others are refused for it.
+fn parse(expression: &str) -> Result<croner::Cron, String> {
+    let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
+    // As in cron itself, a list such as `30 2,14 * * *` names fixed times, so that none of them is lost in spring.
+    let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
+    if let Ok(standard) = parser.build().parse(expression) {
+        return Ok(standard);
+    }
+    let mut rewritten = Vec::new();
+    for (field, text) in fields(expression) {
+        let entries: Result<Vec<String>, String> = text.split(',').map(|entry| field.rewrite(entry)).collect();
+        rewritten.push(entries?.join(","));
+    }
+    let rewritten = if rewritten.is_empty() {
+        expression.into()
+    } else {
+        rewritten.join(" ")
+    };
+    let parsed = parser.sloppy_ranges(true).build().parse(&rewritten);
+    let parsed = parsed.map_err(|error| format!("{error}; {ADVICE}"))?;
+    doubt(expression).map_or(Ok(parsed), Err)
+}
+
+/// Says why an expression probably does not mean what its writer thinks, and what to write.
+fn doubt(expression: &str) -> Option<String> {
+    let fields = fields(expression);
+    let [.., (_, day), _, (_, weekday)] = &fields[..] else {
+        return None;
+    };
+    let is_any = |text: &str| matches!(text.split(',').next(), Some("*" | "?"));
+    let is_number = |entry: &str| entry.starts_with(|first: char| first.is_ascii_digit());
+    if day == "?" && weekday.split([',', '-']).any(is_number) {
+        return Some("Sunday is 0 here, but 1 in Quartz; write the weekday's name, as in FRI, FRIL or FRI#3".into());
+    }
+    if !is_any(day) && !is_any(weekday) && !weekday.starts_with('+') {
+        let text = "with a day and a weekday, it runs when either matches; write + before the weekday to demand both, or declare \
+                    two schedules";
+        return Some(text.into());
+    }
+    let of_field = |(field, text): &(&Field, String)| text.split(',').find_map(|entry| field.doubt(entry));
+    fields.iter().find_map(of_field)
+}
+
+/// Returns the fields with their texts in upper case, or none unless there are five or six.
+fn fields(expression: &str) -> Vec<(&'static Field, String)> {
+    let texts: Vec<String> = expression.split_whitespace().map(str::to_uppercase).collect();
+    match texts.len() {
+        5 => FIELDS[1..].iter().zip(texts).collect(),
+        6 => FIELDS.iter().zip(texts).collect(),
+        _ => Vec::new(),
+    }
+}
+
+struct Field {
+    name: &'static str,
+    first: usize,
+    last: usize,
+    /// The names of its values, if they have any.
+    names: &'static [&'static str],
+}
+
+impl Field {
+    const fn new(name: &'static str, first: usize, last: usize, names: &'static [&'static str]) -> Self {
+        Self {
+            name,
+            first,
+            last,
+            names,
+        }
+    }
+
+    fn value(&self, text: &str) -> Option<usize> {
+        let named = self.names.iter().position(|name| *name == text);
+        named.map(|place| self.first + place).or_else(|| text.parse().ok())
+    }
+
+    /// Splits a range that wraps around, for which the library has no option.
+    fn rewrite(&self, entry: &str) -> Result<String, String> {
+        if entry.starts_with("L-") {
+            return Err(format!(
+                "{entry} is not supported; write L for the last day, or a range such as 25-31 and let the handler choose the day"
+            ));
+        }
+        let (both, rest) = entry.split_at(usize::from(entry.starts_with('+')));
+        let (range, step) = rest.split_once('/').unwrap_or((rest, "1"));
+        let ends = range
+            .split_once('-')
+            .and_then(|(start, end)| self.value(start).zip(self.value(end)));
+        match ends.filter(|(start, end)| end < start && *start <= self.last) {
+            None => Ok(entry.into()),
+            Some((start, end)) if step == "1" => Ok(format!("{both}{start}-{},{}-{end}", self.last, self.first)),
+            Some(_) => Err(format!(
+                "{entry} wraps around with a step; list its values, as in 22,0,2"
+            )),
+        }
+    }
+
+    fn doubt(&self, entry: &str) -> Option<String> {
+        let (start, step) = entry.split_once('/')?;
+        let (step, size): (usize, _) = (step.parse().ok()?, self.last - self.first + 1);
+        // Days and weekdays have hardly any even steps, and people know that.
+        let is_uneven = step > size || (size % 2 == 0 && size.checked_rem(step)? != 0);
+        (is_uneven && !start.contains('-')).then(|| {
+            format!(
+                "the {name} has only {size} values, after which {entry} begins again, so its runs are not always {step} {name}s \
+                 apart; list the values, or use `Schedule::every`",
+                name = self.name
+            )
+        })
+    }
+}

@@ -1,0 +1,81 @@
+//! [`Clock`]: reads the store's time, and whether an operator has paused the timers.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::for_consumers::answer;
+use inbox_core::for_consumers::timers::TIMERS_PAUSED;
+use inbox_core::{Acquired, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions};
+use tokio::time::Instant;
+
+use super::slots::Slots;
+use super::visit::Moment;
+
+/// Without the table or the privilege, each look leaves an error in the server's log.
+const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
+
+const LEASE: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Clock {
+    refused_at: Option<Instant>,
+}
+
+impl Clock {
+    pub(super) async fn is_paused<S: Transactions>(&mut self, slots: &Slots<'_, S>) -> Result<bool> {
+        Ok(self.read(slots).await?.is_some_and(|moment| moment.is_paused))
+    }
+
+    pub(super) async fn moment<S: Transactions>(&mut self, slots: &Slots<'_, S>) -> Result<Moment> {
+        match self.read(slots).await? {
+            Some(moment) => Ok(moment),
+            None => Ok(Moment {
+                now: time_of_a_lease(slots).await?,
+                is_paused: false,
+            }),
+        }
+    }
+
+    /// Returns `None` if the store has no checkpoints. Timers and schedules work without them.
+    async fn read<S: Transactions>(&mut self, Slots { inbox, .. }: &Slots<'_, S>) -> Result<Option<Moment>> {
+        let is_refused = self
+            .refused_at
+            .is_some_and(|time| time.elapsed() < INTERVAL_AFTER_REFUSAL);
+        let Some(store) = inbox.store().checkpoints().filter(|_| !is_refused) else {
+            return Ok(None);
+        };
+        match answer(inbox, store.read_checkpoints(inbox.group(), TIMERS_PAUSED)).await {
+            Ok(read) => Ok(Some(Moment {
+                now: read.now,
+                is_paused: !read.rows.is_empty(),
+            })),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::Schema | ErrorKind::Denied | ErrorKind::Unsupported
+                ) =>
+            {
+                self.refused_at = Some(Instant::now());
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// The end of a new lease also tells the time.
+async fn time_of_a_lease<S: Transactions>(slots: &Slots<'_, S>) -> Result<SystemTime> {
+    let failed = || {
+        Error::new(
+            ErrorKind::Conflict,
+            "a lease for reading the store's clock has ended early",
+        )
+    };
+    let key = Key::new(ConsumerGroup::internal(), MessageId::random());
+    let Acquired::Leased(lease) = answer(slots.inbox, slots.store.acquire(&key, LEASE)).await? else {
+        return Err(failed());
+    };
+    let leased = answer(slots.inbox, slots.store.find_pending(&key)).await?;
+    slots.end_lease(&key, lease.token).await?;
+    let end = leased.and_then(|leased| leased.available_at).ok_or_else(failed)?;
+    Ok(end - LEASE)
+}

@@ -1,0 +1,130 @@
+//! A *round*: the process that has the turn takes the slots that are due first, and fires them in the order of their times.
+
+use std::slice;
+use std::time::{Duration, SystemTime};
+
+use futures_util::{StreamExt, stream};
+use inbox_core::for_consumers::timers::{Content, Slot};
+use inbox_core::for_consumers::{answer, meter};
+use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take, Transactions};
+
+use super::firing::Firing;
+use super::slots::{Committed, Slots};
+use crate::schedule::Times;
+
+/// It is shorter than the turn's, so after a crash, the next process finds these slots again before it goes on.
+const LEASE: Duration = Duration::from_secs(3);
+const BATCH: u32 = 100;
+
+/// So many pointers are followed at the same time.
+const LOOKS: usize = 2;
+
+/// A schedule is deleted when no visit has come while it was passed on this often, for about an hour.
+const PASSES: u32 = 2_400;
+const PASS_PAUSE: RetryPolicy = RetryPolicy::never().with_pauses(Duration::from_secs(1), Duration::from_secs(1));
+
+/// The pause after an error that does not pass by itself.
+pub(super) const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Round {
+    pub(super) taken: usize,
+    pub(super) lateness: Duration,
+    /// Whether it has met a schedule that this consumer declares, for example with an operator's request.
+    pub(super) calls_for_a_visit: bool,
+}
+
+impl<S: Transactions> Slots<'_, S> {
+    pub(super) async fn fire_due(&self) -> Result<Round> {
+        let take = Take::new(BATCH, LEASE).bytes(4 << 20).isolates_interrupted(false);
+        let rows = answer(self.inbox, self.store.take_batch(&self.group, take)).await?;
+        let plans: Vec<_> = rows.iter().map(|row| self.plan(row, taken_at(row))).collect();
+        let plans: Vec<_> = stream::iter(plans).buffered(LOOKS).collect().await;
+        let mut round = Round {
+            taken: rows.len(),
+            ..Round::default()
+        };
+        let mut firings = Vec::new();
+        for (row, plan) in rows.iter().zip(plans) {
+            match plan {
+                Ok(Some(firing)) => firings.push(firing),
+                Ok(None)
+                    if self
+                        .schedules
+                        .iter()
+                        .any(|schedule| schedule.name() == row.message.original_id) =>
+                {
+                    round.calls_for_a_visit = true;
+                    self.give_back(row, "", PASS_PAUSE.pause_after(1)).await?;
+                }
+                Ok(None) if row.message.attempt > PASSES => self.remove_schedule(row).await?,
+                Ok(None) => {
+                    let why = "it waits for a consumer that declares it, and is removed after an hour without one";
+                    self.give_back(row, why, PASS_PAUSE.pause_after(1)).await?;
+                }
+                Err(error) => self.fail(row, &error).await?,
+            }
+        }
+        round.lateness = firings.iter().map(|firing| firing.lateness).max().unwrap_or_default();
+        firings.sort_by_cached_key(Firing::place);
+        self.commit_what_is_unchanged(firings).await?;
+        Ok(round)
+    }
+
+    async fn commit_what_is_unchanged(&self, mut firings: Vec<Firing>) -> Result<()> {
+        while !firings.is_empty() {
+            match self.commit(&firings).await {
+                Ok(Committed::All) => break,
+                Ok(Committed::NoneBecauseOf(place)) => drop(firings.remove(place)),
+                // One at a time, so that one slot holds no other up.
+                Err(_) => {
+                    for firing in firings.drain(..) {
+                        if let Err(error) = self.commit(slice::from_ref(&firing)).await {
+                            self.fail(&firing.seen, &error).await?;
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_schedule(&self, row: &PendingMessage) -> Result<()> {
+        let Content::Schedule(stored) = Slot::read(row)?.content else {
+            return Ok(());
+        };
+        let first = stored.next.filter(|next| *next <= taken_at(row));
+        let times = first.map_or(0, |first| Times::read(&stored.rule).span(first, taken_at(row)).1);
+        if self.commit(&[Firing::delete(row.clone())]).await? == Committed::All {
+            let (group, schedule) = (self.inbox.group(), &row.message.original_id);
+            meter::skipped_runs(group, times);
+            tracing::warn!(
+                %group,
+                schedule,
+                times,
+                "removing a schedule that no consumer has declared for an hour; its missed runs are dropped"
+            );
+        }
+        Ok(())
+    }
+
+    async fn fail(&self, row: &PendingMessage, error: &Error) -> Result<()> {
+        if error.is_retryable() {
+            return self.give_back(row, &error.details(), PASS_PAUSE.pause_after(1)).await;
+        }
+        let (group, timer) = (self.inbox.group(), &row.message.original_id);
+        tracing::warn!(%group, timer, error = format!("{error:#}"), "cannot fire the timer; trying again later");
+        self.give_back(row, &error.details(), PAUSE_AFTER_REFUSAL).await
+    }
+
+    async fn give_back(&self, row: &PendingMessage, why: &str, pause: Duration) -> Result<()> {
+        let key = row.key();
+        answer(self.inbox, self.store.fail(&key, row.message.token, why, Some(pause)))
+            .await
+            .map(drop)
+    }
+}
+
+fn taken_at(row: &PendingMessage) -> SystemTime {
+    row.available_at.map_or(row.created_at, |end| end - LEASE)
+}

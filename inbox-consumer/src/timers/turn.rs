@@ -1,0 +1,74 @@
+//! [`Turn`]: the lease under which one process at a time fires the timers of a shard, so that they keep their order.
+//!
+//! That a timer fires only once does not depend on it.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use inbox_core::for_consumers::{self, answer};
+use inbox_core::{Acquired, ConsumerGroup, Key, MessageId, Result, Transactions};
+use tokio::time::{Instant, sleep};
+
+use super::slots::Slots;
+
+/// If its process crashes, timers wait this long.
+const LEASE: Duration = Duration::from_secs(6);
+const RENEWAL: Duration = Duration::from_secs(2);
+
+pub(super) struct Turn<'a, S: Transactions> {
+    slots: &'a Slots<'a, S>,
+    key: Key,
+    /// The fencing token, and when the lease was last renewed.
+    held: Option<(i64, Instant)>,
+}
+
+impl<'a, S: Transactions> Turn<'a, S> {
+    pub(super) fn new(slots: &'a Slots<'a, S>) -> Result<Self> {
+        let id = MessageId::from_parts(["Inbox-Timers", slots.inbox.group().as_str()])?;
+        let key = Key::new(ConsumerGroup::internal(), id);
+        Ok(Self { slots, key, held: None })
+    }
+
+    /// Returns whether this process has the turn, for most of a lease from now.
+    pub(super) async fn claim(&mut self) -> Result<bool> {
+        let (Slots { inbox, store, .. }, asked) = (self.slots, Instant::now());
+        let token = match self.held {
+            Some((_, renewed)) if asked < renewed + RENEWAL => return Ok(true),
+            Some((token, _)) => answer(inbox, store.renew(&self.key, token, LEASE))
+                .await?
+                .then_some(token),
+            None => match answer(inbox, store.acquire(&self.key, LEASE)).await? {
+                Acquired::Leased(lease) => Some(lease.token),
+                Acquired::InFlight(_) | Acquired::Duplicate(_) => None,
+            },
+        };
+        self.held = token.map(|token| (token, asked));
+        Ok(token.is_some())
+    }
+
+    /// Keeps the turn during a slow transaction.
+    pub(super) async fn keep(&mut self) -> Infallible {
+        loop {
+            sleep(RENEWAL / 2).await;
+            if self.held.is_some() {
+                let _ = self.claim().await;
+            }
+        }
+    }
+
+    /// Makes way for another process. If that fails, the lease expires.
+    pub(super) async fn resign(&mut self) {
+        if let Some((token, _)) = self.held.take() {
+            let _ = self.slots.end_lease(&self.key, token).await;
+        }
+    }
+}
+
+impl<S: Transactions> Slots<'_, S> {
+    /// Deletes a lease that stands for no message.
+    pub(super) async fn end_lease(&self, key: &Key, token: i64) -> Result<()> {
+        let mut tx = answer(self.inbox, self.inbox.store().begin()).await?;
+        answer(self.inbox, self.store.settle(&mut tx, key, token)).await?;
+        for_consumers::commit(self.inbox, tx).await
+    }
+}

@@ -1,0 +1,167 @@
+//! A *visit*: a process that declares a schedule reads its slot, and carries out the [`Plan`] unless the slot has changed.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::for_consumers::timers::{Content, Recurrence, Slot};
+use inbox_core::for_consumers::{self, answer, meter};
+use inbox_core::operators::TimerRequest;
+use inbox_core::store::Due;
+use inbox_core::{Key, MessageId, NewMessage, PendingMessage, PendingState, Result, Transactions};
+
+use super::firing::{FIRST_LOOK, pointer, since, with_due_time};
+use super::slots::Slots;
+use crate::schedule::{Circumstances, Plan, Schedule, Skip};
+
+/// A take finds the slot this long after its time, and so only if no visit has come. Version 0.1.4 fires it then.
+const HEAD_START: Duration = Duration::from_secs(3);
+
+/// When a visit happens.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Moment {
+    /// By the store's clock, and not in the future.
+    pub(crate) now: SystemTime,
+    pub(crate) is_paused: bool,
+}
+
+/// The result of a visit that no other process has got in the way of.
+pub(crate) struct Visited {
+    /// When the next time is to be dealt with.
+    pub(crate) due: SystemTime,
+    /// Whether an operator's request waits for the end of a pause.
+    pub(crate) has_request: bool,
+    /// How late the first run was that it has enqueued.
+    pub(super) lateness: Duration,
+}
+
+impl<S: Transactions> Slots<'_, S> {
+    /// Returns `None` if the slot has changed meanwhile.
+    pub(crate) async fn visit(
+        &self,
+        schedule: &Schedule,
+        Moment { now, is_paused }: Moment,
+        last_visit: Option<SystemTime>,
+    ) -> Result<Option<Visited>> {
+        let key = Slot::of_schedule(self.inbox.group(), schedule.name())?;
+        let seen = answer(self.inbox, self.store.find_pending(&key)).await?;
+        let (stored, request) = match seen.as_ref().map(Slot::read).transpose()? {
+            Some(Slot {
+                content: Content::Schedule(stored),
+                request,
+                ..
+            }) => (Some(stored), request),
+            _ => (None, None),
+        };
+        let circumstances = Circumstances {
+            now,
+            last_visit,
+            is_paused,
+            is_run_waiting: self.is_run_waiting(schedule, stored.as_ref()).await?,
+            skips_next: request == Some(TimerRequest::Cancel),
+        };
+        let plan = Plan::new(schedule, stored.as_ref(), circumstances);
+        let visited = Visited {
+            due: plan.due,
+            has_request: is_paused && request.is_some(),
+            lateness: since(plan.runs.first().copied().unwrap_or(now), now),
+        };
+        // A slot that is taken again and again counts as undeclared. An older program can also have discarded it.
+        let is_disturbed = |row: &PendingMessage| row.message.attempt > 0 || row.state != PendingState::Waiting;
+        let has_work = !is_paused && (request.is_some() || seen.as_ref().is_some_and(is_disturbed));
+        if !plan.is_news && !has_work {
+            return Ok(Some(visited));
+        }
+
+        let name = schedule.name();
+        let mut runs: Vec<NewMessage> = plan
+            .runs
+            .iter()
+            .map(|time| run(name, *time, ""))
+            .collect::<Result<_>>()?;
+        let mut slot = Slot::new(name.into(), Content::Schedule(plan.recurrence.clone()));
+        match request {
+            _ if is_paused => slot.request = request,
+            Some(TimerRequest::Run) => runs.push(run(name, now, "/requested")?),
+            _ => {}
+        }
+        let next = (slot, Due::At(plan.recurrence.next.unwrap_or(now) + HEAD_START));
+        let mut tx = answer(self.inbox, self.inbox.store().begin()).await?;
+        let written = self.write_runs(&mut tx, (&key, seen.as_ref()), next, runs).await;
+        if !matches!(written, Ok(true)) {
+            let _ = for_consumers::roll_back(self.inbox, tx).await;
+            return written.map(|_| None);
+        }
+        for_consumers::commit(self.inbox, tx).await?;
+        self.inbox.wake_consumers();
+        self.report(name, &plan);
+        Ok(Some(visited))
+    }
+
+    async fn is_run_waiting(&self, schedule: &Schedule, stored: Option<&Recurrence>) -> Result<bool> {
+        let Some(last) = stored.and_then(|stored| stored.last).filter(|_| schedule.lets_one_wait) else {
+            return Ok(false);
+        };
+        let id = MessageId::new(Slot::run_id(schedule.name(), last))?;
+        Ok(self.state_of(id).await? == Some(PendingState::Waiting))
+    }
+
+    /// Returns `false` if the slot has changed. A take is no change.
+    async fn write_runs(
+        &self,
+        tx: &mut S::Tx,
+        (key, seen): (&Key, Option<&PendingMessage>),
+        next: (Slot, Due),
+        runs: Vec<NewMessage>,
+    ) -> Result<bool> {
+        let previous = self.replace(tx, key, Some(next)).await?;
+        let content = |row: &PendingMessage| (row.message.published_at, row.message.headers.clone());
+        if previous.as_ref().map(content) != seen.map(content) {
+            return Ok(false);
+        }
+        if let Some((first, _)) = self.enqueue(tx, runs).await?.first() {
+            // By this pointer, a consumer notices that the run is late.
+            let (message, key) = (&first.message, Slot::of_run(self.inbox.group(), first.message.id)?);
+            let slot = pointer(
+                &message.subject,
+                message.id,
+                message.due_at().unwrap_or(first.created_at),
+            );
+            self.replace(tx, &key, Some((slot, Due::After(FIRST_LOOK)))).await?;
+        }
+        Ok(true)
+    }
+
+    fn report(&self, schedule: &str, plan: &Plan) {
+        let group = self.inbox.group();
+        for &(why, times) in &plan.skipped {
+            meter::skipped_runs(group, times);
+            match why {
+                Skip::Missed => {
+                    tracing::warn!(%group, schedule, times, "skipping missed runs of the schedule, as its policy says")
+                }
+                Skip::RunIsWaiting => {
+                    tracing::info!(%group, schedule, times, "skipping runs of the schedule, because one still waits")
+                }
+                Skip::Requested => {
+                    tracing::info!(%group, schedule, times, "skipping a run of the schedule for an operator")
+                }
+            }
+        }
+        for rule in &plan.unknown {
+            tracing::warn!(
+                %group,
+                schedule,
+                rule,
+                "cannot read the former times of the schedule, so only the first that was missed counts; for cron expressions, \
+                 keep the feature `cron` during the deployment"
+            );
+        }
+    }
+}
+
+fn run(name: &str, time: SystemTime, suffix: &str) -> Result<NewMessage> {
+    let run = NewMessage::new(Slot::run_id(name, time) + suffix, [])?;
+    Ok(with_due_time(
+        run.subject(name).ordering_key(Slot::runs_key(name)),
+        time,
+    ))
+}

@@ -1,0 +1,108 @@
+//! Shows the holds of rate limits to operators, and ends them.
+
+use std::time::SystemTime;
+
+use crate::inbox::checkpoints::Shards;
+use crate::limit::{LimitRow, PREFIX};
+use crate::{Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, Result};
+
+/// How often a change is tried beside the consumers.
+const ATTEMPTS: usize = 10;
+
+/// A rate limit under which nothing runs, because a handler has returned [`Error::hold_back`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Hold {
+    /// Pass this to [`Inbox::end_hold`]. It is the same for all holds of one limit.
+    pub id: String,
+    /// What is limited, such as `the route "labels.print"`.
+    pub scope: String,
+    /// When it ends by itself, by the store's clock.
+    pub until: SystemTime,
+    /// The reason that the handler gave. Empty if version 0.1.4 has stored the hold.
+    pub reason: String,
+}
+
+impl<S: InboxStore> Inbox<S> {
+    /// Returns the group's holds. There are none if the store, or this database, keeps no checkpoints. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Checkpoints::read_checkpoints`].
+    pub async fn holds(&self) -> Result<Vec<Hold>> {
+        let (shards, mut holds) = (Shards::of(self.store()), Vec::new());
+        for shard in shards.each() {
+            let read = match shard.read_checkpoints(self.group(), PREFIX).await {
+                Err(error) if error.kind() == ErrorKind::Schema => continue,
+                read => read?,
+            };
+            for (name, text) in &read.rows {
+                let row = LimitRow::read(Some(text));
+                let Some(until) = row.hold(read.now) else { continue };
+                holds.push(Hold {
+                    id: name.trim_start_matches(PREFIX).into(),
+                    scope: if row.scope.is_empty() {
+                        "a rate limit".into()
+                    } else {
+                        row.scope
+                    },
+                    until,
+                    reason: row.held_for,
+                });
+            }
+        }
+        Ok(holds)
+    }
+
+    /// Ends a [hold](Self::holds). Within a few seconds, its messages run at the limit's rate again, and a handler can ask for
+    /// another hold. Returns `false` if there is no hold with this id. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Checkpoints`].
+    pub async fn end_hold(&self, id: &str) -> Result<bool> {
+        let (shards, name) = (Shards::of(self.store()), format!("{PREFIX}{id}"));
+        let mut has_ended = false;
+        for shard in shards.each() {
+            has_ended |= end_hold(shard, self.group(), &name).await?;
+        }
+        Ok(has_ended)
+    }
+
+    /// Adds the holds, and a pause of the timers, to the result of a check.
+    pub(crate) async fn check_holds_and_timers(&self, health: &mut Health) {
+        let group = self.group();
+        for Hold { scope, until, .. } in self.holds().await.unwrap_or_default() {
+            let until = humantime::format_rfc3339_seconds(until);
+            health.warning(
+                format!("a handler of the group {group} holds {scope} back until {until}, so its messages wait"),
+                "if that is too long, `inbox holds` says how to end it",
+            );
+        }
+        if let Ok(Some(since)) = self.timers_paused_since().await {
+            let since = humantime::format_rfc3339_seconds(since);
+            health.warning(
+                format!("the timers and schedules of the group {group} are paused since {since}"),
+                "when the reason is gone, run `inbox timers resume` with this `--group`",
+            );
+        }
+    }
+}
+
+async fn end_hold(shard: &dyn Checkpoints, group: &ConsumerGroup, name: &str) -> Result<bool> {
+    for _ in 0..ATTEMPTS {
+        let read = shard.read_checkpoints(group, PREFIX).await?;
+        let mut row = LimitRow::read(read.rows.get(name));
+        if row.hold(read.now).is_none() {
+            return Ok(false);
+        }
+        row.held_until = 0;
+        if shard.swap_checkpoint(group, read.swap(name, Some(&row.text()))).await? {
+            return Ok(true);
+        }
+    }
+    Err(Error::new(
+        ErrorKind::Conflict,
+        "the consumers keep changing the rate limit; try again",
+    ))
+}

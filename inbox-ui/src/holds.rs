@@ -1,0 +1,50 @@
+//! Shows the holds of a group's rate limits, and has the button that ends one.
+
+use std::sync::Arc;
+
+use axum::Form;
+use axum::extract::State;
+use axum::response::Redirect;
+use inbox_core::operators::Hold;
+use inbox_core::{Pending, Upkeep, input};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::app::App;
+use crate::html::{absolute, hidden, link, short};
+use crate::options::Mode;
+use crate::pause::failed;
+use crate::problem::Problem;
+
+#[derive(Deserialize)]
+pub(crate) struct Which {
+    group: String,
+    id: String,
+}
+
+pub(crate) fn banner(group: &str, hold: &Hold, mode: Mode) -> Markup {
+    html! {
+        div.state.bad {
+            h2 { "Held back" }
+            p { "A handler holds " (short(&hold.scope)) " back until " (absolute(hold.until)) ", so its messages wait." }
+            @if !hold.reason.is_empty() { p.error { (short(&hold.reason)) } }
+            @if mode == Mode::ReadWrite {
+                form method="post" action="end-hold" {
+                    (hidden(&[("group", group), ("id", &hold.id)])) button.primary { "End the hold" }
+                }
+            }
+        }
+    }
+}
+
+pub(crate) async fn end<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    Form(Which { group, id }): Form<Which>,
+) -> Result<Redirect, Problem> {
+    let inbox = app.inbox_of(&group)?;
+    if app.in_time(inbox.end_hold(&id)).await.map_err(failed)? {
+        let (group, hold) = (input::printable(&group), input::printable(&id));
+        tracing::info!(%group, %hold, change = "end hold", "an operator ended a hold");
+    }
+    Ok(Redirect::to(&link("group", &[("name", &group)])))
+}
