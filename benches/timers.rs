@@ -1,15 +1,22 @@
 //! Compares the time to set and to cancel a timer among 1,000,000 timers and among 1,000. The target is a ratio of at most 1.5.
-//! With `--rate-limit`, counts the calls of three consumers with a limit of 100 per second instead.
+//! With `--rate-limit`, counts the calls of three consumers with a limit of 100 per second instead. `--backlog` and
+//! `--burst` measure three consumers under load.
 //!
 //! ```sh
 //! cargo bench --all-features --bench timers                       # all stores
 //! cargo bench --all-features --bench timers -- redis --large 20000
 //! cargo bench --all-features --bench timers -- --rate-limit
+//! cargo bench --all-features --bench timers -- postgres --backlog 100000
+//! cargo bench --all-features --bench timers -- postgres --burst 50000
 //! ```
 
 #[allow(dead_code, reason = "other benchmarks use the rest")]
 #[path = "support/ledgers.rs"]
 mod ledgers;
+#[path = "support/limited_backlog.rs"]
+mod limited_backlog;
+#[path = "support/timer_burst.rs"]
+mod timer_burst;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -37,6 +44,12 @@ struct Arguments {
     large: u32,
     #[arg(long)]
     rate_limit: bool,
+    /// Lets this many messages wait for a limit of ten per second, and compares that with 1,000.
+    #[arg(long)]
+    backlog: Option<u32>,
+    /// Lets this many timers be due at once, beside a schedule.
+    #[arg(long)]
+    burst: Option<u32>,
     /// `cargo bench` passes this.
     #[arg(long, hide = true)]
     bench: bool,
@@ -70,6 +83,12 @@ async fn main() -> Result {
 async fn measure(ledger: &impl Ledger, arguments: &Arguments) -> Result {
     if arguments.rate_limit {
         return count_calls(ledger).await;
+    }
+    if let Some(size) = arguments.backlog {
+        return limited_backlog::measure(async |name| ledger.open(name).await, size).await;
+    }
+    if let Some(size) = arguments.burst {
+        return timer_burst::measure(async |name| ledger.open(name).await, size).await;
     }
     let inboxes = [filled(ledger, SMALL).await?, filled(ledger, arguments.large).await?];
     // By turns, so that both meet the same machine.

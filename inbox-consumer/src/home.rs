@@ -5,7 +5,8 @@
 //! that do so at once, at least one sees the other's row, so only one can confirm.
 
 use inbox_core::for_consumers::answer;
-use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, MessageId, Result, Transactions};
+use inbox_core::uuid::Uuid;
+use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, Result, Transactions};
 use tokio::sync::OnceCell;
 
 const ROW: &str = "home";
@@ -51,7 +52,7 @@ impl<S: Transactions> Home<S> {
             return Ok(0);
         }
         if !first.rows.contains_key(ROW) {
-            let proposal = format!(r#"{{"proposal":"{}"}}"#, MessageId::random());
+            let proposal = format!(r#"{{"proposal":"{}"}}"#, Uuid::new_v4());
             self.swap(0, &first, Some(&proposal)).await?;
             first.rows.insert(ROW.into(), proposal);
         }

@@ -32,6 +32,7 @@ mod signatures;
 mod single_files;
 #[cfg(all(feature = "nats", feature = "postgres", feature = "rabbitmq"))]
 mod status;
+mod time;
 mod timers;
 
 #[cfg(all(

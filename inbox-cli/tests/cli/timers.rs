@@ -7,7 +7,7 @@ use inbox::Timer;
 use crate::on_each_store;
 use crate::store::Store;
 
-on_each_store! { timers_are_listed_run_and_cancelled_by_name }
+on_each_store! { timers_are_listed_run_and_cancelled_by_name, timers_are_paused_alone, hold_is_listed_and_ended }
 
 fn timers_are_listed_run_and_cancelled_by_name(store: &Store) {
     assert_eq!(store.shell("timers").success(), "There are no timers or schedules.\n");
@@ -75,4 +75,57 @@ fn sql_functions_are_installed_on_request() {
     Store::sqlite()
         .shell("setup --sql-functions")
         .fails(2, "only PostgreSQL");
+}
+
+fn timers_are_paused_alone(store: &Store) {
+    store.set_timers("billing", vec![Timer::new("a", "").unwrap().id("a")]);
+    store.shell("timers pause").fails(2, "--group");
+    for result in ["paused", "unchanged"] {
+        assert_eq!(
+            store.shell("timers pause --group billing --json").json()[0]["result"],
+            result
+        );
+    }
+    assert!(store.shell("timers").stderr.contains("inbox timers resume"));
+    assert!(
+        store
+            .shell("check")
+            .stdout
+            .contains("timers and schedules of the group billing are paused")
+    );
+    assert_eq!(store.shell("stats --json").json()[0]["is_paused"], false);
+    for result in ["resumed", "unchanged"] {
+        assert_eq!(
+            store.shell("timers resume --group billing --json").json()[0]["result"],
+            result
+        );
+    }
+    assert_eq!(store.shell("timers").stderr, "");
+}
+
+fn hold_is_listed_and_ended(store: &Store) {
+    store.set_timers("billing", vec![Timer::new("a", "").unwrap().id("a")]);
+    assert_eq!(store.shell("holds").success(), "No rate limit is held back.\n");
+    store.with_checkpoints(async |rows| {
+        let group = "billing".parse().unwrap();
+        let text = r#"{"held_until":4000000000000000,"held_for":"429 \u001b[2J","scope":"the consumer"}"#;
+        let read = rows.read_checkpoints(&group, "limit/").await.unwrap();
+        assert!(
+            rows.swap_checkpoint(&group, read.swap("limit/7", Some(text)))
+                .await
+                .unwrap()
+        );
+    });
+    let listed = store.shell("holds").success();
+    for text in [
+        "the consumer is held back until 2096-",
+        "Reason: 429",
+        "inbox holds end 7",
+    ] {
+        assert!(listed.contains(text) && !listed.contains('\u{1b}'), "{listed}");
+    }
+    assert!(store.shell("check").stdout.contains("holds the consumer back"));
+    store.shell("holds end 8").fails(3, "no hold 8");
+    assert_eq!(store.shell("holds end 7 --json").json()[0]["result"], "ended");
+    assert_eq!(store.shell("holds --json").success(), "");
 }

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::InboxStore;
 use inbox_core::PendingState::Waiting;
 
 use crate::context::{Check, Context, Problem, expect, recommend};
@@ -93,9 +92,9 @@ async fn bring_forward(cx: &Context) -> Check {
         expect_same(&[pending.message.attempt], &[parked.message.attempt + 1])?;
     }
     // The default implementation needs the clock of the checkpoints, and cannot keep attempts.
-    let least = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
+    let fewest = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
     recommend(
-        taken.len() >= least,
+        taken.len() >= fewest,
         "that postponed messages are brought forward",
         taken.len(),
     )

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::answer;
 use inbox_core::for_consumers::timers::TIMERS_PAUSED;
+use inbox_core::uuid::Uuid;
 use inbox_core::{Acquired, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions};
 use tokio::time::Instant;
 
@@ -70,7 +71,7 @@ async fn time_of_a_lease<S: Transactions>(slots: &Slots<'_, S>) -> Result<System
             "a lease for reading the store's clock has ended early",
         )
     };
-    let key = Key::new(ConsumerGroup::internal(), MessageId::random());
+    let key = Key::new(ConsumerGroup::internal(), MessageId::from_uuid(Uuid::new_v4())?);
     let Acquired::Leased(lease) = answer(slots.inbox, slots.store.acquire(&key, LEASE)).await? else {
         return Err(failed());
     };

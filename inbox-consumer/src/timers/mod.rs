@@ -206,9 +206,9 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
                 .await
                 .is_ok()
             {
-                visitors
-                    .iter_mut()
-                    .for_each(|visitor| visitor.next_visit = Instant::now());
+                for visitor in &mut visitors {
+                    visitor.next_visit = Instant::now();
+                }
                 continue;
             }
             let pause = if shard.health.is_available() {

@@ -136,13 +136,13 @@ impl<S: Transactions> Slots<'_, S> {
             meter::skipped_runs(group, times);
             match why {
                 Skip::Missed => {
-                    tracing::warn!(%group, schedule, times, "skipping missed runs of the schedule, as its policy says")
+                    tracing::warn!(%group, schedule, times, "skipping missed runs of the schedule, as its policy says");
                 }
                 Skip::RunIsWaiting => {
-                    tracing::info!(%group, schedule, times, "skipping runs of the schedule, because one still waits")
+                    tracing::info!(%group, schedule, times, "skipping runs of the schedule, because one still waits");
                 }
                 Skip::Requested => {
-                    tracing::info!(%group, schedule, times, "skipping a run of the schedule for an operator")
+                    tracing::info!(%group, schedule, times, "skipping a run of the schedule for an operator");
                 }
             }
         }

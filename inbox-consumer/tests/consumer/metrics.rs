@@ -225,3 +225,35 @@ fn lateness_shows_a_timer_that_is_due_and_not_processed() {
     assert!((600.0..=990.0).contains(&lateness(990)));
     assert!(lateness(2_000) < 1.0);
 }
+
+#[test]
+fn skipped_runs_holds_and_a_pause_of_the_timers_are_reported() {
+    use inbox_consumer::{Missed, Schedule};
+    use tokio::time::sleep;
+
+    use crate::timers::{MINUTE, SECOND, billing, process};
+
+    let ((), text) = record(async {
+        let (inbox, broker) = (billing(), MemoryBroker::new());
+        inbox
+            .store()
+            .set_clock(std::time::SystemTime::UNIX_EPOCH + 20 * MINUTE + SECOND);
+        let schedule = Schedule::every("report", 10 * MINUTE).unwrap().missed(Missed::Skip);
+        let consumer = process(&inbox, &broker).schedule(schedule).rate_limit(1, SECOND);
+        let hold = async |_: &mut Tx, _: &Message| Err::<(), _>(inbox_core::Error::hold_back(60 * MINUTE, "429"));
+        tokio::spawn(consumer.run(hold));
+        broker.publish("orders", "1", "");
+        for _ in 0..2 {
+            inbox.pause_timers().await.unwrap();
+            sleep(22 * MINUTE).await;
+            inbox.resume_timers().await.unwrap();
+            sleep(MINUTE).await;
+        }
+    });
+    assert_eq!(sum(&text, "inbox_schedules_skipped_total", ""), 4, "{text}");
+    assert_eq!(sum(&text, "inbox_timers_paused", ""), 0, "{text}");
+    assert!(
+        text.contains("inbox_limits_hold_seconds{messaging_consumer_group_name=\"billing\"} 84"),
+        "{text}"
+    );
+}

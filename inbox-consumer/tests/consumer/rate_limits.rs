@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_consumer::{MemoryBroker, Route, Routes};
-use inbox_core::{BoxError, Error, Headers, Message};
+use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
+use inbox_core::{BoxError, Error, Headers, Inbox, MemoryInbox, Message};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::store::{Tx, handle};
-use crate::timers::{Billing, SECOND, billing, effects, process};
+use crate::events::warnings;
+use crate::store::{Effects, Tx, handle};
+use crate::timers::{Billing, MINUTE, SECOND, billing, effects, process};
 
 /// When each call of the limited handler has begun.
 type Calls = Arc<Mutex<Vec<Instant>>>;
@@ -19,6 +20,9 @@ async fn call(tx: &mut Tx, text: String, calls: &Calls, message: &Message) -> Re
     calls.lock().push(Instant::now());
     if text == "refused" && calls.lock().len() == 1 {
         return Err(Error::hold_back(20 * SECOND, "429").into());
+    }
+    if text == "refused for ever" && calls.lock().len() == 1 {
+        return Err(Error::hold_back(1_800_000_000 * SECOND, "429, später").into());
     }
     sleep(Duration::from_millis(5)).await;
     handle(tx, message).await
@@ -32,6 +36,7 @@ async fn free(tx: &mut Tx, _: String, _: &Calls, message: &Message) -> Result<()
 enum Scope {
     Route,
     Consumer,
+    Nothing,
 }
 
 struct Group {
@@ -44,13 +49,19 @@ struct Group {
 impl Group {
     /// Starts three processes. They have one attempt, so a message would die if waiting used it.
     fn start(scope: Scope, per_second: u32) -> Self {
-        let (inbox, calls, broker) = (billing(), Calls::default(), MemoryBroker::new());
+        Self::deploy(billing(), scope, SECOND / per_second)
+    }
+
+    /// The limit allows one run per `interval`.
+    fn deploy(inbox: Billing, scope: Scope, interval: Duration) -> Self {
+        let (calls, broker) = (Calls::default(), MemoryBroker::new());
         let start = |batch| {
             let mut consumer = process(&inbox, &broker).attempts(1).batch(batch).concurrency(2);
             let mut route = Route::subject("limited");
             match scope {
-                Scope::Route => route = route.rate_limit(per_second, SECOND),
-                Scope::Consumer => consumer = consumer.rate_limit(per_second, SECOND),
+                Scope::Route => route = route.rate_limit(1, interval),
+                Scope::Consumer => consumer = consumer.rate_limit(1, interval),
+                Scope::Nothing => {}
             }
             let routes = Routes::new(Arc::clone(&calls)).on(route, call).on("free", free);
             let run = consumer.in_order_of_keys().run_parallel(routes);
@@ -153,4 +164,89 @@ async fn result_of_a_step_is_kept_when_its_neighbour_holds_the_route_back() {
     let consumer = process(&inbox, &broker).batch(2).until(sleep(60 * SECOND));
     consumer.run_parallel(routes).await.unwrap();
     assert_eq!((calls.lock().len(), effects(&inbox).len()), (3, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicates_leave_no_gap() {
+    let group = Group::start(Scope::Route, 10);
+    for _ in 0..2_000 {
+        group.broker.publish("limited", "copy", "copy");
+    }
+    group.publish(100);
+    assert_eq!(group.calls_in(12 * SECOND).await, 101);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_follows_a_higher_rate_and_the_removal_of_its_limit() {
+    for (scope, time) in [(Scope::Route, 3 * SECOND), (Scope::Nothing, 65 * SECOND)] {
+        let slow = Group::deploy(billing(), Scope::Route, MINUTE);
+        slow.publish(100);
+        assert_eq!(slow.calls_in(10 * SECOND).await, 1);
+        slow.processes.iter().for_each(JoinHandle::abort);
+        let fast = Group::deploy(slow.inbox, scope, SECOND / 100);
+        assert_eq!(fast.calls_in(time).await, 99);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn operator_sees_a_long_hold_and_ends_it() {
+    for scope in [Scope::Route, Scope::Consumer] {
+        let logged = warnings("holds a rate limit back for a long time", async {
+            let group = Group::start(scope, 10);
+            group.broker.publish("limited", "refused", "refused for ever");
+            sleep(SECOND).await;
+            group.publish(50);
+            assert_eq!(group.calls_in(MINUTE).await, 0);
+            let hold = group.inbox.holds().await.unwrap().remove(0);
+            assert!(
+                hold.reason.contains("429, später") && hold.scope.starts_with("the "),
+                "{hold:?}"
+            );
+            assert!(group.inbox.check().await.unwrap().to_string().contains("`inbox holds`"));
+
+            assert!(group.inbox.end_hold(&hold.id).await.unwrap());
+            assert!(!group.inbox.end_hold(&hold.id).await.unwrap());
+            assert_eq!(group.calls_in(9 * SECOND).await, 51);
+            group.processes.iter().for_each(JoinHandle::abort);
+        });
+        assert_eq!(logged.await.len(), 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_does_not_run_before_its_key_is_free() {
+    async fn step(text: String, calls: &Calls) -> Result<String, BoxError> {
+        calls.lock().push(Instant::now());
+        Ok(text)
+    }
+    for (keys, batch) in [(3, 1), (20, 1), (20, 5), (70, 5)] {
+        let (inbox, calls, broker) = (billing(), Calls::default(), MemoryBroker::new());
+        for number in 0..200 {
+            let (id, key) = (number.to_string(), (number % keys).to_string());
+            let headers = Headers::from_iter([("Message-Id", &*id), (Message::KEY_HEADER, &*key)]);
+            broker.publish_with_headers("limited", headers, id);
+        }
+        let route = Route::subject("limited").rate_limit(5, SECOND);
+        let routes = Routes::new(Arc::clone(&calls)).on_prepared(route, step, free);
+        let consumer = process(&inbox, &broker).in_order_of_keys().batch(batch).concurrency(4);
+        consumer.until(sleep(44 * SECOND)).run_parallel(routes).await.unwrap();
+        assert_eq!((calls.lock().len(), effects(&inbox).len()), (200, 200), "{keys} keys");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_in_different_orders_share_one_limit() {
+    let (shards, calls) = ([billing(), billing()], Calls::default());
+    let run = async |order: [usize; 2]| {
+        let shards: Vec<Inbox<MemoryInbox<Effects>>> = order.map(|place| shards[place].clone()).into();
+        let broker = MemoryBroker::new();
+        for number in 0..200 {
+            broker.publish("limited", &format!("{order:?} {number}"), "");
+        }
+        let routes = Routes::new(Arc::clone(&calls)).on(Route::subject("limited").rate_limit(10, SECOND), call);
+        let consumer = Consumer::new(broker, shards[0].clone()).sharded(shards, move |_| order[0]);
+        consumer.until(sleep(10 * SECOND)).run_parallel(routes).await.unwrap();
+    };
+    tokio::join!(run([0, 1]), run([1, 0]));
+    assert!((85..=104).contains(&calls.lock().len()), "{}", calls.lock().len());
 }

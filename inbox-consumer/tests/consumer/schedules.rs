@@ -2,11 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_consumer::{MemoryBroker, Missed, Routes, Schedule};
+use inbox_consumer::{Consumer, MemoryBroker, Missed, Routes, Schedule};
 use inbox_core::operators::TimerRequest;
-use inbox_core::{BoxError, Checkpoints, ErrorKind};
+use inbox_core::{BoxError, Checkpoints, ErrorKind, Timer, Transactions};
 use tokio::time::sleep;
+use tracing::Level;
 
+use crate::events::{events, warnings};
 use crate::store::Tx;
 use crate::timers::{Billing, MINUTE, SECOND, assert_nothing_is_left, billing, effects, process};
 
@@ -78,7 +80,16 @@ async fn deployment_changes_and_removes_a_schedule() {
         (Some("every 4m"), hour + 20 * MINUTE)
     );
 
-    deploy(&inbox, None, 90 * MINUTE).await;
+    let dropped = events(
+        Level::WARN,
+        "missed runs are dropped",
+        deploy(&inbox, None, 90 * MINUTE),
+    )
+    .await;
+    assert!(
+        matches!(&dropped[..], [only] if only["times"].parse::<u32>().unwrap() >= 15),
+        "{dropped:?}"
+    );
     assert_eq!(minutes(&inbox, hour), [12, 16]);
     assert_nothing_is_left(&inbox).await;
 }
@@ -105,6 +116,137 @@ async fn operator_adds_a_run_and_skips_one() {
     }
     deploy(&inbox, Some(&schedule), 30 * MINUTE).await;
     assert_eq!(minutes(&inbox, hour), [11, 40]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_skipped_time_is_logged() {
+    let (inbox, _) = at_ten_past().await;
+    let schedule = Schedule::every("report", 20 * MINUTE).unwrap().missed(Missed::Skip);
+    deploy(&inbox, Some(&schedule), MINUTE).await;
+    sleep(HOUR).await;
+    let skipped = events(
+        Level::WARN,
+        "skipping missed runs",
+        deploy(&inbox, Some(&schedule), MINUTE),
+    )
+    .await;
+    assert!(matches!(&skipped[..], [only] if only["times"] == "3"), "{skipped:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_consumer_with_the_schedule_is_enough() {
+    let (inbox, _) = at_ten_past().await;
+    let schedule = Schedule::every("report", SECOND).unwrap().missed(Missed::Skip);
+    let run = async |schedule: Option<Schedule>| {
+        let consumer = process(&inbox, &MemoryBroker::new()).until(sleep(20 * SECOND + SECOND / 2));
+        let consumer = schedule.into_iter().fold(consumer, Consumer::schedule);
+        consumer.run_parallel(Routes::new(()).on("report", note)).await.unwrap();
+    };
+    tokio::join!(run(None), run(None), run(None), run(None), run(Some(schedule)));
+    assert_eq!(effects(&inbox).len(), 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn times_that_an_outage_has_missed_outlast_a_deployment_with_other_times() {
+    let (inbox, hour) = at_ten_past().await;
+    let every = |minutes| Schedule::every("report", minutes * MINUTE).unwrap();
+    deploy(&inbox, Some(&every(20)), MINUTE).await;
+    sleep(HOUR).await;
+    deploy(&inbox, Some(&every(15)), 25 * MINUTE).await;
+    assert_eq!(minutes(&inbox, hour), [20, 40, 60, 75, 90]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_in_different_orders_share_one_schedule() {
+    let shards = [at_ten_past().await.0, at_ten_past().await.0];
+    let run = async |order: [usize; 2]| {
+        let shards: Vec<Billing> = order.map(|place| shards[place].clone()).into();
+        let consumer = Consumer::from_store(shards[0].clone()).sharded(shards, |_| 0);
+        let routes = Routes::new(()).schedule(Schedule::every("report", MINUTE).unwrap(), note);
+        consumer
+            .until(sleep(7 * MINUTE + SECOND))
+            .run_parallel(routes)
+            .await
+            .unwrap();
+    };
+    tokio::join!(run([0, 1]), run([1, 0]));
+    assert_eq!(effects(&shards[0]).len() + effects(&shards[1]).len(), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_or_failing_handler_leaves_at_most_one_run_waiting() {
+    async fn slow(_: &mut Tx, _: SystemTime) -> Result<(), BoxError> {
+        sleep(3 * SECOND).await;
+        Ok(())
+    }
+    async fn failing(_: &mut Tx, _: SystemTime) -> Result<(), BoxError> {
+        Err("the service is down".into())
+    }
+    let schedule = Schedule::every("refresh", SECOND)
+        .unwrap()
+        .missed(Missed::RunLast)
+        .at_most_one_waiting();
+    for routes in [
+        Routes::new(()).schedule(schedule.clone(), slow),
+        Routes::new(()).schedule(schedule, failing),
+    ] {
+        let inbox = billing();
+        let watch = async {
+            let mut most = 0;
+            for _ in 0..100 {
+                sleep(SECOND / 3).await;
+                most = most.max(inbox.schedule_runs(&["refresh"], 99).await.unwrap()[0].unfinished);
+            }
+            assert!((1..=2).contains(&most), "{most} runs are running or waiting");
+        };
+        let consumer = process(&inbox, &MemoryBroker::new()).until(sleep(35 * SECOND));
+        tokio::join!(consumer.run_parallel(routes), watch).0.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_of_the_timers_stops_no_other_message() {
+    let ((inbox, hour), broker) = (at_ten_past().await, MemoryBroker::new());
+    let mut tx = inbox.store().begin().await.unwrap();
+    let timer = Timer::new("remind", "")
+        .unwrap()
+        .id("remind")
+        .subject("remind")
+        .at(hour + 12 * MINUTE);
+    inbox.set_timer(&mut tx, timer).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+    assert!(inbox.pause_timers().await.unwrap() && inbox.paused_since().await.unwrap().is_none());
+    broker.publish("orders", "order", "");
+
+    let schedule = Schedule::every("report", 15 * MINUTE).unwrap();
+    let routes = Routes::new(())
+        .schedule(schedule, note)
+        .on("remind", note)
+        .ignore("orders");
+    let consumer = process(&inbox, &broker).until(sleep(26 * MINUTE));
+    let operator = async {
+        sleep(25 * MINUTE).await;
+        assert_eq!((broker.unacknowledged(), effects(&inbox).len()), (0, 0));
+        assert!(
+            inbox
+                .check()
+                .await
+                .unwrap()
+                .to_string()
+                .contains("`inbox timers resume`")
+        );
+        assert!(inbox.resume_timers().await.unwrap());
+    };
+    let both = async {
+        tokio::join!(consumer.run_parallel(routes), operator)
+            .0
+            .map(drop)
+            .unwrap()
+    };
+    assert_eq!(warnings("has paused the timers", both).await.len(), 1);
+    let mut found = minutes(&inbox, hour);
+    found.sort_unstable();
+    assert_eq!(found, [12, 15, 30]);
 }
 
 #[tokio::test]
@@ -167,6 +309,70 @@ mod cron {
         assert_eq!(days("L").await, ["01-31", "02-29", "03-31", "04-30"]);
     }
 
+    #[tokio::test]
+    async fn steps_from_a_start_and_ranges_that_wrap_around_mean_what_they_say() {
+        for (typed, standard, hours) in [
+            ("0/15 * * * *", "*/15 * * * *", 2),
+            ("5/20 * * * *", "5,25,45 * * * *", 2),
+            ("0 22-2 * * *", "0 0,1,2,22,23 * * *", 48),
+            ("0 3 * * fri-mon", "0 3 * * 0,1,5,6", 8 * 24),
+            ("0 0 3 ? * SAT-TUE", "0 3 * * 0,1,2,6", 8 * 24),
+            ("0 3 1 NOV-FEB *", "0 3 1 1,2,11,12 *", 365 * 24),
+        ] {
+            let expected = runs(standard, "2027-01-01T12:00", hours).await;
+            assert!(expected.len() >= 4, "{standard}");
+            assert_eq!(runs(typed, "2027-01-01T12:00", hours).await, expected, "{typed}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn doubtful_expression_keeps_its_times_and_warns() {
+        for (expression, same_as, advice) in [
+            ("*/90 * * * *", "0 * * * *", Some("Schedule::every")),
+            ("0 */36 * * *", "0 0 * * *", Some("Schedule::every")),
+            ("0 15 10 ? * 6L", "15 10 * * SATL", Some("Quartz")),
+            ("0 3 1 * MON", "0 3 1 * 1", Some("write +")),
+            ("0 3 1-7 * +MON", "0 3 * * MON#1", None),
+            ("0 15 10 ? * FRIL", "15 10 * * 5L", None),
+            ("0 */6 */2 * *", "0 0,6,12,18 1-31/2 * *", None),
+        ] {
+            let hours = if expression.starts_with('*') { 4 } else { 7 * 24 };
+            let expected = runs(same_as, "2027-01-27T12:00", hours).await;
+            assert!(!expected.is_empty(), "{same_as}");
+            assert_eq!(
+                runs(expression, "2027-01-27T12:00", hours).await,
+                expected,
+                "{expression}"
+            );
+            let schedule = Schedule::cron("job", expression, "UTC").unwrap();
+            let logged = warnings(
+                "may not mean what it seems to",
+                deploy(&billing(), Some(&schedule), SECOND),
+            )
+            .await;
+            assert_eq!(logged.len(), if advice.is_some() { 2 } else { 0 }, "{expression}");
+            assert!(
+                logged
+                    .iter()
+                    .all(|line| advice.is_some_and(|advice| line.contains(advice))),
+                "{logged:?}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn daily_run_that_was_missed_happens_although_its_time_has_moved() {
+        let (inbox, _) = at_ten_past().await;
+        inbox
+            .store()
+            .set_clock(humantime::parse_rfc3339("2027-01-01T12:00:00Z").unwrap());
+        let daily = |expression| Schedule::cron("job", expression, "UTC").unwrap();
+        deploy(&inbox, Some(&daily("0 3 * * *")), MINUTE).await;
+        sleep(48 * HOUR).await;
+        deploy(&inbox, Some(&daily("0 2 * * *")), MINUTE).await;
+        assert_eq!(effects(&inbox), ["2027-01-02T03:00:00Z", "2027-01-03T03:00:00Z"]);
+    }
+
     #[test]
     fn invalid_expression_says_what_is_wrong() {
         for (expression, zone, text) in [
@@ -175,6 +381,12 @@ mod cron {
             ("", "UTC", "write minute, hour"),
             ("0 0 30 2 *", "UTC", "never matches"),
             ("0 3 * * *", "Europe/Bonn", "Europe/Berlin"),
+            ("0 3 L-1 * *", "UTC", "write L for the last day"),
+            ("0 22-4/2 * * *", "UTC", "list its values"),
+            ("0/90 * * * *", "UTC", "use `Schedule::every`"),
+            ("0 0/15 * ? * 2-6", "UTC", "write the weekday's name"),
+            ("0 0 12 * * ? *", "UTC", "no year"),
+            ("0 99-2 * * *", "UTC", "write minute, hour"),
         ] {
             let error = Schedule::cron("job", expression, zone).unwrap_err();
             assert!(

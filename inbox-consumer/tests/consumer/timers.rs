@@ -1,8 +1,8 @@
 //! Named timers, with the real consumer.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use inbox_consumer::{Consumer, MemoryBroker, Schedule};
+use inbox_consumer::{Consumer, MemoryBroker, Routes, Schedule, TestKit};
 use inbox_core::operators::TimerRequest;
 use inbox_core::{
     BoxError, Cancellation, Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage, PendingState, Timer,
@@ -11,6 +11,7 @@ use inbox_core::{
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use crate::events::warnings;
 use crate::store::{Effects, Setup, Tx, handle};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -187,4 +188,109 @@ async fn store_without_timers_names_the_method_that_it_lacks() {
         assert_eq!(error.kind(), ErrorKind::Unsupported);
         assert!(BoxError::from(error).to_string().contains(method));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn kit_and_consumers_agree_on_the_order() {
+    async fn note(tx: &mut Tx, text: String) -> Result<(), BoxError> {
+        tx.apply(|effects| effects.push(text));
+        Ok(())
+    }
+    let now = SystemTime::now();
+    let [real, tested] = [billing(), billing()];
+    for inbox in [&real, &tested] {
+        for (name, time) in [
+            ("6", now + 9 * MINUTE),
+            ("3", now + MINUTE),
+            ("4", now + MINUTE),
+            ("2", now - MINUTE),
+            ("1", now - 2 * MINUTE),
+            ("5", now + 2 * MINUTE),
+        ] {
+            set(
+                inbox,
+                timer(name, name, SECOND).at(time).subject("note").ordering_key("k"),
+            )
+            .await;
+            sleep(SECOND).await;
+        }
+    }
+    let kit = TestKit::new(&tested, Routes::new(()).on("note", note));
+    kit.advance(10 * MINUTE).await.unwrap();
+    sleep(10 * MINUTE).await;
+    let _running = [start(&real), start(&real), start(&real)];
+    sleep(MINUTE).await;
+    assert_eq!(effects(&real), ["1", "2", "3", "4", "5", "6"]);
+    assert_eq!(effects(&tested), effects(&real));
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_for_batches_is_told_once_that_its_timers_need_ids() {
+    let (inbox, broker) = (billing(), MemoryBroker::new());
+    for number in 0..20 {
+        broker.publish("orders", &number.to_string(), "");
+    }
+    let handler = async |tx: &mut Tx, messages: &[&Message]| {
+        for message in messages {
+            inbox
+                .set_timer(tx, Timer::new(&message.original_id, "")?.after(MINUTE))
+                .await?;
+        }
+        Ok::<_, Error>(())
+    };
+    let consumer = process(&inbox, &broker).batch(10).until(sleep(SECOND));
+    let logged = warnings("`.id(..)`", async {
+        drop(consumer.run_batches(handler).await.unwrap())
+    })
+    .await;
+    assert_eq!((logged.len(), inbox.timers(99, 99).await.unwrap().len()), (1, 20));
+}
+
+#[tokio::test(start_paused = true)]
+async fn timer_moves_to_another_shard() {
+    let [old, new] = [billing(), billing()];
+    for name in ["paid", "unpaid"] {
+        set(&old, timer(name, name, 10 * MINUTE).ordering_key(name)).await;
+    }
+    sleep(5 * MINUTE).await;
+    for name in ["paid", "unpaid"] {
+        set(&new, old.read_timer(name).await.unwrap().unwrap()).await;
+        assert_eq!(cancel(&old, name).await, Cancellation::Cancelled);
+    }
+    let _running = [start(&old), start(&new)];
+    assert_eq!(cancel(&new, "paid").await, Cancellation::Cancelled);
+    sleep(4 * MINUTE).await;
+    assert!(effects(&new).is_empty());
+    sleep(2 * MINUTE).await;
+    assert_eq!((effects(&old).len(), effects(&new)), (0, vec!["unpaid".to_owned()]));
+}
+
+/// After an outage, the payments wait in the broker. After a restore, they are read again.
+#[tokio::test(start_paused = true)]
+async fn paused_timers_wait_for_the_messages_that_cancel_them() {
+    let (inbox, broker) = (billing(), MemoryBroker::new());
+    for order in (0..=100).map(|order| order.to_string()) {
+        set(&inbox, timer(&order, &format!("remind-{order}"), MINUTE)).await;
+        if order != "0" {
+            broker.publish("paid", &order, "");
+        }
+    }
+    sleep(2 * MINUTE).await;
+    inbox.pause_timers().await.unwrap();
+    let handler = async |tx: &mut Tx, message: &Message| {
+        if message.subject != "paid" {
+            return handle(tx, message).await;
+        }
+        sleep(SECOND / 10).await;
+        inbox.cancel_timer(tx, &message.original_id).await?;
+        Ok(())
+    };
+    let operator = async {
+        broker.drained().await;
+        inbox.resume_timers().await.unwrap();
+    };
+    tokio::join!(process(&inbox, &broker).until(sleep(MINUTE)).run(handler), operator)
+        .0
+        .unwrap();
+    assert_eq!(effects(&inbox), ["remind-0"]);
 }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use inbox_core::for_consumers::timers::{Content, Recurrence, Slot};
 use inbox_core::operators::TimerRequest;
-use inbox_core::{Timer, Transactions};
+use inbox_core::{Checkpoints, Pending, Timer, Transactions};
 use inbox_ui::Ui;
 
 use crate::forms::press;
-use crate::{billing, get, post};
+use crate::{billing, dead, get, park, post};
 
 #[tokio::test]
 async fn timer_is_found_by_its_name_and_needs_two_clicks() {
@@ -46,4 +47,108 @@ async fn timer_is_found_by_its_name_and_needs_two_clicks() {
     assert!(!get(&read_only, "/timers?group=billing").await.body.contains("Run now…"));
     let refused = post(&read_only, "/request-timer", "group=billing&name=later&request=run").await;
     assert_eq!(refused.status, StatusCode::FORBIDDEN);
+}
+
+#[tokio::test]
+async fn timers_are_counted_paged_and_found_by_a_part_of_their_name() {
+    let inbox = billing();
+    let mut tx = inbox.store().begin().await.unwrap();
+    for number in 0..123 {
+        let timer = Timer::json(format!("Remind-{number}"), &[format!("<i>{number}")]).unwrap();
+        let timer = timer.id(number.to_string()).after(Duration::from_secs(3_600 + number));
+        inbox.set_timer(&mut tx, timer).await.unwrap();
+    }
+    inbox.store().commit(tx).await.unwrap();
+    let router = inbox_ui::router(inbox);
+    for (query, rows, count, next) in [
+        ("", 50, "1 to 50 of 123", Some("skip=50")),
+        ("&skip=100", 23, "101 to 123 of 123", None),
+        ("&name=MIND-12", 4, "1 to 4 of 4", None),
+    ] {
+        let page = get(&router, &format!("/timers?group=billing{query}")).await;
+        page.assert_shows(count);
+        assert_eq!(page.body.matches("<b>Remind-").count(), rows);
+        assert_eq!(page.body.contains("Next page"), next.is_some());
+        next.inspect(|next| page.assert_shows(next));
+    }
+    let one = get(&router, "/timers?group=billing&name=Remind-12").await;
+    one.assert_shows("&quot;&lt;i&gt;12&quot;");
+    assert_eq!(
+        (one.body.matches("<b>Remind-").count(), one.body.matches("<pre").count()),
+        (4, 1)
+    );
+    get(&router, "/search?id=mind-7")
+        .await
+        .assert_shows("timers?group=billing&amp;name=mind-7");
+    for query in ["name=%00", "name=+", "skip=18446744073709551615"] {
+        assert_eq!(
+            get(&router, &format!("/timers?group=billing&{query}")).await.status,
+            StatusCode::OK
+        );
+    }
+}
+
+#[tokio::test]
+async fn schedule_shows_that_its_runs_fail() {
+    let inbox = billing();
+    let recurrence = Recurrence {
+        rule: "every 1h".into(),
+        next: None,
+        versions: Vec::new(),
+        last: None,
+    };
+    let slot = Slot::new("report".into(), Content::Schedule(recurrence));
+    let (due, key) = (slot.content.due(), Slot::of_schedule(inbox.group(), "report").unwrap());
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox
+        .store()
+        .replace(&mut tx, &key, Some((&slot.into_row(&key), due)))
+        .await
+        .unwrap();
+    inbox.store().commit(tx).await.unwrap();
+    park(&inbox, &dead(&inbox, "other", "another error")).await;
+    for number in 0..4 {
+        let mut run = dead(&inbox, &format!("report@{number}"), "the printer is broken");
+        run.ordering_key = Some(Slot::runs_key("report"));
+        park(&inbox, &run).await;
+    }
+    let page = get(&inbox_ui::router(inbox), "/timers?group=billing").await;
+    page.assert_shows("subject=report\">4 dead letters</a>");
+    page.assert_shows("the printer is broken");
+}
+
+#[tokio::test]
+async fn timers_are_paused_and_a_hold_is_ended() {
+    let inbox = billing();
+    park(&inbox, &dead(&inbox, "any", "")).await;
+    let (store, text) = (
+        inbox.store(),
+        r#"{"held_until":4000000000000000,"held_for":"<429>","scope":"the consumer"}"#,
+    );
+    let read = store.read_checkpoints(inbox.group(), "").await.unwrap();
+    store
+        .swap_checkpoint(inbox.group(), read.swap("limit/7", Some(text)))
+        .await
+        .unwrap();
+    let (router, read_only) = (
+        inbox_ui::router(inbox.clone()),
+        Ui::new(inbox.clone()).read_only().router(),
+    );
+
+    let timers = get(&router, "/timers?group=billing").await;
+    let paused = press(&router, &timers, "Pause the timers", &[]).await;
+    assert!(inbox.timers_paused_since().await.unwrap().is_some());
+    let seen = get(&read_only, "/group?name=billing").await;
+    seen.assert_shows("Timers are paused");
+    seen.assert_shows("&lt;429&gt;");
+    for path in ["/pause-timers", "/resume-timers", "/end-hold"] {
+        assert!(!seen.body.contains(&path[1..]));
+        assert_eq!(
+            post(&read_only, path, "group=billing&id=7").await.status,
+            StatusCode::FORBIDDEN
+        );
+    }
+    press(&router, &paused, "Resume the timers", &[]).await;
+    press(&router, &get(&router, "/group?name=billing").await, "End the hold", &[]).await;
+    assert!(inbox.timers_paused_since().await.unwrap().is_none() && inbox.holds().await.unwrap().is_empty());
 }
