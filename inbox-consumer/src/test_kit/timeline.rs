@@ -174,6 +174,7 @@ impl Timeline {
         let Some(store) = inbox.store().pending() else {
             return Ok(timers);
         };
+        let start = self.start.unwrap_or_else(SystemTime::now);
         for listed in scan(inbox, &slots.group, PendingState::Waiting).await? {
             let Some(row) = store.find_pending(&listed.pending.key()).await? else {
                 continue;
@@ -186,10 +187,10 @@ impl Timeline {
                 }
                 Content::Schedule(_) => continue,
                 Content::Timer { .. } if slot.request.is_some() => self.now,
-                Content::Timer { message, at: None } => self.now + message.delay,
-                Content::Timer { at: Some(time), .. } => between(self.start.unwrap_or_else(SystemTime::now), *time),
+                Content::Timer { message, at: None } => self.remember(&row, self.now + message.delay),
+                Content::Timer { at: Some(time), .. } => between(start, *time),
             };
-            timers.push((self.remember(&row, due), row));
+            timers.push((due, row));
         }
         Ok(timers)
     }

@@ -238,10 +238,7 @@ async fn pause_of_the_timers_stops_no_other_message() {
         assert!(inbox.resume_timers().await.unwrap());
     };
     let both = async {
-        tokio::join!(consumer.run_parallel(routes), operator)
-            .0
-            .map(drop)
-            .unwrap()
+        tokio::join!(consumer.run_parallel(routes), operator).0.unwrap();
     };
     assert_eq!(warnings("has paused the timers", both).await.len(), 1);
     let mut found = minutes(&inbox, hour);

@@ -240,7 +240,7 @@ async fn handler_for_batches_is_told_once_that_its_timers_need_ids() {
     };
     let consumer = process(&inbox, &broker).batch(10).until(sleep(SECOND));
     let logged = warnings("`.id(..)`", async {
-        drop(consumer.run_batches(handler).await.unwrap())
+        consumer.run_batches(handler).await.unwrap();
     })
     .await;
     assert_eq!((logged.len(), inbox.timers(99, 99).await.unwrap().len()), (1, 20));

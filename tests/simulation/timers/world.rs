@@ -311,7 +311,7 @@ impl World {
     fn send(&self, id: &str, number: usize) {
         let key = (number % 60).to_string();
         let key = self.has_keys.then_some((Message::KEY_HEADER, key.as_str()));
-        let headers = Headers::from_iter([("Message-Id", id)].into_iter().chain(key));
+        let headers: Headers = [("Message-Id", id)].into_iter().chain(key).collect();
         self.around
             .broker
             .publish_with_headers("limited", headers, number.to_string());
@@ -328,7 +328,7 @@ impl World {
         if !std::mem::take(&mut self.around.history.lock().wants_hold) {
             sleep(SECOND).await;
             let is_held = self.is_held().await;
-            self.demand("a visible hold", is_held, "operators see none".into());
+            self.demand("a visible hold", is_held, "operators see none");
         }
     }
 
@@ -385,14 +385,14 @@ impl World {
         self.demand(
             "the limit",
             laws::keeps_limit(&limited, highest, self.around.has_step),
-            details.clone(),
+            &details,
         );
         if is_held && rates.iter().any(Option::is_some) {
-            self.demand("a pause under a hold", limited.is_empty(), details);
+            self.demand("a pause under a hold", limited.is_empty(), &details);
         } else if backlog >= if self.has_keys { 60 } else { 5 } {
             let lowest = rates.iter().map(|rate| rate.unwrap_or(600)).min().unwrap();
             let least = u64::from(lowest) * WATCH.as_secs() * 9 / 600;
-            self.demand("the rate", calls.len() as u64 >= least, details);
+            self.demand("the rate", calls.len() as u64 >= least, &details);
         }
         self.look_at_schedules().await;
     }
@@ -416,7 +416,7 @@ impl World {
             self.demand(
                 "a visible next time",
                 is_right,
-                format!("{name} is due in {times:?} ms"),
+                &format!("{name} is due in {times:?} ms"),
             );
         }
     }
@@ -452,7 +452,7 @@ impl World {
                 break;
             }
         }
-        self.demand("an end of all work", left == 0, format!("{left} are left"));
+        self.demand("an end of all work", left == 0, &format!("{left} are left"));
         self.stop_all().await;
         end
     }
@@ -502,7 +502,7 @@ impl World {
         self.calm_from = self.calm_from.max(Instant::now() + time);
     }
 
-    fn demand(&self, kind: &'static str, holds: bool, details: String) {
+    fn demand(&self, kind: &'static str, holds: bool, details: &str) {
         let now = self.now();
         self.around
             .history
