@@ -139,7 +139,7 @@ fn missed_times_are_skipped(history: &History, (name, runs): (&str, &BTreeSet<Ti
     });
     for gap in outages.chain(history.pauses.iter().cloned()) {
         let inside = gap.start + MARGIN..gap.end;
-        if inside.is_empty() || is_troubled(history, &gap) || is_undone(history, &gap) {
+        if inside.is_empty() || is_troubled(history, &(gap.start..gap.end + MARGIN)) || is_undone(history, &gap) {
             continue;
         }
         let versions = declarers().filter(|life| life.span.start <= gap.end + FORGOTTEN);
