@@ -13,5 +13,7 @@ mod interface;
 #[path = "../system/program.rs"]
 mod program;
 mod rollback;
+mod schedules_and_limits;
+mod shop;
 mod side_by_side;
 mod timers;

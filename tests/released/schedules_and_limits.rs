@@ -1,0 +1,152 @@
+//! Timers, a schedule and a backlog behind a limit go through an upgrade and a rollback, and work beside a released process.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use inbox::for_consumers::timers::Slot;
+use inbox::{Inbox, MessageId, NewMessage, Pending, PendingState, Timer, Transactions, Upkeep};
+use tokio::time::sleep;
+
+use crate::deployment::Version::Released;
+use crate::deployment::{Process, released_has_timers};
+use crate::program::Store;
+use crate::shop;
+
+/// In milliseconds.
+const TICK: u64 = 500;
+const SLOW: u64 = 3_600_000;
+const FAST: u64 = 100;
+
+const MESSAGES: usize = 40;
+
+#[tokio::test]
+async fn schedules_and_limits_outlast_an_upgrade_and_a_rollback() {
+    if !released_has_timers() {
+        return;
+    }
+    let store = Store::sqlite();
+    let url = store.url();
+    let sqlite = inbox::sqlite::SqliteInbox::open(&url["sqlite:".len()..]).await.unwrap();
+    upgrade_and_roll_back(Inbox::new(sqlite, "shop").unwrap(), &url).await;
+    #[cfg(feature = "postgres")]
+    {
+        let server = inbox_test_servers::Postgres::start();
+        let postgres = inbox::postgres::PostgresInbox::connect(&server.url()).await.unwrap();
+        upgrade_and_roll_back(Inbox::new(postgres, "shop").unwrap(), &server.url()).await;
+    }
+}
+
+async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox: Inbox<S>, url: &str) {
+    inbox.setup().await.unwrap();
+    let released = |label: u64| {
+        Process(
+            Released
+                .command("examples/timers", &format!("{url} {TICK} {label}"))
+                .spawn()
+                .unwrap(),
+        )
+    };
+    let with_today = async |tick: u64, test: std::pin::Pin<&mut dyn Future<Output = ()>>| {
+        let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+        let today = shop::run(inbox.store().clone(), [tick, FAST], async { drop(stopped.await) });
+        let test = async {
+            test.await;
+            drop(stop);
+        };
+        tokio::join!(Box::pin(today), test).0.unwrap();
+    };
+    let next_time = async || inbox.find_timer("tick").await.unwrap().map(|tick| tick.next);
+
+    // The released version stores a backlog whose times are hours away.
+    let slow = released(SLOW);
+    add_work(&inbox, "old").await;
+    wait_for(async || waiting(&inbox).await == MESSAGES - 1).await;
+    let has_begun = async || {
+        inbox
+            .find_timer("tick")
+            .await
+            .unwrap()
+            .is_some_and(|tick| tick.next.elapsed().is_err())
+    };
+    wait_for(has_begun).await;
+    let first = next_time().await.unwrap();
+    with_today(TICK, std::pin::pin!(finish(&inbox, "old"))).await;
+    drop(slow);
+
+    // Both versions share one limit.
+    let fast = released(FAST);
+    let began = Instant::now();
+    add_work(&inbox, "both").await;
+    with_today(TICK, std::pin::pin!(finish(&inbox, "both"))).await;
+    assert!(began.elapsed() >= Duration::from_millis(FAST * (MESSAGES as u64 - 4)));
+    drop(fast);
+
+    // Today's version leaves a backlog, and a slot with two versions of the schedule.
+    let leave_work = async {
+        add_work(&inbox, "new").await;
+        wait_for(async || waiting(&inbox).await > 0).await;
+    };
+    with_today(TICK / 2, std::pin::pin!(leave_work)).await;
+    let _rolled_back = released(FAST);
+    finish(&inbox, "new").await;
+
+    let (mut time, end) = (first, SystemTime::now());
+    while time < end {
+        wait_for(async || is_processed(&inbox, &Slot::run_id("tick", time)).await).await;
+        time += Duration::from_millis(TICK);
+    }
+    assert_eq!(inbox.count_pending().await.unwrap().dead, 0);
+}
+
+async fn add_work<S: Transactions>(inbox: &Inbox<S>, name: &str) {
+    let mut tx = inbox.store().begin().await.unwrap();
+    for number in 0..MESSAGES {
+        let label = NewMessage::new(format!("label-{name}-{number}"), "").unwrap();
+        inbox.enqueue(&mut tx, label.subject("label")).await.unwrap();
+        let name = format!("remind-{name}-{number}");
+        let timer = Timer::new(&name, "").unwrap().id(name).subject("remind");
+        inbox
+            .set_timer(&mut tx, timer.after(Duration::from_millis(FAST * number as u64)))
+            .await
+            .unwrap();
+    }
+    inbox.store().commit(tx).await.unwrap();
+}
+
+async fn finish<S: Pending + Upkeep>(inbox: &Inbox<S>, name: &str) {
+    for number in 0..MESSAGES {
+        for kind in ["label", "remind"] {
+            wait_for(async || is_processed(inbox, &format!("{kind}-{name}-{number}")).await).await;
+        }
+    }
+}
+
+async fn is_processed<S: Pending + Upkeep>(inbox: &Inbox<S>, id: &str) -> bool {
+    let id = MessageId::new(id).unwrap();
+    inbox.find(id).await.unwrap().is_some() && inbox.find_pending(id).await.unwrap().is_none()
+}
+
+/// Counts the messages that wait in the store for the limit.
+async fn waiting<S: Pending>(inbox: &Inbox<S>) -> usize {
+    let waiting = inbox.list_pending(PendingState::Waiting, None, 999).await.unwrap();
+    waiting
+        .iter()
+        .filter(|pending| pending.error.contains("rate limit"))
+        .count()
+}
+
+#[track_caller]
+fn wait_for(condition: impl AsyncFn() -> bool) -> impl Future<Output = ()> {
+    let (deadline, caller) = (
+        Instant::now() + Duration::from_secs(120),
+        std::panic::Location::caller(),
+    );
+    async move {
+        while !condition().await {
+            assert!(
+                Instant::now() < deadline,
+                "the condition at {caller} does not come true"
+            );
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
