@@ -91,6 +91,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(ALL, "inbox-simulation", "simulation", load=COMPUTES),
         Tests(ALL, "inbox-simulation", "checkpoints", "^model::|after_any_history|crash_at_any_time", load=COMPUTES),
         Tests(CI, "inbox-simulation", "checkpoints", load=COMPUTES),
+        Tests(CI, "inbox-simulation", "timers", load=COMPUTES),
     ],
     "mysql": [
         Tests(CI, "inbox-mysql", "lib"),
