@@ -303,3 +303,43 @@ tests:
       - expr: *firing
         eval_time: 40m
         exp_samples: []
+
+  - name: the timers are paused for 70 minutes, and another process takes their turn in between
+    interval: 1m
+    input_series:
+      - series: inbox_timers_paused{messaging_consumer_group_name="billing"}
+        values: 1+0x30 0 1+0x38 0+0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 55m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - { labels: '{alertname="InboxTimersPaused"}', value: 1 }
+      - expr: *firing
+        eval_time: 80m
+        exp_samples: []
+
+  - name: a short hold, a long one that an operator ends, and later a skipped run
+    interval: 1m
+    input_series:
+      - series: inbox_limits_hold_seconds{messaging_consumer_group_name="billing"}
+        values: 300-60x5 86400-60x9 0+0x45
+      - series: inbox_schedules_skipped_total{messaging_consumer_group_name="billing"}
+        values: 0+0x30 1+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="InboxLongHold"}', value: 1 }
+      - expr: *firing
+        eval_time: 33m
+        exp_samples:
+          - { labels: '{alertname="InboxRunsSkipped"}', value: 1 }
+      - expr: *firing
+        eval_time: 55m
+        exp_samples: []

@@ -248,3 +248,42 @@ groups:
           description: >-
             It was not processed {{ $value | humanizeDuration }} after its time. After an outage, this ends by itself.
             Otherwise, first see why its message waits: inbox pending list --group '{{ $labels.messaging_consumer_group_name }}'.
+
+      - alert: InboxTimersPaused
+        # A pause outlasts restarts, so a restart must not start the hour again.
+        expr: max by (messaging_consumer_group_name) (max_over_time(inbox_timers_paused[5m])) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          runbook: runbooks/pause.md
+          summary: "{{ $labels.messaging_consumer_group_name }}: the timers are paused for an hour"
+          description: >-
+            No timer fires, and no schedule runs. First, ask who has paused them. If the reason is gone, run:
+            inbox timers resume --group '{{ $labels.messaging_consumer_group_name }}'.
+
+      - alert: InboxLongHold
+        expr: max by (messaging_consumer_group_name) (inbox_limits_hold_seconds) > 600
+        labels:
+          severity: warning
+        annotations:
+          runbook: runbooks/hold.md
+          summary: "{{ $labels.messaging_consumer_group_name }}: a rate limit is held back for a long time"
+          description: >-
+            Its messages wait for another {{ $value | humanizeDuration }}. First, read the handler's reason:
+            inbox holds --group '{{ $labels.messaging_consumer_group_name }}'.
+
+      - alert: InboxRunsSkipped
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_schedules_skipped_total unless inbox_schedules_skipped_total offset 15m)
+            or increase(inbox_schedules_skipped_total[15m])
+          ) > 0
+        labels:
+          severity: info
+        annotations:
+          runbook: runbooks/late-timer.md
+          summary: "{{ $labels.messaging_consumer_group_name }}: a schedule has skipped runs"
+          description: >-
+            Its policy or an operator may want that, but a deployment can also have removed the schedule. First, look for
+            "skipping" and "removing a schedule" in the consumers' logs.
