@@ -39,11 +39,38 @@ impl<S: Transactions> Home<S> {
                     ErrorKind::Schema | ErrorKind::Denied | ErrorKind::Unsupported
                 ) =>
             {
+                tracing::warn!(
+                    group = %self.shards[0].group(),
+                    error = format!("{error:#}"),
+                    "cannot note which shard keeps schedules and rate limits; list the same shard first in all processes, or runs \
+                     are repeated"
+                );
                 Ok(0)
             }
             chosen => chosen,
         };
         self.position.get_or_try_init(choose).await.copied()
+    }
+
+    /// Marks the home again if a restore has lost its row. Reports another shard that is marked, as a former home is.
+    pub(crate) async fn review(&self, position: usize) -> Result<()> {
+        let Some(home) = self.known().filter(|_| self.shards.len() > 1) else {
+            return Ok(());
+        };
+        let read = self.read(position).await?;
+        match (position == home, is_confirmed(&read)) {
+            (true, false) => self.swap(position, &read, Some(CONFIRMED)).await,
+            (false, true) => {
+                tracing::warn!(
+                    group = %self.shards[position].group(),
+                    shard = position,
+                    "two shards are marked as keeping schedules and rate limits; list the shards in the same order in all \
+                     processes, or runs are repeated. Delete the row `home` from this shard's checkpoints to end this warning"
+                );
+                Ok(())
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn choose(&self) -> Result<usize> {

@@ -86,11 +86,8 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
             // delivery counts.
             let start = async |(position, shard)| {
-                start::shard(shard, parts.options.group, retention.as_ref()).await?;
-                match &parts.limits {
-                    Some(limits) if position == 0 => shard.health.ask(|| limits.check()).await,
-                    _ => Ok(()),
-                }
+                let limits = parts.limits.as_deref().filter(|_| position == 0);
+                start::shard(shard, parts.options.group, retention.as_ref(), limits).await
             };
             let mut starts: FuturesUnordered<_> = parts.shards.iter().enumerate().map(start).collect();
             starts.next().await.transpose()?;

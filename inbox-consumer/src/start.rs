@@ -6,6 +6,7 @@ use inbox_core::store::try_rollback;
 use inbox_core::{Error, ErrorKind, Inbox, Pending, Result, Transactions};
 
 use crate::broker::Broker;
+use crate::limits::Limits;
 use crate::options::{GroupUse, Sources};
 use crate::outbox::mark;
 use crate::parts::{Parts, Shard, Start};
@@ -64,11 +65,12 @@ fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) ->
     Ok(())
 }
 
-/// Waits until the store of a shard answers, and makes it available.
+/// Waits until the store of a shard answers, and makes it available. `limits` are those that it must be able to keep.
 pub(crate) async fn shard<S: Transactions>(
     shard: &Shard<S>,
     group: GroupUse,
     retention: Option<&Retention<S>>,
+    limits: Option<&Limits<S>>,
 ) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     health.wait_for(inbox).await?;
@@ -76,6 +78,9 @@ pub(crate) async fn shard<S: Transactions>(
     health.ask(proof).await?;
     if let Some(retention) = retention {
         health.ask(|| retention.keep_records(inbox)).await?;
+    }
+    if let Some(limits) = limits {
+        health.ask(|| limits.check()).await?;
     }
     match group {
         GroupUse::Outbox => health.ask(|| mark::group(inbox)).await?,

@@ -49,8 +49,17 @@ impl<S: Transactions + Pending + Upkeep> Group<S> {
 
     /// Runs three consumers until a condition holds.
     async fn run(&self, routes: impl Fn(Routes<S::Tx, Seen>) -> Routes<S::Tx, Seen>, is_done: impl AsyncFn() -> bool) {
+        self.run_so_many(3, routes, is_done).await;
+    }
+
+    async fn run_so_many(
+        &self,
+        consumers: usize,
+        routes: impl Fn(Routes<S::Tx, Seen>) -> Routes<S::Tx, Seen>,
+        is_done: impl AsyncFn() -> bool,
+    ) {
         let (stop, stopped) = tokio::sync::watch::channel(());
-        let consumers = (0..3).map(|_| {
+        let consumers = (0..consumers).map(|_| {
             let mut stopped = stopped.clone();
             let consumer = Consumer::new(self.broker.clone(), self.inbox.clone());
             let consumer = consumer.until(async move { drop(stopped.changed().await) });
@@ -170,6 +179,32 @@ async fn timers_keep_their_order_beside_a_schedule<S: Transactions + Pending + U
             _ => {}
         }
     }
+}
+
+#[tokio::test]
+async fn burst_of_timers_makes_no_run_vanish() {
+    const TIMERS: usize = 1_000;
+    const PERIOD: Duration = Duration::from_millis(50);
+    let store = Store::sqlite();
+    let store = SqliteInbox::open(&store.url()["sqlite:".len()..]).await.unwrap();
+    let group = Group::new(&Inbox::new(store, "any").unwrap(), "billing").await;
+    let mut tx = group.inbox.store().begin().await.unwrap();
+    for name in (0..TIMERS).map(|number| number.to_string()) {
+        let timer = Timer::new(&name, "").unwrap().id(name).subject("remind");
+        group.inbox.set_timer(&mut tx, timer).await.unwrap();
+    }
+    group.inbox.store().commit(tx).await.unwrap();
+
+    let schedule = Schedule::every("tick", PERIOD).unwrap().missed(Missed::Skip);
+    let routes = |routes: Routes<_, Seen>| routes.on("remind", note).schedule(schedule.clone(), note);
+    let times = |subject: &str| -> Vec<SystemTime> {
+        let seen = group.seen().into_iter().filter(|message| message.subject == subject);
+        seen.map(|message| message.due_at().unwrap()).collect()
+    };
+    let is_done = async || times("remind").len() == TIMERS && times("tick").len() >= 20;
+    group.run_so_many(1, routes, is_done).await;
+    let ticks = times("tick");
+    assert!(ticks.windows(2).all(|pair| pair[1] == pair[0] + PERIOD), "{ticks:?}");
 }
 
 #[tokio::test]

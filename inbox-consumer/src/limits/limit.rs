@@ -24,6 +24,9 @@ const PATIENCE_OF_THE_CALLED: u32 = 3;
 /// The hints of the messages in the store begin at most this far ahead, whatever a hold says.
 pub(super) const LONGEST_HOLD_HINT: Duration = Duration::from_secs(60 * 60);
 
+/// Operators can neither see nor end a hold that could not be stored. After this time, a handler has to ask for it again.
+const LONGEST_OWN_HOLD: Duration = Duration::from_secs(60);
+
 /// The pause after a draw has failed.
 pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
@@ -60,6 +63,8 @@ struct State {
     left: u32,
     valid_until: Instant,
     next_draw: Instant,
+    /// The end of a hold that the row does not know of.
+    own_hold: Instant,
     /// When the last message that waits here comes back. They come at the limit's rate.
     last_turn: Option<Instant>,
     /// The same for the hints of those that this process has sent to the store.
@@ -89,6 +94,7 @@ impl Limit {
                 left: 1,
                 valid_until: now,
                 next_draw: now,
+                own_hold: now,
                 last_turn: None,
                 last_hint: None,
                 has_line: false,
@@ -157,6 +163,7 @@ impl Limit {
         state.next_draw = state.next_draw.max(now + delay);
         state.note_line();
         if let Err(error) = self.row.hold(home, delay, reason).await {
+            state.own_hold = now + delay.min(LONGEST_OWN_HOLD);
             let (group, error) = (home.group(), format!("{error:#}"));
             tracing::warn!(%group, error, "cannot hold the other processes back; they stop when they get the same answer");
         }
@@ -165,7 +172,8 @@ impl Limit {
     /// Notes the time until the next draw, as the row says it now.
     pub(super) async fn follow(&self, pause: Duration) {
         let next_draw = Instant::now() + pause.min(YEAR);
-        self.state.lock().await.next_draw = next_draw;
+        let mut state = self.state.lock().await;
+        state.next_draw = next_draw.max(state.own_hold);
     }
 
     /// Returns the time that a page of messages from the store lasts. The next is called when as much is left.

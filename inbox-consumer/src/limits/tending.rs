@@ -113,6 +113,7 @@ async fn keep_calling<S: Transactions>(home: &Home<S>, limit: &Limit, is_working
 }
 
 /// Frees the messages of limits that a deployment has removed. Every consumer does this, because none may have a limit anymore.
+/// It also reviews the mark of the home.
 async fn keep_sweeping<S: Transactions>(
     home: &Home<S>,
     position: usize,
@@ -136,6 +137,7 @@ async fn keep_sweeping<S: Transactions>(
                 continue;
             }
         };
+        let _ = home.review(position).await;
         for (name, text) in &read.rows {
             let state = LimitRow::read(Some(text));
             let is_gone = earlier.get(name) == Some(text) && declared.iter().all(|limit| limit.row.name != *name);

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
-use inbox_core::{BoxError, Error, Headers, Inbox, MemoryInbox, Message};
+use inbox_core::store::internal::{Call, Hook, Hooked};
+use inbox_core::{BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, Message, Result};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -211,6 +212,60 @@ async fn operator_sees_a_long_hold_and_ends_it() {
         });
         assert_eq!(logged.await.len(), 3);
     }
+}
+
+/// Fails the changes of checkpoints while it has a kind of error.
+#[derive(Clone, Default)]
+struct Refusal(Arc<Mutex<Option<ErrorKind>>>);
+
+impl<S: Sync> Hook<S> for Refusal {
+    async fn around<T: Send>(&self, _: &S, call: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let refusal = self.0.lock().filter(|_| call.name == "swap_checkpoint");
+        match refusal {
+            Some(kind) => Err(Error::new(kind, "refused")),
+            None => work.await,
+        }
+    }
+}
+
+impl Refusal {
+    fn consumer(&self, broker: &MemoryBroker) -> Consumer<MemoryBroker, Hooked<MemoryInbox<Effects>, Self>> {
+        let (store, hook) = (billing().store().clone(), self.clone());
+        let inbox = Inbox::new(Hooked { store, hook }, "billing").unwrap();
+        Consumer::new(broker.clone(), inbox).rate_limit(10, SECOND)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_is_refused_without_the_right_to_change_checkpoints() {
+    let refusal = Refusal(Arc::new(Mutex::new(Some(ErrorKind::Denied))));
+    let consumer = refusal.consumer(&MemoryBroker::new()).until(sleep(MINUTE));
+    let error = consumer.run(handle).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Denied);
+    assert!(error.to_string().contains("rate limits need"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn hold_that_cannot_be_stored_still_holds_its_own_process() {
+    let (refusal, broker, calls) = (Refusal::default(), MemoryBroker::new(), Calls::default());
+    let handler = async |_: &mut Tx, _: &Message| -> Result<(), BoxError> {
+        calls.lock().push(Instant::now());
+        if calls.lock().len() > 1 {
+            return Ok(());
+        }
+        *refusal.0.lock() = Some(ErrorKind::Unavailable);
+        Err(Error::hold_back(20 * SECOND, "429").into())
+    };
+    let recovery = async {
+        sleep(3 * SECOND).await;
+        *refusal.0.lock() = None;
+        broker.publish("limited", "second", "");
+    };
+    broker.publish("limited", "first", "");
+    let consumer = refusal.consumer(&broker).until(sleep(MINUTE));
+    tokio::join!(consumer.run(handler), recovery).0.unwrap();
+    let calls = calls.lock();
+    assert!(calls.len() == 3 && calls[1] >= calls[0] + 20 * SECOND, "{calls:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -174,6 +174,28 @@ async fn shards_in_different_orders_share_one_schedule() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn home_is_marked_again_after_a_restore_and_a_second_one_is_reported() {
+    let shards = [billing(), billing(), billing()];
+    let backup = shards[0].store().backup();
+    let run = async |order: &[usize]| {
+        let shards: Vec<Billing> = order.iter().map(|place| shards[*place].clone()).collect();
+        let consumer = Consumer::from_store(shards[0].clone()).sharded(shards, |_| 0);
+        let routes = Routes::new(()).schedule(Schedule::every("report", MINUTE).unwrap(), note);
+        consumer.until(sleep(2 * MINUTE)).run_parallel(routes).await.unwrap();
+    };
+    let restore = async {
+        sleep(SECOND * 5 / 2).await;
+        shards[0].store().restore(&backup);
+    };
+    tokio::join!(run(&[0, 1]), restore);
+    run(&[1, 0]).await;
+    assert!(effects(&shards[1]).is_empty());
+
+    run(&[1, 2]).await;
+    assert!(!warnings("two shards are marked", run(&[0, 1, 2])).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_or_failing_handler_leaves_at_most_one_run_waiting() {
     async fn slow(_: &mut Tx, _: SystemTime) -> Result<(), BoxError> {
         sleep(3 * SECOND).await;

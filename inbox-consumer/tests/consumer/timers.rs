@@ -252,6 +252,9 @@ async fn timer_moves_to_another_shard() {
     for name in ["paid", "unpaid"] {
         set(&old, timer(name, name, 10 * MINUTE).ordering_key(name)).await;
     }
+    set(&old, timer("withdrawn", "withdrawn", MINUTE)).await;
+    old.request_timer("withdrawn", TimerRequest::Cancel).await.unwrap();
+    assert!(old.read_timer("withdrawn").await.unwrap().is_none());
     sleep(5 * MINUTE).await;
     for name in ["paid", "unpaid"] {
         set(&new, old.read_timer(name).await.unwrap().unwrap()).await;
@@ -268,29 +271,38 @@ async fn timer_moves_to_another_shard() {
 /// After an outage, the payments wait in the broker. After a restore, they are read again.
 #[tokio::test(start_paused = true)]
 async fn paused_timers_wait_for_the_messages_that_cancel_them() {
-    let (inbox, broker) = (billing(), MemoryBroker::new());
-    for order in (0..=100).map(|order| order.to_string()) {
-        set(&inbox, timer(&order, &format!("remind-{order}"), MINUTE)).await;
-        if order != "0" {
-            broker.publish("paid", &order, "");
+    for is_restored in [false, true] {
+        let (inbox, broker) = (billing(), MemoryBroker::new());
+        let pay = || (1..=100).for_each(|order| broker.publish("paid", &order.to_string(), ""));
+        let handler = async |tx: &mut Tx, message: &Message| {
+            if message.subject != "paid" {
+                return handle(tx, message).await;
+            }
+            sleep(SECOND / 10).await;
+            inbox.cancel_timer(tx, &message.original_id).await?;
+            Ok(())
+        };
+        for order in (0..=100).map(|order| order.to_string()) {
+            set(&inbox, timer(&order, &format!("remind-{order}"), MINUTE)).await;
         }
+        if is_restored {
+            let backup = inbox.store().backup();
+            pay();
+            let consumer = process(&inbox, &broker).until(sleep(MINUTE / 2));
+            consumer.run(handler).await.unwrap();
+            assert_eq!(inbox.timers(999, 999).await.unwrap().len(), 1);
+            inbox.store().restore(&backup);
+        }
+        pay();
+        sleep(2 * MINUTE).await;
+
+        inbox.pause_timers().await.unwrap();
+        let operator = async {
+            broker.drained().await;
+            inbox.resume_timers().await.unwrap();
+        };
+        let consumer = process(&inbox, &broker).until(sleep(MINUTE));
+        tokio::join!(consumer.run(handler), operator).0.unwrap();
+        assert_eq!(effects(&inbox), ["remind-0"]);
     }
-    sleep(2 * MINUTE).await;
-    inbox.pause_timers().await.unwrap();
-    let handler = async |tx: &mut Tx, message: &Message| {
-        if message.subject != "paid" {
-            return handle(tx, message).await;
-        }
-        sleep(SECOND / 10).await;
-        inbox.cancel_timer(tx, &message.original_id).await?;
-        Ok(())
-    };
-    let operator = async {
-        broker.drained().await;
-        inbox.resume_timers().await.unwrap();
-    };
-    tokio::join!(process(&inbox, &broker).until(sleep(MINUTE)).run(handler), operator)
-        .0
-        .unwrap();
-    assert_eq!(effects(&inbox), ["remind-0"]);
 }

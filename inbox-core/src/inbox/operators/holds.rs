@@ -64,7 +64,10 @@ impl<S: InboxStore> Inbox<S> {
         let (shards, name) = (Shards::of(self.store()), format!("{PREFIX}{id}"));
         let mut has_ended = false;
         for shard in shards.each() {
-            has_ended |= end_hold(shard, self.group(), &name).await?;
+            has_ended |= match end_hold(shard, self.group(), &name).await {
+                Err(error) if error.kind() == ErrorKind::Schema => continue,
+                ended => ended?,
+            };
         }
         Ok(has_ended)
     }

@@ -189,8 +189,8 @@ impl<S: Pending> Inbox<S> {
         Ok(found.iter().map(|runs| ScheduleRuns::of(runs)).collect())
     }
 
-    /// Returns a timer as the application has set it, but [at its time](Timer::at), unless it has fired. To move it to another
-    /// shard, set it there and cancel it here. Cancel safe.
+    /// Returns a timer as the application has set it, but [at its time](Timer::at), unless it has fired or an operator has
+    /// cancelled it. To move it to another shard, set it there and cancel it here. Cancel safe.
     ///
     /// # Errors
     ///
@@ -199,10 +199,15 @@ impl<S: Pending> Inbox<S> {
         let Some(row) = self.store.find_pending(&Slot::of_timer(self.group(), name)?).await? else {
             return Ok(None);
         };
-        let Content::Timer { message, at } = Slot::read(&row)?.content else {
+        let slot = Slot::read(&row)?;
+        let Content::Timer { message, at } = slot.content else {
             return Ok(None);
         };
-        let at = at.unwrap_or(row.created_at + message.delay);
+        let at = match slot.request {
+            Some(TimerRequest::Cancel) => return Ok(None),
+            Some(TimerRequest::Run) => row.created_at,
+            None => at.unwrap_or(row.created_at + message.delay),
+        };
         Ok(Some(Timer::stored(name, *message, at)))
     }
 
