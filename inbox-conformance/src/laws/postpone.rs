@@ -8,10 +8,11 @@ use crate::context::{Check, Context, Problem, expect, recommend};
 use crate::pending::{Change, HOUR, LONG, POSTPONED, expect_same, ids_of};
 
 pub(super) async fn law(cx: &Context) -> Check {
+    let brought = bring_forward(cx).await?;
     let consumer = cx.consumer("postpone").await?;
     cx.case(
         "a batch of a lost lease and two running messages, of which one has a follower",
-        "postpone_batch ignores a token, the group, the delay or the reason, or counts the attempt",
+        "postpone_batch ignores a token, the group, the delay or the reason, or counts the attempt; or bring_forward does nothing",
     );
     let messages = consumer.messages(&[None, None, Some("a"), Some("a")]);
     let ids = ids_of(&messages);
@@ -37,16 +38,23 @@ pub(super) async fn law(cx: &Context) -> Check {
         consumer.take_these(&ids[1..3], LONG).await?;
     }
     let attempts = found.message.attempt;
-    bring_forward(cx).await?;
     recommend(
         attempts == 0,
         "that a postponed attempt does not count",
         format!("{attempts} attempt(s)"),
+    )?;
+    // The default implementation needs the clock of the checkpoints, and cannot keep attempts.
+    let fewest = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
+    recommend(
+        brought >= fewest,
+        "that postponed messages are brought forward",
+        brought,
     )
 }
 
-/// A store may pass over messages, so this demands only that it changes no others, and nothing else about them.
-async fn bring_forward(cx: &Context) -> Check {
+/// A store may pass over messages, so this demands only that it changes no others, and nothing else about them. Returns how
+/// many it has brought forward.
+async fn bring_forward(cx: &Context) -> Check<usize> {
     let consumer = cx.consumer("bring forward").await?;
     cx.case(
         "postponed messages beside a scheduled one, a failed one, and a follower",
@@ -91,11 +99,5 @@ async fn bring_forward(cx: &Context) -> Check {
         let parked = parked.ok_or_else(|| Problem::new("only postponed messages", pending.message.id.to_string()))?;
         expect_same(&[pending.message.attempt], &[parked.message.attempt + 1])?;
     }
-    // The default implementation needs the clock of the checkpoints, and cannot keep attempts.
-    let fewest = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
-    recommend(
-        taken.len() >= fewest,
-        "that postponed messages are brought forward",
-        taken.len(),
-    )
+    Ok(taken.len())
 }
