@@ -41,7 +41,7 @@ impl<S: Transactions + Pending + Upkeep> Group<S> {
     async fn new(inbox: &Inbox<S>, name: &str) -> Self {
         inbox.setup().await.unwrap();
         Self {
-            inbox: inbox.for_group(name.parse().unwrap()).unwrap(),
+            inbox: inbox.for_group(name).unwrap(),
             broker: MemoryBroker::new(),
             seen: Seen::default(),
         }
@@ -101,10 +101,8 @@ async fn each_store_keeps_the_laws_of_time() {
             ("sqlite", path) => check(SqliteInbox::open(path).await.unwrap()).await,
             #[cfg(feature = "mysql")]
             ("mysql", _) => {
-                check(inbox::mysql::MySqlInbox::new(
-                    sqlx::MySqlPool::connect(&url).await.unwrap(),
-                ))
-                .await
+                let pool = sqlx::MySqlPool::connect(&url).await.unwrap();
+                check(inbox::mysql::MySqlInbox::new(pool)).await;
             }
             #[cfg(feature = "postgres")]
             ("postgres", _) => check(inbox::postgres::PostgresInbox::connect(&url).await.unwrap()).await,
