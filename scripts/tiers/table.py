@@ -14,6 +14,7 @@ SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
 MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^released::"
+MONGODB_LAWS = "^conformance::(?!cluster)|^released::|^transactions::"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
 
@@ -89,31 +90,32 @@ PARTS: dict[str, list[Row]] = {
     "simulation": [
         Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
         Tests(ALL, "inbox-simulation", "simulation", load=COMPUTES),
-        Tests(ALL, "inbox-simulation", "checkpoints", "^model::|after_any_history|crash_at_any_time", load=COMPUTES),
-        Tests(CI, "inbox-simulation", "checkpoints", load=COMPUTES),
+        Tests(ALL, "inbox-simulation", "checkpoints", load=COMPUTES),
         Tests(CI, "inbox-simulation", "timers", load=COMPUTES),
     ],
     "mysql": [
         Tests(CI, "inbox-mysql", "lib"),
-        Tests(ALL, "inbox-mysql", "mysql", "^conformance::without_binary_log::", needs="mariadb"),
-        Tests(CI, "inbox-mysql", "mysql", needs="mariadb", is_slow=True),
+        Tests(CI, "inbox-mysql", "mysql", f"{MYSQL_LAWS}|^migration::|^early_ends::", needs="mariadb", is_slow=True),
+        Tests(ALL, "inbox-mysql", "mysql", needs="mariadb", is_slow=True),
     ],
     "mysql-8.0": [
         on_mysql(CI, MYSQL_LAWS),
         on_mysql(ALL, f"^(?!{MYSQL_LAWS})"),
     ],
     "mongodb": [
-        Tests(ALL, "inbox-mongodb", "mongodb", "^conformance::cluster::", needs="mongodb", threads=4, load=HEAVY),
-        Tests(CI, "inbox-mongodb", "mongodb", needs="mongodb", threads=4, load=HEAVY),
+        Tests(CI, "inbox-mongodb", "mongodb", MONGODB_LAWS, needs="mongodb", threads=4, load=HEAVY),
+        Tests(ALL, "inbox-mongodb", "mongodb", needs="mongodb", threads=4, load=HEAVY),
     ],
     "kafka": [
         Tests(CI, "inbox-kafka", "lib", needs="librdkafka"),
         Tests(CI, "inbox-kafka", "kafka", needs="librdkafka"),
-        Tests(CI, "inbox-kafka", "real_kafka", needs=KAFKA, threads=5, load=HEAVY),
+        Tests(CI, "inbox-kafka", "real_kafka", "^conformance::|^checkpoints::", needs=KAFKA, threads=5, load=HEAVY),
+        Tests(ALL, "inbox-kafka", "real_kafka", needs=KAFKA, threads=5, load=HEAVY),
     ],
     "rabbitmq": [
         Tests(CI, "inbox-rabbitmq", "lib"),
-        Tests(CI, "inbox-rabbitmq", "rabbitmq", needs=RABBITMQ, is_slow=True),
+        Tests(CI, "inbox-rabbitmq", "rabbitmq", "^conformance::|^losses::", needs=RABBITMQ, is_slow=True),
+        Tests(ALL, "inbox-rabbitmq", "rabbitmq", needs=RABBITMQ, is_slow=True),
     ],
     "nats": [
         Tests(CI, "inbox-nats", "lib"),
@@ -146,7 +148,7 @@ PARTS: dict[str, list[Row]] = {
         system(ALL, "replicated", version="nats"),
     ],
     "system": [
-        system(ALL, "system", "^(on_each_broker|shards|status)::", needs=SERVERS, is_slow=True),
+        system(ALL, "system", "^(on_each_broker|jetstream|leases|orders_api|shards|status)::", needs=SERVERS, is_slow=True),
         system(CI, "system", needs=f"{SERVERS} promtool", is_slow=True),
         system(ALL, "on_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
         system(ALL, "on_sqs", needs="postgresql sqs", threads=8, load=HEAVY),
