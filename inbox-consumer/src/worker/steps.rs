@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use inbox_core::for_consumers::{self, answer, is_early_end, meter};
+use inbox_core::for_consumers::{self, Cancels, answer, is_early_end, meter};
 use inbox_core::{
     Claim, Delivery, Error, ErrorKind, FailedAt, Fingerprint, Inbox, Message, PendingMessage, PendingState,
     Transactions,
@@ -22,7 +22,7 @@ use crate::parts::{Parts, Shard};
 
 /// Why a transaction was not committed.
 pub(super) enum Abort {
-    /// Some messages cannot run, and their [`Progress`] says why.
+    /// Some messages cannot run in this transaction. Their [`Progress`] says why, unless a handler has cancelled them.
     Messages,
     /// A step or a handler failed.
     Application(Error),
@@ -228,7 +228,7 @@ fn row(message: &PendingMessage, why: Parking) -> (PendingMessage, Duration) {
     (row, delay)
 }
 
-/// Runs the handler for the claimed messages, and stops at its first error.
+/// Runs the handler for the claimed messages. It stops at its first error, and before a message that an earlier one has cancelled.
 pub(super) async fn handle<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
     Parts { options, status, .. }: &Parts<B, S>,
     inbox: &Inbox<S>,
@@ -236,7 +236,12 @@ pub(super) async fn handle<B: Broker, S: Transactions, T, A: Application<S::Tx, 
     tx: &mut S::Tx,
     jobs: &mut [Job<T>],
 ) -> Result<(), Abort> {
+    let cancels = Cancels::default();
     for call in claimed(jobs).chunks_mut(A::MESSAGES_PER_CALL) {
+        if cancels.any(|key| call.iter().any(|job| job.pending.key() == *key)) {
+            // Skipping it would lose it if a savepoint has undone the cancel. In separate transactions, the store decides.
+            return Err(Abort::Messages);
+        }
         let span = if let [job] = call {
             job.span.clone()
         } else {
@@ -247,7 +252,8 @@ pub(super) async fn handle<B: Broker, S: Transactions, T, A: Application<S::Tx, 
         inbox.store().limit_statements(tx, options.handler_timeout);
         let (_time, _call) = (meter::time(inbox.group(), "handle"), status.call());
         let ids = messages.iter().map(|message| message.id).collect();
-        let handler = for_consumers::handling(inbox.group(), ids, application.handle(tx, &messages, &prepared));
+        let handler = cancels.watch(application.handle(tx, &messages, &prepared));
+        let handler = for_consumers::handling(inbox.group(), ids, handler);
         if let Err(error) = guarded(options.handler_timeout, span, handler).await {
             let (positions, cause) = FailedAt::split(error);
             let error = classify(inbox, cause);

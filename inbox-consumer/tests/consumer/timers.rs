@@ -268,6 +268,28 @@ async fn timer_moves_to_another_shard() {
     assert_eq!((effects(&old).len(), effects(&new)), (0, vec!["unpaid".to_owned()]));
 }
 
+#[tokio::test(start_paused = true)]
+async fn cancel_stops_a_timer_of_its_own_batch() {
+    let inbox = billing();
+    for (seconds, name) in (1..).zip(["first", "paid", "other", "remind", "last"]) {
+        set(&inbox, timer(name, name, seconds * SECOND)).await;
+    }
+    sleep(MINUTE).await;
+    let answers = parking_lot::Mutex::new(Vec::new());
+    let handler = async |tx: &mut Tx, message: &Message| {
+        if message.original_id == "paid" {
+            let answer = inbox.cancel_timer(tx, "remind").await?;
+            answers.lock().push(answer);
+        }
+        handle(tx, message).await
+    };
+    let consumer = process(&inbox, &MemoryBroker::new()).batch(10).attempts(1);
+    consumer.until(sleep(MINUTE)).run(handler).await.unwrap();
+    assert_eq!(effects(&inbox), ["first", "paid", "other", "last"]);
+    assert_eq!(*answers.lock(), [Cancellation::NotFound, Cancellation::Interrupted]);
+    assert_nothing_is_left(&inbox).await;
+}
+
 /// After an outage, the payments wait in the broker. After a restore, they are read again.
 #[tokio::test(start_paused = true)]
 async fn paused_timers_wait_for_the_messages_that_cancel_them() {

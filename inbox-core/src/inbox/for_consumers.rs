@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+#[doc(hidden)]
+pub use super::cancels::Cancels;
 pub use super::conflicts::{Enqueuing, OnConflict, handling};
 use super::process::attempts::Deadline;
 pub use super::purging::purge_from_start;

@@ -2,6 +2,7 @@
 
 pub(crate) mod answer;
 mod cancellation;
+mod cancels;
 mod checkpoints;
 mod claim;
 pub(crate) mod conflicts;

@@ -1,6 +1,7 @@
 //! Sets and cancels timers, and cancels enqueued messages.
 
 use super::cancellation::reported;
+use super::cancels::Cancels;
 use super::wakeups::Wakeup;
 #[cfg(doc)]
 use crate::ErrorKind;
@@ -75,7 +76,9 @@ impl<S: InboxStore> Inbox<S> {
     where
         S: EnqueueIn<T>,
     {
-        let deleted = self.replace(tx, &self.key(id), None).await?;
+        let key = self.key(id);
+        let deleted = self.replace(tx, &key, None).await?;
+        Cancels::note(key);
         Ok(Cancellation::of(deleted.as_ref()))
     }
 
