@@ -13,6 +13,7 @@ SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
+SLOW_SYSTEMS = "^(on_each_broker|jetstream|leases|orders_api|shards|status)::"
 MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^released::"
 MONGODB_LAWS = "^conformance::(?!cluster)|^released::|^transactions::"
 SERVICE = ("http", "json", "nats", "postgres", "service")
@@ -148,7 +149,7 @@ PARTS: dict[str, list[Row]] = {
         system(ALL, "replicated", version="nats"),
     ],
     "system": [
-        system(ALL, "system", "^(on_each_broker|jetstream|leases|orders_api|shards|status)::", needs=SERVERS, is_slow=True),
+        system(ALL, "system", SLOW_SYSTEMS, needs=SERVERS, is_slow=True),
         system(CI, "system", needs=f"{SERVERS} promtool", is_slow=True),
         system(ALL, "on_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
         system(ALL, "on_sqs", needs="postgresql sqs", threads=8, load=HEAVY),
