@@ -60,6 +60,7 @@ mod rate;
 mod receipts;
 mod retention;
 mod routes;
+mod rows;
 mod run;
 mod schedule;
 mod scheduler;

@@ -9,11 +9,9 @@ use inbox_core::{Inbox, Transactions};
 use tokio::time::sleep;
 
 use crate::outage::StoreHealth;
+use crate::rows::INTERVAL_AFTER_REFUSAL;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-
-/// Without the table or the privilege, each look leaves an error in the server's log.
-const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct Pause {

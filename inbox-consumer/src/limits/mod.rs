@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self, answer};
-use inbox_core::{Error, Inbox, Message, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Inbox, Message, Result, Transactions};
 use tokio::time::Instant;
 
 use self::limit::{LONGEST_HOLD_HINT, Limit, Standing, Wait};
@@ -48,7 +48,10 @@ impl<S: Transactions> Limits<S> {
         if (of_consumer.is_none() && of_routes.is_none()) || options.clock == Clock::OfATest {
             return Ok(None);
         }
-        home.shards[0].store().checkpoints().ok_or_else(row::unsupported)?;
+        if home.shards[0].store().checkpoints().is_none() {
+            let text = "this store has no rate limits; ask its author to implement `InboxStore::checkpoints`";
+            return Err(Error::new(ErrorKind::Unsupported, text));
+        }
         Ok(Some(Self {
             home: Arc::clone(home),
             of_consumer,

@@ -5,9 +5,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::answer;
 use inbox_core::for_consumers::limits::{LimitRow, PREFIX};
 use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, Result, Transactions, duration_to_micros, to_ticks};
+
+use crate::rows;
 
 /// A process draws at most the runs of this time, but at least one.
 const LARGEST_SHARE: Duration = Duration::from_millis(100);
@@ -62,7 +63,7 @@ impl Row {
     }
 
     pub(super) async fn draw<S: Transactions>(&self, inbox: &Inbox<S>, runs: u32) -> Result<Draw> {
-        let read = read(inbox, &self.name).await?;
+        let read = rows::read(inbox, &self.name).await?;
         let (mut state, now) = (self.state(&read), micros(read.now));
         let free_at = self.free_at(&state, now);
         if now < free_at {
@@ -81,7 +82,7 @@ impl Row {
     /// Lets no process draw for this long.
     pub(super) async fn hold<S: Transactions>(&self, inbox: &Inbox<S>, delay: Duration, reason: &str) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            let read = read(inbox, &self.name).await?;
+            let read = rows::read(inbox, &self.name).await?;
             let mut state = self.state(&read);
             let until = micros(read.now).saturating_add(duration_to_micros(delay));
             if until <= state.held_until {
@@ -139,37 +140,16 @@ impl Row {
     ) -> Result<bool> {
         state.scope.clone_from(&self.scope);
         state.declared_at = micros(read.now);
-        swap(inbox, read, &self.name, Some(&state.text())).await
+        rows::swap(inbox, read, &self.name, Some(&state.text())).await
     }
-}
-
-/// Reads the rows whose names begin with `prefix`.
-pub(super) async fn read<S: Transactions>(inbox: &Inbox<S>, prefix: &str) -> Result<CheckpointRows> {
-    let store = inbox.store().checkpoints().ok_or_else(unsupported)?;
-    answer(inbox, store.read_checkpoints(inbox.group(), prefix)).await
-}
-
-pub(super) async fn swap<S: Transactions>(
-    inbox: &Inbox<S>,
-    read: &CheckpointRows,
-    name: &str,
-    new: Option<&str>,
-) -> Result<bool> {
-    let store = inbox.store().checkpoints().ok_or_else(unsupported)?;
-    answer(inbox, store.swap_checkpoint(inbox.group(), read.swap(name, new))).await
 }
 
 /// Fails unless rows can be read and changed. It changes none.
 pub(super) async fn check<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
     let name = format!("{PREFIX}check");
-    let mut read = read(inbox, &name).await?;
+    let mut read = rows::read(inbox, &name).await?;
     read.rows.insert(name.clone(), "0".into());
-    swap(inbox, &read, &name, Some("1")).await.map(drop)
-}
-
-pub(super) fn unsupported() -> Error {
-    let text = "this store has no rate limits; ask its author to implement `InboxStore::checkpoints`";
-    Error::new(ErrorKind::Unsupported, text)
+    rows::swap(inbox, &read, &name, Some("1")).await.map(drop)
 }
 
 fn micros(time: SystemTime) -> i64 {

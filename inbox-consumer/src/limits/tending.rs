@@ -13,8 +13,9 @@ use tokio::time::sleep;
 use super::Limits;
 use super::limit::{Limit, PAUSE_AFTER_ERROR};
 use super::line::{self, FORMER_REASON, Line};
-use super::row::{self, SIGN_OF_LIFE};
+use super::row::SIGN_OF_LIFE;
 use crate::home::Home;
+use crate::rows;
 
 /// How soon a process notices that a hold has begun or ended elsewhere.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
@@ -46,24 +47,28 @@ pub(crate) async fn keep_tending<S: Transactions>(
         .map(|shard| keep_sweeping(home, shard, &declared, is_working))
         .collect();
     join(
-        keep_following(home, &declared),
+        keep_following(home, &declared, is_working),
         join(join_all(calling), join_all(sweeping)),
     )
     .await;
 }
 
 /// Reads the rows of the limits that this consumer declares.
-async fn keep_following<S: Transactions>(home: &Home<S>, limits: &[&Limit]) {
+async fn keep_following<S: Transactions>(
+    home: &Home<S>,
+    limits: &[&Limit],
+    is_working: &(impl Fn(usize) -> bool + Sync),
+) {
     // The end of the last long hold of each limit.
     let mut reported = vec![None; limits.len()];
     while !limits.is_empty() {
-        let Ok(position) = home.find().await else {
+        let Ok(position) = home.find(is_working).await else {
             sleep(PAUSE_AFTER_ERROR / 4).await;
             continue;
         };
         let inbox = &home.shards[position];
         // The draws report errors.
-        if let Ok(read) = row::read(inbox, PREFIX).await {
+        if let Ok(read) = rows::read(inbox, PREFIX).await {
             let mut longest = Duration::ZERO;
             for (limit, reported) in limits.iter().zip(&mut reported) {
                 limit.follow(limit.row.pause(&read)).await;
@@ -113,7 +118,6 @@ async fn keep_calling<S: Transactions>(home: &Home<S>, limit: &Limit, is_working
 }
 
 /// Frees the messages of limits that a deployment has removed. Every consumer does this, because none may have a limit anymore.
-/// It also reviews the mark of the home.
 async fn keep_sweeping<S: Transactions>(
     home: &Home<S>,
     position: usize,
@@ -128,7 +132,7 @@ async fn keep_sweeping<S: Transactions>(
         if !is_working(position) {
             continue;
         }
-        let read = match row::read(inbox, PREFIX).await {
+        let read = match rows::read(inbox, PREFIX).await {
             Ok(read) => read,
             Err(error) if error.is_retryable() => continue,
             // Without the table or the privilege, each look leaves an error in the server's log.
@@ -137,13 +141,12 @@ async fn keep_sweeping<S: Transactions>(
                 continue;
             }
         };
-        let _ = home.review(position).await;
         for (name, text) in &read.rows {
             let state = LimitRow::read(Some(text));
             let is_gone = earlier.get(name) == Some(text) && declared.iter().all(|limit| limit.row.name != *name);
             // A hold stays, in case the limit comes back.
             if is_gone && free(&home.shards, &state).await.is_ok() && state.hold(read.now).is_none() {
-                let _ = row::swap(inbox, &read, name, None).await;
+                let _ = rows::swap(inbox, &read, name, None).await;
             }
         }
         before = read.rows;

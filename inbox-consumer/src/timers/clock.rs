@@ -10,9 +10,7 @@ use tokio::time::Instant;
 
 use super::slots::Slots;
 use super::visit::Moment;
-
-/// Without the table or the privilege, each look leaves an error in the server's log.
-const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
+use crate::rows::{self, INTERVAL_AFTER_REFUSAL};
 
 const LEASE: Duration = Duration::from_secs(10);
 
@@ -41,20 +39,15 @@ impl Clock {
         let is_refused = self
             .refused_at
             .is_some_and(|time| time.elapsed() < INTERVAL_AFTER_REFUSAL);
-        let Some(store) = inbox.store().checkpoints().filter(|_| !is_refused) else {
+        if is_refused {
             return Ok(None);
-        };
-        match answer(inbox, store.read_checkpoints(inbox.group(), TIMERS_PAUSED)).await {
+        }
+        match rows::read(inbox, TIMERS_PAUSED).await {
             Ok(read) => Ok(Some(Moment {
                 now: read.now,
                 is_paused: !read.rows.is_empty(),
             })),
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::Schema | ErrorKind::Denied | ErrorKind::Unsupported
-                ) =>
-            {
+            Err(error) if rows::is_refusal(&error) => {
                 self.refused_at = Some(Instant::now());
                 Ok(None)
             }

@@ -72,6 +72,12 @@ struct Visitor<'a> {
     last_visit: Option<SystemTime>,
 }
 
+enum NextVisit {
+    After(Duration),
+    /// Another shard keeps the schedules now.
+    Elsewhere,
+}
+
 impl<B: Broker, S: Transactions> Timers<B, S> {
     pub(crate) fn new(parts: &Arc<Parts<B, S>>) -> Arc<Self> {
         Arc::new(Self {
@@ -105,7 +111,7 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
             let pause = match may_fire {
                 Ok(true) => tokio::select! {
                     biased;
-                    pause = self.fire(position) => pause,
+                    pause = self.fire(position, &slots) => pause,
                     never = firer.turn.keep() => match never {},
                 },
                 Ok(false) if firer.has_timers => Ok(LONGEST_POLL),
@@ -151,16 +157,10 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
     }
 
     /// Fires some due timers, and returns the pause until the next round.
-    async fn fire(&self, position: usize) -> Result<Duration> {
-        let Parts {
-            shards, options, home, ..
-        } = &*self.parts;
+    async fn fire(&self, position: usize, slots: &Slots<'_, S>) -> Result<Duration> {
+        let Parts { options, home, .. } = &*self.parts;
         let is_home = home.known().is_none_or(|home| home == position);
-        let schedules = if is_home { &options.schedules[..] } else { &[] };
-        let Some(slots) = Slots::of(&shards[position].inbox, schedules) else {
-            return Ok(LONGEST_POLL);
-        };
-        let round = slots.fire_due().await?;
+        let round = slots.fire_due(is_home).await?;
         self.lateness.note(round.lateness);
         if round.calls_for_a_visit {
             self.visit_is_wanted.notify_one();
@@ -174,9 +174,7 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
 
     /// Visits the schedules that the consumer declares, in an endless loop.
     pub(crate) async fn keep_visiting(self: Arc<Self>) {
-        let Parts {
-            shards, options, home, ..
-        } = &*self.parts;
+        let Parts { shards, options, .. } = &*self.parts;
         let group = shards[0].inbox.group();
         for schedule in &options.schedules {
             if let Some(reason) = schedule.times().doubt() {
@@ -184,22 +182,36 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
                 tracing::warn!(%group, schedule, reason, "the cron expression may not mean what it seems to");
             }
         }
-        let shard = loop {
-            match home.find().await {
-                Ok(position) => break &shards[position],
-                Err(error) => sleep(pause_after(group, &error, VISIT_PAUSE.pause_after(1) * 3)).await,
-            }
-        };
-        shard.started().await;
-        let Some(slots) = Slots::of(&shard.inbox, &options.schedules) else {
-            return;
-        };
+        loop {
+            let position = match self.find_home().await {
+                Ok(position) => position,
+                Err(error) => {
+                    sleep(pause_after(group, &error, VISIT_PAUSE.pause_after(1) * 3)).await;
+                    continue;
+                }
+            };
+            shards[position].started().await;
+            let Some(slots) = Slots::of(&shards[position].inbox, &options.schedules) else {
+                return;
+            };
+            self.visit_while_home(position, &slots).await;
+        }
+    }
+
+    async fn find_home(&self) -> Result<usize> {
+        let Parts { shards, home, .. } = &*self.parts;
+        home.find(|position| shards[position].health.is_available()).await
+    }
+
+    /// Visits the schedules in a shard, until another one keeps them.
+    async fn visit_while_home(&self, position: usize, slots: &Slots<'_, S>) {
+        let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
         let visitor = |schedule| Visitor {
             schedule,
             next_visit: Instant::now(),
             last_visit: None,
         };
-        let mut visitors: Vec<Visitor<'_>> = options.schedules.iter().map(visitor).collect();
+        let mut visitors: Vec<Visitor<'_>> = slots.schedules.iter().map(visitor).collect();
         let mut clock = Clock::default();
         while let Some(visitor) = visitors.iter_mut().min_by_key(|visitor| visitor.next_visit) {
             if timeout_at(visitor.next_visit, self.visit_is_wanted.notified())
@@ -212,8 +224,11 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
                 continue;
             }
             let pause = if shard.health.is_available() {
-                let visited = self.visit(&slots, visitor, &mut clock, shard.pause.is_on()).await;
-                visited.unwrap_or_else(|error| pause_after(group, &error, VISIT_PAUSE.pause_after(1)))
+                match self.visit(position, slots, visitor, &mut clock).await {
+                    Ok(NextVisit::After(pause)) => pause,
+                    Ok(NextVisit::Elsewhere) => return,
+                    Err(error) => pause_after(group, &error, VISIT_PAUSE.pause_after(1)),
+                }
             } else {
                 visitor.last_visit = None;
                 VISIT_PAUSE.pause_after(1)
@@ -222,33 +237,35 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
         }
     }
 
-    /// Returns the time until the next visit.
     async fn visit(
         &self,
+        position: usize,
         slots: &Slots<'_, S>,
         visitor: &mut Visitor<'_>,
         clock: &mut Clock,
-        is_paused: bool,
-    ) -> Result<Duration> {
+    ) -> Result<NextVisit> {
         let mut moment = clock.moment(slots).await?;
         let read_at = Instant::now();
-        moment.is_paused |= is_paused;
+        if self.find_home().await? != position {
+            return Ok(NextVisit::Elsewhere);
+        }
+        moment.is_paused |= self.parts.shards[position].pause.is_on();
         if moment.is_paused {
             visitor.last_visit = None;
         }
         let Some(visited) = slots.visit(visitor.schedule, moment, visitor.last_visit).await? else {
-            return Ok(SHORTEST_INTERVAL);
+            return Ok(NextVisit::After(SHORTEST_INTERVAL));
         };
         if moment.is_paused {
-            return Ok(LONGEST_POLL * 2);
+            return Ok(NextVisit::After(LONGEST_POLL * 2));
         }
         visitor.last_visit = Some(moment.now);
         self.lateness.note(visited.lateness);
         if visited.due <= moment.now {
-            return Ok(Duration::ZERO);
+            return Ok(NextVisit::After(Duration::ZERO));
         }
         let left = since(moment.now, visited.due).saturating_sub(read_at.elapsed());
-        Ok(left.clamp(SHORTEST_INTERVAL, VISIT_INTERVAL))
+        Ok(NextVisit::After(left.clamp(SHORTEST_INTERVAL, VISIT_INTERVAL)))
     }
 }
 

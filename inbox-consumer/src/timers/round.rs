@@ -21,6 +21,8 @@ const LOOKS: usize = 2;
 
 /// A schedule is deleted when no visit has come while it was passed on this often, for about an hour.
 const PASSES: u32 = 2_400;
+/// These take longer than a process needs to notice that a shard has become the home.
+const PASSES_IN_A_FORMER_HOME: u32 = 10;
 const PASS_PAUSE: RetryPolicy = RetryPolicy::never().with_pauses(Duration::from_secs(1), Duration::from_secs(1));
 
 /// The pause after an error that does not pass by itself.
@@ -35,7 +37,8 @@ pub(super) struct Round {
 }
 
 impl<S: Transactions> Slots<'_, S> {
-    pub(super) async fn fire_due(&self) -> Result<Round> {
+    /// `is_home` says whether this shard keeps the schedules.
+    pub(super) async fn fire_due(&self, is_home: bool) -> Result<Round> {
         let take = Take::new(BATCH, LEASE).bytes(4 << 20).isolates_interrupted(false);
         let rows = answer(self.inbox, self.store.take_batch(&self.group, take)).await?;
         let plans: Vec<_> = rows.iter().map(|row| self.plan(row, taken_at(row))).collect();
@@ -48,19 +51,11 @@ impl<S: Transactions> Slots<'_, S> {
         for (row, plan) in rows.iter().zip(plans) {
             match plan {
                 Ok(Some(firing)) => firings.push(firing),
-                Ok(None)
-                    if self
-                        .schedules
-                        .iter()
-                        .any(|schedule| schedule.name() == row.message.original_id) =>
-                {
+                Ok(None) if !self.declares(row) => self.pass_on_undeclared(row).await?,
+                Ok(None) if !is_home => self.pass_on_moved(row).await?,
+                Ok(None) => {
                     round.calls_for_a_visit = true;
                     self.give_back(row, "", PASS_PAUSE.pause_after(1)).await?;
-                }
-                Ok(None) if row.message.attempt > PASSES => self.remove_schedule(row).await?,
-                Ok(None) => {
-                    let why = "it waits for a consumer that declares it, and is removed after an hour without one";
-                    self.give_back(row, why, PASS_PAUSE.pause_after(1)).await?;
                 }
                 Err(error) => self.fail(row, &error).await?,
             }
@@ -89,7 +84,32 @@ impl<S: Transactions> Slots<'_, S> {
         Ok(())
     }
 
-    async fn remove_schedule(&self, row: &PendingMessage) -> Result<()> {
+    fn declares(&self, row: &PendingMessage) -> bool {
+        let name = &row.message.original_id;
+        self.schedules.iter().any(|schedule| schedule.name() == name)
+    }
+
+    /// If this shard became the home again, its old slot would repeat the runs since.
+    async fn pass_on_moved(&self, row: &PendingMessage) -> Result<()> {
+        if row.message.attempt <= PASSES_IN_A_FORMER_HOME {
+            let why = "another shard keeps the schedules";
+            return self.give_back(row, why, PASS_PAUSE.pause_after(1)).await;
+        }
+        if self.commit(&[Firing::delete(row.clone())]).await? == Committed::All {
+            tracing::warn!(
+                group = %self.inbox.group(),
+                schedule = row.message.original_id,
+                "removing a schedule from a shard that no longer keeps it; runs that it had missed here are dropped"
+            );
+        }
+        Ok(())
+    }
+
+    async fn pass_on_undeclared(&self, row: &PendingMessage) -> Result<()> {
+        if row.message.attempt <= PASSES {
+            let why = "it waits for a consumer that declares it, and is removed after an hour without one";
+            return self.give_back(row, why, PASS_PAUSE.pause_after(1)).await;
+        }
         let Content::Schedule(stored) = Slot::read(row)?.content else {
             return Ok(());
         };

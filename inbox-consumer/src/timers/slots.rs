@@ -18,7 +18,7 @@ pub(crate) struct Slots<'a, S: Transactions> {
     pub(super) store: &'a dyn Pending<Tx = S::Tx>,
     /// The group that has the slots.
     pub(crate) group: ConsumerGroup,
-    /// The schedules that this consumer declares, if this shard keeps them.
+    /// The schedules that this consumer declares.
     pub(super) schedules: &'a [Schedule],
 }
 

@@ -156,43 +156,93 @@ async fn times_that_an_outage_has_missed_outlast_a_deployment_with_other_times()
     assert_eq!(minutes(&inbox, hour), [20, 40, 60, 75, 90]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn shards_in_different_orders_share_one_schedule() {
-    let shards = [at_ten_past().await.0, at_ten_past().await.0];
-    let run = async |order: [usize; 2]| {
-        let shards: Vec<Billing> = order.map(|place| shards[place].clone()).into();
-        let consumer = Consumer::from_store(shards[0].clone()).sharded(shards, |_| 0);
-        let routes = Routes::new(()).schedule(Schedule::every("report", MINUTE).unwrap(), note);
-        consumer
-            .until(sleep(7 * MINUTE + SECOND))
-            .run_parallel(routes)
-            .await
-            .unwrap();
-    };
-    tokio::join!(run([0, 1]), run([1, 0]));
-    assert_eq!(effects(&shards[0]).len() + effects(&shards[1]).len(), 7);
+/// Runs a process that lists these of the shards, with a run in every minute.
+async fn with_shards(shards: &[Billing], order: &[usize], time: Duration) {
+    let listed: Vec<Billing> = order.iter().map(|place| shards[*place].clone()).collect();
+    let consumer = Consumer::from_store(listed[0].clone()).sharded(listed, |_| 0);
+    let schedule = Schedule::every("report", MINUTE).unwrap().missed(Missed::RunAll);
+    let routes = Routes::new(()).schedule(schedule, note);
+    consumer.until(sleep(time)).run_parallel(routes).await.unwrap();
+}
+
+/// Returns three shards whose clocks show ten and a half minutes past an hour, and that hour.
+async fn three_shards() -> ([Billing; 3], SystemTime) {
+    let (first, hour) = at_ten_past().await;
+    let shards = [first, billing(), billing()];
+    for shard in &shards {
+        shard.store().set_clock(hour + 10 * MINUTE + 30 * SECOND);
+    }
+    (shards, hour)
+}
+
+fn minutes_of_all(shards: &[Billing], hour: SystemTime) -> Vec<u64> {
+    let mut all: Vec<u64> = shards.iter().flat_map(|shard| minutes(shard, hour)).collect();
+    all.sort_unstable();
+    all
 }
 
 #[tokio::test(start_paused = true)]
-async fn home_is_marked_again_after_a_restore_and_a_second_one_is_reported() {
-    let shards = [billing(), billing(), billing()];
+async fn shards_in_different_orders_share_one_schedule() {
+    let (shards, hour) = three_shards().await;
+    tokio::join!(
+        with_shards(&shards, &[0, 1], 7 * MINUTE),
+        with_shards(&shards, &[1, 0], 7 * MINUTE)
+    );
+    assert_eq!(minutes_of_all(&shards, hour), Vec::from_iter(11..=17));
+}
+
+/// Each deployment runs beside the one before it for two minutes. A removed shard can come back with its old rows.
+#[tokio::test(start_paused = true)]
+async fn no_three_deployments_of_shards_repeat_or_lose_a_run() {
+    let lists: [&[usize]; 7] = [&[0], &[1], &[0, 1], &[1, 0], &[1, 2], &[2, 0], &[2, 1, 0]];
+    // Shards are added, or removed, but not both at once.
+    let has_all = |list: &[usize], other: &[usize]| other.iter().all(|place| list.contains(place));
+    let may_follow = |list: &[usize], next: &[usize]| has_all(list, next) || has_all(next, list);
+    for first in lists {
+        for second in lists.into_iter().filter(|second| may_follow(first, second)) {
+            for third in lists.into_iter().filter(|third| may_follow(second, third)) {
+                let (shards, hour) = three_shards().await;
+                let deploy = async |place: u32, list| {
+                    sleep(place * 3 * MINUTE).await;
+                    with_shards(&shards, list, 5 * MINUTE).await;
+                };
+                tokio::join!(deploy(0, first), deploy(1, second), deploy(2, third));
+                let (found, expected) = (minutes_of_all(&shards, hour), Vec::from_iter(11..=21));
+                assert_eq!(found, expected, "{first:?}, {second:?}, {third:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn former_home_that_comes_back_repeats_no_run() {
+    let (shards, hour) = three_shards().await;
+    for list in [&[0, 1][..], &[1], &[0, 1], &[0]] {
+        with_shards(&shards, list, 2 * MINUTE).await;
+    }
+    assert_eq!(minutes_of_all(&shards, hour), Vec::from_iter(11..=18));
+}
+
+#[tokio::test(start_paused = true)]
+async fn home_is_marked_again_after_a_restore_and_a_move_is_reported() {
+    let (shards, _) = three_shards().await;
     let backup = shards[0].store().backup();
-    let run = async |order: &[usize]| {
-        let shards: Vec<Billing> = order.iter().map(|place| shards[*place].clone()).collect();
-        let consumer = Consumer::from_store(shards[0].clone()).sharded(shards, |_| 0);
-        let routes = Routes::new(()).schedule(Schedule::every("report", MINUTE).unwrap(), note);
-        consumer.until(sleep(2 * MINUTE)).run_parallel(routes).await.unwrap();
-    };
     let restore = async {
         sleep(SECOND * 5 / 2).await;
         shards[0].store().restore(&backup);
     };
-    tokio::join!(run(&[0, 1]), restore);
-    run(&[1, 0]).await;
+    tokio::join!(with_shards(&shards, &[0, 1], 2 * MINUTE), restore);
+    with_shards(&shards, &[1, 0], 2 * MINUTE).await;
     assert!(effects(&shards[1]).is_empty());
 
-    run(&[1, 2]).await;
-    assert!(!warnings("two shards are marked", run(&[0, 1, 2])).await.is_empty());
+    let removal = async {
+        let later = async {
+            sleep(MINUTE).await;
+            with_shards(&shards, &[1], MINUTE).await;
+        };
+        tokio::join!(with_shards(&shards, &[0, 1], 2 * MINUTE), later);
+    };
+    assert_eq!(warnings("another shard keeps schedules", removal).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
