@@ -188,12 +188,12 @@ async fn shards_in_different_orders_share_one_schedule() {
         with_shards(&shards, &[0, 1], 7 * MINUTE),
         with_shards(&shards, &[1, 0], 7 * MINUTE)
     );
-    assert_eq!(minutes_of_all(&shards, hour), Vec::from_iter(11..=17));
+    assert_eq!(minutes_of_all(&shards, hour), [11, 12, 13, 14, 15, 16, 17]);
 }
 
 /// Each deployment runs beside the one before it for two minutes. A removed shard can come back with its old rows.
 #[tokio::test(start_paused = true)]
-async fn no_three_deployments_of_shards_repeat_or_lose_a_run() {
+async fn deployment_of_other_shards_repeats_and_loses_no_run() {
     let lists: [&[usize]; 7] = [&[0], &[1], &[0, 1], &[1, 0], &[1, 2], &[2, 0], &[2, 1, 0]];
     // Shards are added, or removed, but not both at once.
     let has_all = |list: &[usize], other: &[usize]| other.iter().all(|place| list.contains(place));
@@ -207,7 +207,7 @@ async fn no_three_deployments_of_shards_repeat_or_lose_a_run() {
                     with_shards(&shards, list, 5 * MINUTE).await;
                 };
                 tokio::join!(deploy(0, first), deploy(1, second), deploy(2, third));
-                let (found, expected) = (minutes_of_all(&shards, hour), Vec::from_iter(11..=21));
+                let (found, expected) = (minutes_of_all(&shards, hour), (11..=21).collect::<Vec<_>>());
                 assert_eq!(found, expected, "{first:?}, {second:?}, {third:?}");
             }
         }
@@ -220,7 +220,7 @@ async fn former_home_that_comes_back_repeats_no_run() {
     for list in [&[0, 1][..], &[1], &[0, 1], &[0]] {
         with_shards(&shards, list, 2 * MINUTE).await;
     }
-    assert_eq!(minutes_of_all(&shards, hour), Vec::from_iter(11..=18));
+    assert_eq!(minutes_of_all(&shards, hour), [11, 12, 13, 14, 15, 16, 17, 18]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,7 +231,7 @@ async fn home_is_marked_again_after_a_restore_and_a_move_is_reported() {
         sleep(SECOND * 5 / 2).await;
         shards[0].store().restore(&backup);
     };
-    tokio::join!(with_shards(&shards, &[0, 1], 2 * MINUTE), restore);
+    tokio::join!(with_shards(&shards, &[0], 2 * MINUTE), restore);
     with_shards(&shards, &[1, 0], 2 * MINUTE).await;
     assert!(effects(&shards[1]).is_empty());
 
