@@ -150,7 +150,7 @@ fn begins_early<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> bool {
 /// Work in separate tasks, so that it continues while a handler blocks its thread. It ends with this value.
 struct Background {
     tasks: JoinSet<()>,
-    /// Tasks that release their leases after `stop`, even if the consumer is dropped.
+    /// Tasks that release their leases or finish their transaction after `stop`, even if the consumer is dropped.
     lease_holders: Vec<JoinHandle<()>>,
     stop: CancellationToken,
     /// Stops the timers if the consumer is dropped.
@@ -206,7 +206,8 @@ impl Background {
             self.lease_holders.push(tokio::spawn(firing));
         }
         if !parts.options.schedules.is_empty() {
-            self.until(&stop, timers.keep_visiting());
+            self.lease_holders
+                .push(tokio::spawn(timers.keep_visiting(stop.clone())));
         }
         let own = Arc::clone(parts);
         let is_working =

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::{self, answer, meter};
 use inbox_core::{ConsumerGroup, Error, Result, RetryPolicy, Transactions};
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -53,6 +53,8 @@ pub(crate) struct Timers<B: Broker, S: Transactions> {
     parts: Arc<Parts<B, S>>,
     lateness: Lateness,
     visit_is_wanted: Notify,
+    /// Held while a visit can commit.
+    visit: Mutex<()>,
 }
 
 /// What a process knows of the timers of one shard.
@@ -84,6 +86,7 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
             parts: Arc::clone(parts),
             lateness: Lateness::default(),
             visit_is_wanted: Notify::new(),
+            visit: Mutex::new(()),
         })
     }
 
@@ -172,8 +175,21 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
         })
     }
 
-    /// Visits the schedules that the consumer declares, in an endless loop.
-    pub(crate) async fn keep_visiting(self: Arc<Self>) {
+    /// Visits the schedules that the consumer declares until `stop`. It finishes its visit first, or nobody would report the runs
+    /// that this has skipped.
+    pub(crate) async fn keep_visiting(self: Arc<Self>, stop: CancellationToken) {
+        let stopped = async {
+            stop.cancelled().await;
+            self.visit.lock().await
+        };
+        tokio::select! {
+            biased;
+            _ = stopped => {}
+            () = self.visit_each_home() => {}
+        }
+    }
+
+    async fn visit_each_home(&self) {
         let Parts { shards, options, .. } = &*self.parts;
         let group = shards[0].inbox.group();
         for schedule in &options.schedules {
@@ -253,6 +269,7 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
         if moment.is_paused {
             visitor.last_visit = None;
         }
+        let _visit = self.visit.lock().await;
         let Some(visited) = slots.visit(visitor.schedule, moment, visitor.last_visit).await? else {
             return Ok(NextVisit::After(SHORTEST_INTERVAL));
         };

@@ -4,7 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Consumer, MemoryBroker, Missed, Routes, Schedule};
 use inbox_core::operators::TimerRequest;
-use inbox_core::{BoxError, Checkpoints, ErrorKind, Timer, Transactions};
+use inbox_core::store::internal::{Call, CallKind, Hook, Hooked};
+use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, Result, Timer, Transactions};
 use tokio::time::sleep;
 use tracing::Level;
 
@@ -154,6 +155,33 @@ async fn times_that_an_outage_has_missed_outlast_a_deployment_with_other_times()
     sleep(HOUR).await;
     deploy(&inbox, Some(&every(15)), 25 * MINUTE).await;
     assert_eq!(minutes(&inbox, hour), [20, 40, 60, 75, 90]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_during_a_commit_still_reports_the_skipped_runs() {
+    struct SlowAnswers;
+
+    impl<S: Sync> Hook<S> for SlowAnswers {
+        async fn around<T: Send>(&self, _: &S, call: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+            let answer = work.await;
+            if call.kind == CallKind::Commit {
+                sleep(2 * SECOND).await;
+            }
+            answer
+        }
+    }
+
+    let (inbox, _) = at_ten_past().await;
+    let schedule = Schedule::every("report", MINUTE).unwrap().missed(Missed::Skip);
+    deploy(&inbox, Some(&schedule), SECOND).await;
+    sleep(10 * MINUTE).await;
+    let (store, hook) = (inbox.store().clone(), SlowAnswers);
+    let consumer = Consumer::from_store(Inbox::new(Hooked { store, hook }, "billing").unwrap());
+    let run = async {
+        let routes = Routes::new(()).schedule(schedule, note);
+        consumer.until(sleep(SECOND)).run_parallel(routes).await.unwrap();
+    };
+    assert_eq!(warnings("skipping missed runs", run).await.len(), 1);
 }
 
 /// Runs a process that lists these of the shards, with a run in every minute.
