@@ -4,7 +4,7 @@
 //! moment until which that is known to have been in force. A version is in force
 //!
 //! 1. from the first visit of one of its processes, for as long as they visit the slot;
-//! 2. and after that, if it was the last to do so, until anybody visits it again.
+//! 2. and after that, if it was the last to do so, until anybody visits it again. The slot's rule is that of its last visitor.
 
 use std::time::{Duration, SystemTime};
 
@@ -84,7 +84,14 @@ impl Plan {
             .unwrap_or_default();
         let before: Vec<Version> = courses.iter().map(|course| course.version.clone()).collect();
         let last_visit = at.last_visit.filter(|time| (at.now - GRACE..=at.now).contains(time));
-        let own = arrive(&mut courses, schedule, last_visit.unwrap_or(at.now), at.now);
+        let last_visitor = stored.map(|stored| stored.rule.as_str());
+        let own = arrive(
+            &mut courses,
+            last_visitor,
+            schedule,
+            last_visit.unwrap_or(at.now),
+            at.now,
+        );
 
         let is_unknown = |course: &&Course| matches!(course.times, Times::Unknown) && course.is_due() && !at.is_paused;
         let unknown = courses
@@ -115,7 +122,9 @@ impl Plan {
             let is_recent = before.len() == 1 || new.until < old.until + SIGN_OF_LIFE;
             old.rule == new.rule && old.next == new.next && is_recent
         };
-        let is_news = before.len() != versions.len() || !before.iter().zip(&versions).all(is_same);
+        let is_news = last_visitor != Some(&own.rule)
+            || before.len() != versions.len()
+            || !before.iter().zip(&versions).all(is_same);
         if versions.len() == 1 {
             versions.clear();
         }
@@ -158,15 +167,20 @@ fn courses(schedule: &Schedule, stored: &Recurrence, now: SystemTime) -> Vec<Cou
 }
 
 /// Notes that the version of this process is in force, and returns its place. If it is new, its times begin after `start`.
-fn arrive(courses: &mut Vec<Course>, schedule: &Schedule, start: SystemTime, now: SystemTime) -> usize {
+fn arrive(
+    courses: &mut Vec<Course>,
+    last_visitor: Option<&str>,
+    schedule: &Schedule,
+    start: SystemTime,
+    now: SystemTime,
+) -> usize {
     let rule = schedule.times.to_string();
     let last_sign = courses.iter().map(|course| course.version.until).max().unwrap_or(now);
     let is_own = |course: &Course| course.version.rule == rule && last_sign <= course.version.until + SILENCE;
     let own = courses.iter().position(is_own);
-    if own.is_none() || last_sign + SILENCE < now {
-        if let Some(last) = courses.iter_mut().max_by_key(|course| course.version.until) {
-            last.version.until = now;
-        }
+    let has_visited_last = |course: &&mut Course| last_visitor == Some(&course.version.rule);
+    if let Some(last) = courses.iter_mut().rfind(has_visited_last) {
+        last.version.until = now;
     }
     if let Some(own) = own {
         courses[own].version.until = now;

@@ -158,6 +158,17 @@ async fn times_that_an_outage_has_missed_outlast_a_deployment_with_other_times()
 }
 
 #[tokio::test(start_paused = true)]
+async fn rollback_after_a_short_outage_keeps_the_time_of_the_version_before_it() {
+    let (inbox, hour) = at_ten_past().await;
+    let every = |period| Schedule::every("report", period).unwrap().missed(Missed::RunAll);
+    deploy(&inbox, Some(&every(HOUR)), 45 * SECOND).await;
+    deploy(&inbox, Some(&every(MINUTE)), 10 * SECOND).await;
+    sleep(10 * SECOND).await;
+    deploy(&inbox, Some(&every(HOUR)), 10 * SECOND).await;
+    assert_eq!(minutes(&inbox, hour), [11]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdown_during_a_commit_still_reports_the_skipped_runs() {
     struct SlowAnswers;
 
