@@ -188,6 +188,9 @@ async fn consumer_and_relay_wait_for_a_missing_permission() {
             });
         }
     }
+    // A relay's outage can begin in any of its tasks.
+    let of_relay = |row: &Row| (row.outbox().inbox().group().to_string(), row.gauge.clone());
+    let _relays = OutageGauge::record_groups(rows.iter().map(of_relay).collect());
     let nats = Nats::start_with(&users(&rows, |row| row.is_at_start));
     let admin = connect(&nats, "admin").await;
     let running = join_all(rows.iter().map(|row| row.start(&nats, &admin))).await;

@@ -1,20 +1,28 @@
 //! [`OutageGauge`], which is cheap enough to read in a loop.
 
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, LocalRecorderGuard, Metadata, Recorder, SharedString, Unit};
 
 /// The sum of the gauges `inbox.outages` of one future.
 #[derive(Debug, Clone, Default)]
 pub struct OutageGauge(Arc<AtomicU64>);
 
 impl OutageGauge {
-    /// Records the outages that a future reports.
+    /// Records the outages that a future reports, but not those of the tasks that it spawns.
     pub fn record<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         let mut future = Box::pin(future);
-        poll_fn(move |context| metrics::with_local_recorder(&self, || future.as_mut().poll(context)))
+        let recorder = Outages(move |_: &Key| Some(self.clone()));
+        poll_fn(move |context| metrics::with_local_recorder(&recorder, || future.as_mut().poll(context)))
+    }
+
+    /// Records the outages of these groups in all tasks of this thread, until the result is dropped.
+    pub fn record_groups(gauges: HashMap<String, Self>) -> LocalRecorderGuard<'static> {
+        let of_group = move |key: &Key| key.labels().find_map(|label| gauges.get(label.value())).cloned();
+        metrics::set_default_local_recorder(Box::leak(Box::new(Outages(of_group))))
     }
 
     /// Returns whether the future reports an outage now.
@@ -23,12 +31,14 @@ impl OutageGauge {
     }
 }
 
-impl Recorder for OutageGauge {
+/// Its function chooses the gauge.
+struct Outages<F>(F);
+
+impl<F: Fn(&Key) -> Option<OutageGauge>> Recorder for Outages<F> {
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        if key.name() == "inbox.outages" {
-            Gauge::from_arc(Arc::<AtomicU64>::clone(&self.0))
-        } else {
-            Gauge::noop()
+        match self.0(key) {
+            Some(gauge) if key.name() == "inbox.outages" => Gauge::from_arc(gauge.0),
+            _ => Gauge::noop(),
         }
     }
 
