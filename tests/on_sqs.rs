@@ -8,6 +8,7 @@ mod aws;
 #[path = "system/program.rs"]
 mod program;
 
+use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -69,14 +70,34 @@ impl Queue {
                 .output();
             assert!(killed.as_ref().unwrap().status.signal().is_some(), "{killed:?}");
         }
-        assert_right(&prepare(&mut self.billing(store)).output().unwrap());
+        assert_right(&finish(prepare(&mut self.billing(store))));
     }
 
     fn assert_has_each_invoice(&self) {
-        let received = self.billing(&Store::sqlite()).output().unwrap();
+        let received = finish(&mut self.billing(&Store::sqlite()));
         assert_prints(&received, "296 processed, ");
         assert_prints(&received, ", 296 records");
     }
+}
+
+/// Fails after ten minutes. `billing` waits for ever if the emulator is so slow that each of its answers comes too late.
+fn finish(command: &mut Command) -> Output {
+    let folder = tempfile::tempdir().unwrap();
+    let [stdout, stderr] = ["stdout", "stderr"].map(|name| folder.path().join(name));
+    command.stdout(File::create(&stdout).unwrap());
+    command.stderr(File::create(&stderr).unwrap());
+    let (mut child, deadline) = (command.spawn().unwrap(), Instant::now() + Duration::from_secs(600));
+    while child.try_wait().unwrap().is_none() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    child.kill().unwrap();
+    let output = Output {
+        status: child.wait().unwrap(),
+        stdout: fs::read(stdout).unwrap(),
+        stderr: fs::read(stderr).unwrap(),
+    };
+    assert!(output.status.code().is_some(), "it has not ended by itself: {output:?}");
+    output
 }
 
 #[track_caller]
