@@ -62,12 +62,13 @@ async fn keep_following<S: Transactions>(
     // The end of the last long hold of each limit.
     let mut reported = vec![None; limits.len()];
     while !limits.is_empty() {
-        let Ok(position) = home.find(is_working).await else {
+        // Unlike a schedule, a limit goes on while another shard is down. The draws report errors.
+        let _ = home.find(is_working).await;
+        let Some(position) = home.known() else {
             sleep(PAUSE_AFTER_ERROR / 4).await;
             continue;
         };
         let inbox = &home.shards[position];
-        // The draws report errors.
         if let Ok(read) = rows::read(inbox, PREFIX).await {
             let mut longest = Duration::ZERO;
             for (limit, reported) in limits.iter().zip(&mut reported) {

@@ -30,6 +30,8 @@ pub(crate) struct Circumstances {
     pub(crate) now: SystemTime,
     /// When it has last visited, if it could work all the time since then.
     pub(crate) last_visit: Option<SystemTime>,
+    /// The times up to this one are another shard's. This slot can be left from an earlier time as the home.
+    pub(crate) home_since: Option<SystemTime>,
     /// During a pause, versions come and go, but all times wait.
     pub(crate) is_paused: bool,
     pub(crate) is_run_waiting: bool,
@@ -92,6 +94,12 @@ impl Plan {
             last_visit.unwrap_or(at.now),
             at.now,
         );
+
+        if let Some(since) = at.home_since {
+            for course in courses.iter_mut().filter(|course| course.version.next <= since) {
+                course.pass(since);
+            }
+        }
 
         let is_unknown = |course: &&Course| matches!(course.times, Times::Unknown) && course.is_due() && !at.is_paused;
         let unknown = courses

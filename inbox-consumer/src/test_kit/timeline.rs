@@ -136,10 +136,7 @@ impl Timeline {
 
     /// A visit during a pause fires nothing.
     fn moment(&self, is_paused: bool) -> Moment {
-        Moment {
-            now: self.time(),
-            is_paused,
-        }
+        Moment::new(self.time(), is_paused)
     }
 
     fn time(&self) -> SystemTime {

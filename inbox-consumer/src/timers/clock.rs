@@ -27,10 +27,7 @@ impl Clock {
     pub(super) async fn moment<S: Transactions>(&mut self, slots: &Slots<'_, S>) -> Result<Moment> {
         match self.read(slots).await? {
             Some(moment) => Ok(moment),
-            None => Ok(Moment {
-                now: time_of_a_lease(slots).await?,
-                is_paused: false,
-            }),
+            None => Ok(Moment::new(time_of_a_lease(slots).await?, false)),
         }
     }
 
@@ -43,10 +40,7 @@ impl Clock {
             return Ok(None);
         }
         match rows::read(inbox, TIMERS_PAUSED).await {
-            Ok(read) => Ok(Some(Moment {
-                now: read.now,
-                is_paused: !read.rows.is_empty(),
-            })),
+            Ok(read) => Ok(Some(Moment::new(read.now, !read.rows.is_empty()))),
             Err(error) if rows::is_refusal(&error) => {
                 self.refused_at = Some(Instant::now());
                 Ok(None)

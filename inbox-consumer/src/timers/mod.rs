@@ -29,6 +29,7 @@ pub(crate) use self::slots::Slots;
 use self::turn::Turn;
 pub(crate) use self::visit::Moment;
 use crate::broker::Broker;
+use crate::home::{Found, Place};
 use crate::parts::Parts;
 pub(crate) use crate::schedule::Schedule;
 
@@ -48,6 +49,9 @@ const SHORTEST_INTERVAL: Duration = Duration::from_millis(20);
 const VISIT_PAUSE: RetryPolicy =
     RetryPolicy::never().with_pauses(Duration::from_millis(100), Duration::from_millis(100));
 
+/// A warning says that schedules wait for a shard after this time. Shards also need some to start.
+const PATIENCE_WITH_A_SHARD: Duration = Duration::from_secs(10);
+
 /// The timers and schedules of a running consumer.
 pub(crate) struct Timers<B: Broker, S: Transactions> {
     parts: Arc<Parts<B, S>>,
@@ -55,6 +59,15 @@ pub(crate) struct Timers<B: Broker, S: Transactions> {
     visit_is_wanted: Notify,
     /// Held while a visit can commit.
     visit: Mutex<()>,
+    silence: parking_lot::Mutex<Silence>,
+}
+
+/// Whether a shard keeps the schedules waiting, because it does not say which one is the home.
+#[derive(Clone, Copy)]
+enum Silence {
+    None,
+    Since(Instant),
+    Reported,
 }
 
 /// What a process knows of the timers of one shard.
@@ -87,6 +100,7 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
             lateness: Lateness::default(),
             visit_is_wanted: Notify::new(),
             visit: Mutex::new(()),
+            silence: parking_lot::Mutex::new(Silence::None),
         })
     }
 
@@ -198,9 +212,19 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
                 tracing::warn!(%group, schedule, reason, "the cron expression may not mean what it seems to");
             }
         }
+        let visitor = |schedule| Visitor {
+            schedule,
+            next_visit: Instant::now(),
+            last_visit: None,
+        };
+        let mut visitors: Vec<Visitor<'_>> = options.schedules.iter().map(visitor).collect();
         loop {
             let position = match self.find_home().await {
-                Ok(position) => position,
+                Ok(Some(home)) => home.position,
+                Ok(None) => {
+                    sleep(VISIT_PAUSE.pause_after(1) * 3).await;
+                    continue;
+                }
                 Err(error) => {
                     sleep(pause_after(group, &error, VISIT_PAUSE.pause_after(1) * 3)).await;
                     continue;
@@ -210,31 +234,47 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
             let Some(slots) = Slots::of(&shards[position].inbox, &options.schedules) else {
                 return;
             };
-            self.visit_while_home(position, &slots).await;
+            self.visit_while_home(position, &slots, &mut visitors).await;
         }
     }
 
-    async fn find_home(&self) -> Result<usize> {
+    /// Returns `None` unless all shards agree on the home.
+    async fn find_home(&self) -> Result<Option<Place>> {
         let Parts { shards, home, .. } = &*self.parts;
-        home.find(|position| shards[position].health.is_available()).await
+        match home.find(|position| shards[position].health.is_available()).await? {
+            Found::Home(place) => {
+                *self.silence.lock() = Silence::None;
+                return Ok(Some(place));
+            }
+            Found::NoAnswer(shard) if shards.len() > 1 => self.note_silence_of(shard),
+            Found::NoAnswer(_) | Found::Unsettled => {}
+        }
+        Ok(None)
+    }
+
+    fn note_silence_of(&self, shard: usize) {
+        let mut silence = self.silence.lock();
+        match *silence {
+            Silence::None => *silence = Silence::Since(Instant::now()),
+            Silence::Since(time) if time.elapsed() >= PATIENCE_WITH_A_SHARD => {
+                *silence = Silence::Reported;
+                let group = self.parts.shards[0].inbox.group();
+                tracing::warn!(%group, shard, "schedules wait until all shards answer, so that no run happens in two");
+            }
+            Silence::Since(_) | Silence::Reported => {}
+        }
     }
 
     /// Visits the schedules in a shard, until another one keeps them.
-    async fn visit_while_home(&self, position: usize, slots: &Slots<'_, S>) {
+    async fn visit_while_home(&self, position: usize, slots: &Slots<'_, S>, visitors: &mut [Visitor<'_>]) {
         let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
-        let visitor = |schedule| Visitor {
-            schedule,
-            next_visit: Instant::now(),
-            last_visit: None,
-        };
-        let mut visitors: Vec<Visitor<'_>> = slots.schedules.iter().map(visitor).collect();
         let mut clock = Clock::default();
         while let Some(visitor) = visitors.iter_mut().min_by_key(|visitor| visitor.next_visit) {
             if timeout_at(visitor.next_visit, self.visit_is_wanted.notified())
                 .await
                 .is_ok()
             {
-                for visitor in &mut visitors {
+                for visitor in &mut *visitors {
                     visitor.next_visit = Instant::now();
                 }
                 continue;
@@ -262,8 +302,10 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
     ) -> Result<NextVisit> {
         let mut moment = clock.moment(slots).await?;
         let read_at = Instant::now();
-        if self.find_home().await? != position {
-            return Ok(NextVisit::Elsewhere);
+        match self.find_home().await? {
+            Some(home) if home.position == position => moment.home_since = home.since,
+            Some(_) => return Ok(NextVisit::Elsewhere),
+            None => return Ok(NextVisit::After(VISIT_PAUSE.pause_after(1) * 3)),
         }
         moment.is_paused |= self.parts.shards[position].pause.is_on();
         if moment.is_paused {

@@ -89,7 +89,7 @@ impl<S: Transactions> Slots<'_, S> {
         self.schedules.iter().any(|schedule| schedule.name() == name)
     }
 
-    /// If this shard became the home again, its old slot would repeat the runs since.
+    /// Operators would otherwise see a schedule here that is always late.
     async fn pass_on_moved(&self, row: &PendingMessage) -> Result<()> {
         if row.message.attempt <= PASSES_IN_A_FORMER_HOME {
             let why = "another shard keeps the schedules";

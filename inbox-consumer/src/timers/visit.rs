@@ -21,6 +21,18 @@ pub(crate) struct Moment {
     /// By the store's clock, and not in the future.
     pub(crate) now: SystemTime,
     pub(crate) is_paused: bool,
+    /// When this shard has taken the schedules over from another.
+    pub(crate) home_since: Option<SystemTime>,
+}
+
+impl Moment {
+    pub(crate) const fn new(now: SystemTime, is_paused: bool) -> Self {
+        Self {
+            now,
+            is_paused,
+            home_since: None,
+        }
+    }
 }
 
 /// The result of a visit that no other process has got in the way of.
@@ -38,7 +50,11 @@ impl<S: Transactions> Slots<'_, S> {
     pub(crate) async fn visit(
         &self,
         schedule: &Schedule,
-        Moment { now, is_paused }: Moment,
+        Moment {
+            now,
+            is_paused,
+            home_since,
+        }: Moment,
         last_visit: Option<SystemTime>,
     ) -> Result<Option<Visited>> {
         let key = Slot::of_schedule(self.inbox.group(), schedule.name())?;
@@ -54,6 +70,7 @@ impl<S: Transactions> Slots<'_, S> {
         let circumstances = Circumstances {
             now,
             last_visit,
+            home_since,
             is_paused,
             is_run_waiting: self.is_run_waiting(schedule, stored.as_ref()).await?,
             skips_next: request == Some(TimerRequest::Cancel),

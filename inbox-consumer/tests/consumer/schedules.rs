@@ -1,12 +1,13 @@
 //! Recurring messages.
 
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Consumer, MemoryBroker, Missed, Routes, Schedule};
 use inbox_core::operators::TimerRequest;
 use inbox_core::store::internal::{Call, CallKind, Hook, Hooked};
-use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, Result, Timer, Transactions};
-use tokio::time::sleep;
+use inbox_core::{BoxError, Checkpoints, Error, ErrorKind, Inbox, Result, Timer, Transactions};
+use tokio::time::{Instant, sleep};
 use tracing::Level;
 
 use crate::events::{events, warnings};
@@ -233,10 +234,9 @@ async fn shards_in_different_orders_share_one_schedule() {
 /// Each deployment runs beside the one before it for two minutes. A removed shard can come back with its old rows.
 #[tokio::test(start_paused = true)]
 async fn deployment_of_other_shards_repeats_and_loses_no_run() {
-    let lists: [&[usize]; 7] = [&[0], &[1], &[0, 1], &[1, 0], &[1, 2], &[2, 0], &[2, 1, 0]];
-    // Shards are added, or removed, but not both at once.
-    let has_all = |list: &[usize], other: &[usize]| other.iter().all(|place| list.contains(place));
-    let may_follow = |list: &[usize], next: &[usize]| has_all(list, next) || has_all(next, list);
+    let lists: [&[usize]; 7] = [&[0], &[1], &[0, 1], &[1, 0], &[2, 1], &[2, 0], &[2, 1, 0]];
+    // Without a shard in common, they are different databases.
+    let may_follow = |list: &[usize], next: &[usize]| list.iter().any(|place| next.contains(place));
     for first in lists {
         for second in lists.into_iter().filter(|second| may_follow(first, second)) {
             for third in lists.into_iter().filter(|third| may_follow(second, third)) {
@@ -255,11 +255,61 @@ async fn deployment_of_other_shards_repeats_and_loses_no_run() {
 
 #[tokio::test(start_paused = true)]
 async fn former_home_that_comes_back_repeats_no_run() {
-    let (shards, hour) = three_shards().await;
-    for list in [&[0, 1][..], &[1], &[0, 1], &[0]] {
-        with_shards(&shards, list, 2 * MINUTE).await;
+    let histories: [[&[usize]; 4]; 2] = [[&[0, 1], &[1], &[0, 1], &[0]], [&[0, 1], &[2, 1], &[0, 2], &[1, 0]]];
+    for lists in histories {
+        let (shards, hour) = three_shards().await;
+        for list in lists {
+            with_shards(&shards, list, 2 * MINUTE).await;
+        }
+        assert_eq!(minutes_of_all(&shards, hour), [11, 12, 13, 14, 15, 16, 17, 18]);
     }
-    assert_eq!(minutes_of_all(&shards, hour), [11, 12, 13, 14, 15, 16, 17, 18]);
+}
+
+/// Refuses all requests during this time.
+#[derive(Clone)]
+struct Unreachable(Range<Instant>);
+
+impl<S: Sync> Hook<S> for Unreachable {
+    async fn around<T: Send>(&self, _: &S, _: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        if self.0.contains(&Instant::now()) {
+            return Err(Error::new(ErrorKind::Unavailable, "test: the shard cannot be reached"));
+        }
+        work.await
+    }
+}
+
+/// Runs a process with two shards for five minutes. It cannot reach the second one in the second and third minute.
+async fn with_unreachable_shard(shards: &[Billing]) {
+    let now = Instant::now();
+    let connect = |(shard, time): (&Billing, Range<Instant>)| {
+        let (store, hook) = (shard.store().clone(), Unreachable(time));
+        Inbox::new(Hooked { store, hook }, "billing").unwrap()
+    };
+    let outages = [now..now, now + MINUTE..now + 3 * MINUTE];
+    let listed: Vec<_> = shards.iter().zip(outages).map(connect).collect();
+    let consumer = Consumer::from_store(listed[0].clone()).sharded(listed, |_| 0);
+    let schedule = Schedule::every("report", MINUTE).unwrap().missed(Missed::RunAll);
+    let routes = Routes::new(()).schedule(schedule, note);
+    consumer.until(sleep(5 * MINUTE)).run_parallel(routes).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn schedule_waits_for_a_shard_that_is_down_and_says_so() {
+    let (shards, hour) = three_shards().await;
+    let logged = warnings("schedules wait until all shards", with_unreachable_shard(&shards)).await;
+    assert_eq!(logged.len(), 1);
+    assert_eq!(minutes_of_all(&shards, hour), [11, 12, 13, 14, 15]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn process_that_cannot_reach_the_new_home_repeats_no_run() {
+    let (shards, hour) = three_shards().await;
+    let removal = async {
+        sleep(70 * SECOND).await;
+        with_shards(&shards, &[1], 3 * MINUTE).await;
+    };
+    tokio::join!(with_unreachable_shard(&shards), removal);
+    assert_eq!(minutes_of_all(&shards, hour), [11, 12, 13, 14, 15]);
 }
 
 #[tokio::test(start_paused = true)]
