@@ -185,8 +185,8 @@ const fn split(context: &Context) -> Decision {
     Decision::Again(Again::AtMost(context.size.div_ceil(2)))
 }
 
-fn fail<T>(job: &Job<T>, error: &Error, retry: RetryPolicy) -> Decision {
-    let attempt = job.message().attempt;
+fn fail<T>(job: &Job<T>, error: &Error, usual: RetryPolicy) -> Decision {
+    let (attempt, retry) = (job.message().attempt, job.retry(usual));
     let error = error.clone();
     match error.delay() {
         _ if matches!(job.task, Task::Park(_)) || matches!(job.progress, Progress::Parked(_)) => {

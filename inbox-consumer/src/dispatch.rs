@@ -38,12 +38,14 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
         role: watch::Receiver<Result<Role>>,
         broker: BrokerSource<'p, B, S, T>,
     ) -> Self {
+        let mut scheduler = Scheduler::new(&parts.options);
+        scheduler.caps.has_store = parts.keeps_pending();
         Self {
             parts,
             role,
             broker,
             store: StoreSource::new(parts),
-            scheduler: Scheduler::new(&parts.options),
+            scheduler,
             has_been_ready: false,
         }
     }
@@ -115,6 +117,9 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
             } else {
                 start(batch);
             }
+        }
+        if is_active {
+            self.store.call(&mut self.scheduler.caps, now);
         }
         let has_ready_jobs = self.scheduler.has_ready_jobs();
         parts.commits.head_start.set_wanted(has_ready_jobs);

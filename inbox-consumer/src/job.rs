@@ -1,14 +1,16 @@
 //! [`Job`]: a message that the consumer works on.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::HandlerProgress;
-use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage};
+use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage, RetryPolicy};
 use tokio::time::Instant;
 use tracing::Span;
 
 use crate::conflicts::Conflicts;
 use crate::outage::Outage;
+use crate::policy::Policy;
 use crate::receipts::DeliveryNumber;
 
 /// A message that the consumer works on. `T` is the result of the step before the transaction.
@@ -34,6 +36,10 @@ pub(crate) struct JobState<T> {
     pub(crate) not_before: Option<Instant>,
     /// Whether it waits until then for the rate limit of its route.
     pub(crate) is_in_line: bool,
+    /// Whether it waits until then, or has waited in vain, for a place under the cap of its route.
+    pub(crate) is_seated: bool,
+    /// `None` if its route is like the consumer.
+    pub(crate) policy: Option<Arc<Policy>>,
     /// Kept if the transaction has to run again, because the step can be slow or have effects.
     pub(crate) prepared: Option<T>,
     pub(crate) progress: Progress,
@@ -46,6 +52,15 @@ pub(crate) struct JobState<T> {
     pub(crate) outage: Option<Outage>,
     /// The span for all log events about the message.
     pub(crate) span: Span,
+}
+
+/// What a rate limit needs to know of a job.
+#[derive(Clone, Copy)]
+pub(crate) struct Applicant<'j> {
+    pub(crate) policy: Option<&'j Policy>,
+    pub(crate) error: &'j str,
+    pub(crate) has_waited: bool,
+    pub(crate) is_prepared: bool,
 }
 
 /// Where a message is from.
@@ -66,6 +81,8 @@ pub(crate) enum Task {
     Fail(Error),
     /// Postpone the message without running the handler, so that another consumer takes it.
     PassOn(Error),
+    /// Let the message wait in the store for this reason, because its route is full.
+    JoinLine(String),
     /// Let the store take the message over from the broker.
     Park(Parking),
 }
@@ -149,6 +166,8 @@ impl<T> JobState<T> {
             company: Company::AtMost(batch),
             not_before: None,
             is_in_line: false,
+            is_seated: false,
+            policy: None,
             prepared: None,
             progress: Progress::Untouched,
             is_begun: false,
@@ -164,6 +183,33 @@ impl<T> JobState<T> {
 
     pub(crate) fn key(&self) -> Option<&str> {
         self.pending.ordering_key.as_deref()
+    }
+
+    /// Returns the retry policy of its route, given the consumer's.
+    pub(crate) fn retry(&self, usual: RetryPolicy) -> RetryPolicy {
+        self.policy
+            .as_ref()
+            .map_or(usual, |policy| policy.overrides.retry(usual))
+    }
+
+    /// Returns the time limit of its route, given the consumer's.
+    pub(crate) fn timeout(&self, usual: Duration) -> Duration {
+        let own = self.policy.as_ref().and_then(|policy| policy.overrides.handler_timeout);
+        own.unwrap_or(usual)
+    }
+
+    /// Returns the cap under which it needs a place for its task.
+    pub(crate) fn cap(&self) -> Option<usize> {
+        self.policy.as_ref()?.cap.filter(|_| matches!(self.task, Task::Handle))
+    }
+
+    pub(crate) fn applicant(&self) -> Applicant<'_> {
+        Applicant {
+            policy: self.policy.as_deref(),
+            error: &self.pending.error,
+            has_waited: self.is_in_line,
+            is_prepared: self.prepared.is_some(),
+        }
     }
 
     pub(crate) fn delivery(&self, compares_payloads: bool) -> Delivery {

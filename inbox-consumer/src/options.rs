@@ -8,11 +8,20 @@ use inbox_core::{Message, RetryPolicy};
 
 use crate::checkpointing::Checkpointing;
 pub(crate) use crate::durations::YEAR;
+use crate::policy::{Cap, Policy};
 use crate::rate::Rate;
 use crate::schedule::Schedule;
 
-/// The limits of routes, each with the description of its route. The selector returns the place of a message's limit.
-pub(crate) type RouteLimits = (Vec<(String, Rate)>, Selector<Option<usize>>);
+/// What routes have of their own.
+#[derive(Debug, Default)]
+pub(crate) struct Policies {
+    /// `None` if all routes are like their consumer.
+    pub(crate) of_message: Option<Selector<Option<Arc<Policy>>>>,
+    /// Each with the words for what it limits.
+    pub(crate) limits: Vec<(String, Rate)>,
+    pub(crate) caps: Vec<Cap>,
+    pub(crate) longest_timeout: Option<Duration>,
+}
 
 #[derive(Debug)]
 pub(crate) struct Options {
@@ -49,7 +58,7 @@ pub(crate) struct Options {
     pub(crate) shard_version: Option<u32>,
     pub(crate) schedules: Vec<Schedule>,
     pub(crate) rate: Option<Rate>,
-    pub(crate) route_limits: Option<RouteLimits>,
+    pub(crate) policies: Policies,
     pub(crate) clock: Clock,
 }
 
@@ -139,13 +148,23 @@ impl Default for Options {
             shard_version: None,
             schedules: Vec::new(),
             rate: None,
-            route_limits: None,
+            policies: Policies::default(),
             clock: Clock::OfTheStore,
         }
     }
 }
 
 impl Options {
+    pub(crate) fn policy_of(&self, message: &Message) -> Option<Arc<Policy>> {
+        self.policies.of_message.as_ref()?.0(message)
+    }
+
+    /// Returns the longest time limit of any step or handler.
+    pub(crate) fn longest_timeout(&self) -> Duration {
+        self.handler_timeout
+            .max(self.policies.longest_timeout.unwrap_or_default())
+    }
+
     pub(crate) const fn is_leased(&self) -> bool {
         matches!(self.step, Step::Leased)
     }

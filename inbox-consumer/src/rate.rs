@@ -11,14 +11,12 @@ use crate::durations::YEAR;
 pub(crate) struct Rate {
     pub(crate) runs: u32,
     pub(crate) period: Duration,
-    /// Whether a run is the step of a route. Its handler is then free, so that no result of a step is thrown away.
-    pub(crate) counts_steps: bool,
 }
 
 impl Rate {
     /// Returns the time that one run uses up. `scope` says what is limited.
     pub(crate) fn interval(self, scope: &str) -> Result<Duration> {
-        let Self { runs, period, .. } = self;
+        let Self { runs, period } = self;
         let is_allowed = |interval: &Duration| (Duration::from_micros(1)..=YEAR).contains(interval);
         period.checked_div(runs).filter(is_allowed).ok_or_else(|| {
             let why = format!("allow {scope} from one run per year to a million per second");

@@ -119,7 +119,7 @@ impl LiveStatus {
 
     /// The status is [`Status::Stopped`] once the result is dropped.
     pub(crate) fn run(&self, options: &Options) -> Running {
-        self.0.lock().patience = options.handler_timeout.min(YEAR) + GRACE;
+        self.0.lock().patience = options.longest_timeout().min(YEAR) + GRACE;
         self.set_shutdown_timeout(options.shutdown_timeout);
         Running(self.clone())
     }

@@ -47,7 +47,7 @@
 //! | detecting producers that reuse ids | [`Delivery`], [`Fingerprint`] |
 //! | effects outside the database | [`Inbox::process_leased`], [`Lease`] |
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
-//! | work for later | [`Inbox::enqueue`], [`NewMessage`], [`Inbox::set_timer`], [`Timer`] |
+//! | work for later | [`Inbox::enqueue`], [`NewMessage`], [`Inbox::set_timer`], [`Inbox::request_run`], [`Timer`] |
 //! | tools for operators | [`operators`], [`Inbox::repair`], [`Inbox::pause`], [`Inbox::checkpoints`], [`input`] |
 //! | unit tests | [`MemoryInbox`] |
 //! | authors of stores | [`store`] |

@@ -20,6 +20,15 @@ impl SqliteTable {
         self.change_timer(tx, &TimerChange::set(group, timer)?).map(drop)
     }
 
+    /// Asks for one more run of a job of `group` in `tx`, like [`Inbox::request_run`](inbox_core::Inbox::request_run).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::request_run`](inbox_core::Inbox::request_run).
+    pub fn request_run_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, job: Timer) -> Result<()> {
+        self.change_timer(tx, &TimerChange::request(group, job)?).map(drop)
+    }
+
     /// Cancels a timer of `group` in `tx`, like [`Inbox::cancel_timer`](inbox_core::Inbox::cancel_timer).
     ///
     /// # Errors

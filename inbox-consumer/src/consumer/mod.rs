@@ -327,11 +327,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Begins at most `runs` steps or handlers per `period`, in all processes of the group together. It works like
     /// [`Route::rate_limit`](crate::Route::rate_limit), but messages wait in the consumer, which fetches no more meanwhile.
     pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
-        self.options.rate = Some(Rate {
-            runs,
-            period,
-            counts_steps: false,
-        });
+        self.options.rate = Some(Rate { runs, period });
         self
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_core::Message;
 
-use crate::options::{Options, RouteLimits, Selector, Step};
+use crate::options::{Options, Policies, Selector, Step};
 use crate::schedule::Schedule;
 
 /// What routes need of their consumer.
@@ -20,7 +20,7 @@ pub struct Plan {
     /// Describes a message if it matches no route.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
     pub(crate) schedules: Vec<Schedule>,
-    pub(crate) limits: Option<RouteLimits>,
+    pub(crate) policies: Policies,
 }
 
 /// The ordering key of a message, as its route sees it.
@@ -37,7 +37,7 @@ pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 
 impl Plan {
     pub(crate) fn apply_to(self, options: &mut Options) {
-        (options.unknown_type, options.route_limits) = (self.unknown_type, self.limits);
+        (options.unknown_type, options.policies) = (self.unknown_type, self.policies);
         options.schedules.extend(self.schedules);
         if let Some(lease) = self.lease {
             options.lease_steps(lease);

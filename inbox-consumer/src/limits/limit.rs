@@ -6,7 +6,6 @@ use inbox_core::{Inbox, Result, Transactions};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::line;
 use super::row::{Draw, Row};
 use crate::durations::YEAR;
 use crate::rate::Rate;
@@ -30,6 +29,14 @@ const LONGEST_OWN_HOLD: Duration = Duration::from_secs(60);
 /// The pause after a draw has failed.
 pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
+/// Version 0.1.4 gives this reason for all routes. A consumer that takes such a message finds out its route.
+pub(super) const FORMER_REASON: &str = "it waits for the rate limit of its route";
+
+/// Returns the reason of the messages that wait for a limit. It is part of the stored format.
+pub(super) fn reason(scope: &str) -> String {
+    format!("it waits for the rate limit of {scope}")
+}
+
 /// Where a message is in the order of those under a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
@@ -51,9 +58,8 @@ pub(super) enum Wait {
 
 pub(super) struct Limit {
     pub(super) row: Row,
-    /// The reason of its [line](line).
+    /// The reason of its [line](crate::line).
     pub(super) reason: String,
-    pub(super) counts_steps: bool,
     state: Mutex<State>,
 }
 
@@ -86,9 +92,8 @@ impl Limit {
     pub(super) fn new(scope: String, rate: Rate) -> Result<Self> {
         let (interval, now) = (rate.interval(&scope)?, Instant::now());
         Ok(Self {
-            reason: line::reason(&scope),
+            reason: reason(&scope),
             row: Row::new(scope, interval)?,
-            counts_steps: rate.counts_steps,
             state: Mutex::new(State {
                 drawn: 1,
                 left: 1,

@@ -1,33 +1,30 @@
 //! [`Limits`]: the rate limits of a consumer and its routes.
 //!
 //! A message under the consumer's limit waits in the process, so that the consumer stops fetching. One under the limit of a
-//! route must let other routes pass: it waits here briefly, and otherwise in the store's [line](line).
+//! route must let other routes pass: it waits here briefly, and otherwise in the store's [line](crate::line).
 
 mod limit;
-mod line;
 mod row;
 mod tending;
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::for_consumers::{self, answer};
-use inbox_core::{Error, ErrorKind, Inbox, Message, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions};
 use tokio::time::Instant;
 
-use self::limit::{LONGEST_HOLD_HINT, Limit, Standing, Wait};
-use self::line::FORMER_REASON;
+use self::limit::{FORMER_REASON, LONGEST_HOLD_HINT, Limit, Standing, Wait};
 pub(crate) use self::tending::keep_tending;
 use crate::decision::{Again, Decision};
 use crate::home::Home;
-use crate::job::{Job, Origin, Task};
-use crate::options::{Clock, Options, Selector, Step};
+use crate::job::Applicant;
+use crate::options::{Clock, Options, Step};
+use crate::policy::Policy;
 
 pub(crate) struct Limits<S> {
     home: Arc<Home<S>>,
     of_consumer: Option<Limit>,
-    of_routes: Option<(Vec<Limit>, Selector<Option<usize>>)>,
+    of_routes: Vec<Limit>,
     has_steps: bool,
 }
 
@@ -38,14 +35,9 @@ impl<S: Transactions> Limits<S> {
             .rate
             .map(|rate| Limit::new("the consumer".into(), rate))
             .transpose()?;
-        let of_routes = options.route_limits.as_ref().map(|(rates, selector)| {
-            let limits = rates
-                .iter()
-                .map(|(route, rate)| Limit::new(format!("the route {route}"), *rate));
-            Ok::<_, Error>((limits.collect::<Result<_>>()?, selector.clone()))
-        });
-        let of_routes = of_routes.transpose()?;
-        if (of_consumer.is_none() && of_routes.is_none()) || options.clock == Clock::OfATest {
+        let of_route = |(scope, rate): &(String, _)| Limit::new(scope.clone(), *rate);
+        let of_routes: Vec<Limit> = options.policies.limits.iter().map(of_route).collect::<Result<_>>()?;
+        if (of_consumer.is_none() && of_routes.is_empty()) || options.clock == Clock::OfATest {
             return Ok(None);
         }
         if home.shards[0].store().checkpoints().is_none() {
@@ -71,55 +63,16 @@ impl<S: Transactions> Limits<S> {
         }
     }
 
-    /// Removes the jobs of a shard's batch that have to wait, and returns what happens to them.
-    pub(crate) async fn admit<T>(&self, shard: &Inbox<S>, jobs: &mut Vec<Job<T>>) -> Vec<(Job<T>, Decision)> {
-        let limited_keys = self.keys_to_check(jobs);
-        let blocked = blocked_keys(shard, &limited_keys).await.unwrap_or(limited_keys);
-        let (mut waiting, mut keys) = (Vec::new(), HashSet::new());
-        for job in std::mem::take(jobs) {
-            let decision = match job.task {
-                _ if job.key().is_some_and(|key| keys.contains(key)) => Some(Decision::Again(Again::Unchanged)),
-                Task::Handle if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::Queue),
-                Task::Handle => {
-                    let (message, is_prepared) = (job.message(), job.prepared.is_some());
-                    self.decide(message, &job.pending.error, job.is_in_line, is_prepared)
-                        .await
-                }
-                _ => None,
-            };
-            if let Some(decision) = decision {
-                keys.extend(job.key().map(str::to_owned));
-                waiting.push((job, decision));
-            } else {
-                jobs.push(job);
-            }
-        }
-        waiting
-    }
-
-    /// Returns the keys of deliveries under the limit of a route. One that has to wait for its key must use no run, and no step.
-    fn keys_to_check<T>(&self, jobs: &[Job<T>]) -> Vec<String> {
-        let is_new =
-            |job: &&Job<T>| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
-        let with_key = jobs
-            .iter()
-            .filter(is_new)
-            .filter_map(|job| Some((job.key()?, job.message())));
-        let limited = with_key.filter(|(_, message)| self.of_route(message).is_some());
-        let mut keys: Vec<String> = limited.map(|(key, _)| key.to_owned()).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        keys
-    }
-
     /// Returns `None` if the message may run now.
-    async fn decide(&self, message: &Message, error: &str, has_waited: bool, is_prepared: bool) -> Option<Decision> {
-        let of_route = self
-            .of_route(message)
-            .filter(|limit| !(limit.counts_steps && is_prepared));
+    pub(crate) async fn decide(&self, message: Applicant<'_>) -> Option<Decision> {
+        let of_route = self.of_route(
+            message
+                .policy
+                .filter(|policy| !(policy.has_step && message.is_prepared)),
+        );
         if let Some(limit) = of_route {
-            let standing = match has_waited {
-                _ if error == limit.reason || error == FORMER_REASON => Standing::Called,
+            let standing = match message.has_waited {
+                _ if message.error == limit.reason || message.error == FORMER_REASON => Standing::Called,
                 true => Standing::Waiting,
                 false => Standing::New,
             };
@@ -143,8 +96,8 @@ impl<S: Transactions> Limits<S> {
     }
 
     /// Takes back the runs of a message whose handler has not run, such as a duplicate, unless a step can have used them.
-    pub(crate) async fn give_back(&self, message: &Message) {
-        let of_route = self.of_route(message).filter(|limit| !limit.counts_steps);
+    pub(crate) async fn give_back(&self, policy: Option<&Policy>) {
+        let of_route = self.of_route(policy.filter(|policy| !policy.has_step));
         for limit in of_route
             .into_iter()
             .chain(self.of_consumer.as_ref().filter(|_| !self.has_steps))
@@ -153,37 +106,23 @@ impl<S: Transactions> Limits<S> {
         }
     }
 
-    /// Holds back all messages under the limit of this one, if it has one. Returns the reason and the hint with which it then waits.
-    pub(crate) async fn hold(&self, message: &Message, delay: Duration, why: &str) -> Option<(String, Duration)> {
-        let limit = self.of_route(message).or(self.of_consumer.as_ref())?;
+    /// Holds back all messages under the limit of one with this policy, if it has one. Returns the reason and the hint with which it then waits.
+    pub(crate) async fn hold(&self, policy: Option<&Policy>, delay: Duration, why: &str) -> Option<(String, Duration)> {
+        let limit = self.of_route(policy).or(self.of_consumer.as_ref())?;
         limit.hold(self.inbox()?, delay, why).await;
         Some((limit.reason.clone(), delay.min(LONGEST_HOLD_HINT)))
     }
 
     fn all(&self) -> impl Iterator<Item = &Limit> {
-        self.of_routes
-            .iter()
-            .flat_map(|(limits, _)| limits)
-            .chain(&self.of_consumer)
+        self.of_routes.iter().chain(&self.of_consumer)
     }
 
-    fn of_route(&self, message: &Message) -> Option<&Limit> {
-        let (limits, selector) = self.of_routes.as_ref()?;
-        limits.get(selector.0(message)?)
+    fn of_route(&self, policy: Option<&Policy>) -> Option<&Limit> {
+        self.of_routes.get(policy?.limit?)
     }
 
     /// Returns the shard that has the rows, once that is known.
     fn inbox(&self) -> Option<&Inbox<S>> {
         self.home.known().map(|position| &self.home.shards[position])
     }
-}
-
-async fn blocked_keys<S: Transactions>(shard: &Inbox<S>, keys: &[String]) -> Result<Vec<String>> {
-    let Some(store) = shard.store().pending().filter(|_| !keys.is_empty()) else {
-        return Ok(Vec::new());
-    };
-    let mut tx = answer(shard, shard.store().begin()).await?;
-    let blocked = answer(shard, store.blocked_keys(&mut tx, shard.group(), keys)).await;
-    let _ = for_consumers::roll_back(shard, tx).await;
-    blocked
 }

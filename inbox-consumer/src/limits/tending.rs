@@ -11,10 +11,10 @@ use inbox_core::{Inbox, Result, Transactions};
 use tokio::time::sleep;
 
 use super::Limits;
-use super::limit::{Limit, PAUSE_AFTER_ERROR};
-use super::line::{self, FORMER_REASON, Line};
+use super::limit::{self, FORMER_REASON, Limit, PAUSE_AFTER_ERROR};
 use super::row::SIGN_OF_LIFE;
 use crate::home::Home;
+use crate::line::Line;
 use crate::rows;
 
 /// How soon a process notices that a hold has begun or ended elsewhere.
@@ -158,7 +158,7 @@ async fn free<S: Transactions>(shards: &[Inbox<S>], row: &LimitRow) -> Result<()
     let reason = if row.scope.is_empty() {
         FORMER_REASON.into()
     } else {
-        line::reason(&row.scope)
+        limit::reason(&row.scope)
     };
     for shard in shards {
         let mut line = Line::new(shard, &reason);

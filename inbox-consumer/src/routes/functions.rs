@@ -15,10 +15,12 @@ pub(super) type Call<'a, T = ()> = BoxFuture<'a, Result<T, BoxError>>;
 /// `&Message` as its fourth. `E` is any error that converts into [`BoxError`].
 #[diagnostic::on_unimplemented(
     message = "this function is not a handler for these routes",
-    label = "expected `async fn(tx: &mut Tx, payload: Json<T>, state: &{State}) -> Result<(), BoxError>`",
+    label = "expected `async fn(tx: &mut Tx, payload: P, state: &{State}) -> Result<(), BoxError>`",
     note = "write `async` before `fn`, or before a closure",
     note = "take the transaction first, as `&mut`, and with the same type as the other routes",
-    note = "take the payload second; `&{State}` and `&Message` can follow, as references and in this order",
+    note = "if the function needs no transaction, add it with `on_step`; it then runs at least once",
+    note = "take the payload second, such as `Json<T>` or `String`; for a schedule, take its time as `SystemTime`, or `(): ()`",
+    note = "`&{State}` and `&Message` can follow, as references and in this order",
     note = "return `Result<(), BoxError>`, and end with `Ok(())`",
     note = "keep no value across an `.await` that is not `Send`"
 )]
@@ -32,7 +34,8 @@ pub trait RouteFn<'a, Tx, P, State, Shape>: Send + Sync + 'static {
 #[diagnostic::on_unimplemented(
     message = "this function is not a step for these routes",
     label = "expected `async fn(payload: Json<T>, state: &{State}) -> Result<Prepared, BoxError>`",
-    note = "a step is `async`, and has no transaction; `&{State}` and `&Message` can follow the payload, in this order"
+    note = "a step is `async`, and has no transaction; `&{State}` and `&Message` can follow the payload, in this order",
+    note = "for `on_step`, return `Result<(), BoxError>`"
 )]
 pub trait StepFn<'a, P, State, T, Shape>: Send + Sync + 'static {
     #[doc(hidden)]

@@ -5,10 +5,12 @@ mod endpoint;
 mod functions;
 mod keys;
 mod payload;
+mod policies;
 mod route;
 
 use std::borrow::Cow;
 use std::fmt;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,8 +28,7 @@ pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
 use crate::handler::Handler;
 use crate::handler::plan::{Plan, Stepped};
-use crate::options::{RouteLimits, Selector};
-use crate::rate::Rate;
+use crate::options::Selector;
 use crate::schedule::Schedule;
 
 /// A route without an endpoint ignores its messages.
@@ -146,13 +147,34 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     ) -> Self {
         let endpoint = WithStep::new(step, handler, Arc::clone(&self.state));
         let mut route = route.into();
-        route.rate = route.rate.map(|rate| Rate {
-            counts_steps: true,
-            ..rate
-        });
+        route.has_step = true;
         self.table.push((route, Some(Box::new(endpoint))));
         self.has_steps = true;
         self
+    }
+
+    /// Adds a route that is only a [step](Self::on_prepared), for work that writes nothing to your database. Afterwards, a
+    /// transaction records the message, and runs the [wrappers](Self::around).
+    ///
+    /// **The step runs at least once, not exactly once.** It runs again if it fails, or if its process ends before that commit.
+    /// Without a [lease](Self::leased), it also runs for each duplicate from a broker, and before its ordering key is free. So
+    /// give the other service the message's [id](Message::id) as an idempotency key, if it takes one.
+    ///
+    /// ```
+    /// # use inbox_consumer::Routes;
+    /// # use inbox_core::{BoxError, MemoryTx};
+    /// async fn send_mail(address: String) -> Result<(), BoxError> {
+    ///     Ok(()) // calls the mail service
+    /// }
+    ///
+    /// let routes: Routes<MemoryTx<()>> = Routes::new(()).on_step("mails.send", send_mail);
+    /// ```
+    pub fn on_step<P: Payload, Shape: 'static>(
+        self,
+        route: impl Into<Route>,
+        step: impl for<'a> StepFn<'a, P, State, (), Shape>,
+    ) -> Self {
+        self.on_prepared(route, step, |_: &mut Tx, (): ()| ready(Ok::<(), BoxError>(())))
     }
 
     /// Adds a recurring message, and its handler. As its payload, the handler can take the time that its run stands for.
@@ -278,20 +300,6 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         }))
     }
 
-    /// Returns `None` if no route has a rate limit.
-    fn limits(&self) -> Option<RouteLimits> {
-        let (mut rates, mut routes) = (Vec::new(), Vec::new());
-        for (route, _) in &self.table {
-            routes.push((route.clone(), route.rate.map(|_| rates.len())));
-            rates.extend(route.rate.map(|rate| (route.to_string(), rate)));
-        }
-        let place = move |message: &Message| {
-            let candidate = Candidate::new(message);
-            routes.iter().find(|(route, _)| route.matches(&candidate))?.1
-        };
-        (!rates.is_empty()).then(|| (rates, Selector(Arc::new(place) as _)))
-    }
-
     fn mistake(&self) -> Option<String> {
         if self.table.iter().all(|(_, endpoint)| endpoint.is_none()) {
             return Some("there is no route with a handler; add one with `on`".into());
@@ -319,6 +327,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
         if let Some(mistake) = self.mistake() {
             return Err(Error::new(ErrorKind::InvalidInput, mistake));
         }
+        let policies = policies::of(self.table.iter().map(|(route, _)| route));
         let routes = self.table.iter();
         let keys = Keys {
             routes: routes
@@ -334,7 +343,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
             order: keys.into_selector(),
             unknown_type: Some(self.unknown_type()),
             schedules: self.schedules.clone(),
-            limits: self.limits(),
+            policies: policies.map_err(|mistake| Error::new(ErrorKind::InvalidInput, mistake))?,
         })
     }
 

@@ -27,6 +27,7 @@ use inbox_core::{BoxError, Error, Message};
     label = "the handler's second argument must be an owned `Payload`",
     note = "for JSON, write `Json(value): Json<YourType>`, derive `serde::Deserialize`, and enable the feature `json`",
     note = "if you have written that, import `inbox::Json`, not `axum::Json` or the `Json` of another crate",
+    note = "for a schedule, take the time of its run as `SystemTime`",
     note = "you can also take `String`, `Vec<u8>`, `Message` or `()`, or implement `Payload`"
 )]
 pub trait Payload: Sized + Send + 'static {

@@ -1,7 +1,8 @@
-//! [`Route`]: which messages a handler gets, and in which order.
+//! [`Route`]: which messages a handler gets, in which order, and under which policy.
 
 use std::borrow::Cow;
 use std::fmt;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,6 +14,7 @@ use inbox_core::{Message, Result};
 use super::Payload;
 use super::candidate::Candidate;
 use crate::options::Selector;
+use crate::policy::Overrides;
 use crate::rate::Rate;
 
 /// Reads an ordering key. Returns `None` if the payload cannot be decoded.
@@ -22,7 +24,7 @@ pub(super) fn key_fn<P: Payload, K: ToString>(key: impl Fn(P) -> K + Send + Sync
     Selector(Arc::new(move |message| Some(key(P::decode(message).ok()?).to_string())))
 }
 
-/// Says which messages a handler gets, and in which order. A plain text stands for [`Route::subject`].
+/// Says which messages a handler gets, in which order, and under which policy. A plain text stands for [`Route::subject`].
 ///
 /// ```
 /// use inbox_consumer::Route;
@@ -30,13 +32,19 @@ pub(super) fn key_fn<P: Payload, K: ToString>(key: impl Fn(P) -> K + Send + Sync
 /// let all_countries = Route::subject("orders.*.created");
 /// let by_type = Route::cloud_event("com.example.order.paid").in_order_of(|customer: String| customer);
 /// let at_once = Route::header("Type", "PageViewed").unordered();
+/// let slow = Route::subject("videos.convert").concurrency(2).attempts(3);
 /// ```
 #[derive(Debug, Clone)]
 #[must_use = "a route does nothing until it has a handler"]
 pub struct Route {
     matcher: Matcher,
     pub(super) ordering: Ordering,
+    pub(super) overrides: Overrides,
+    pub(super) concurrency: Option<usize>,
     pub(super) rate: Option<Rate>,
+    /// Set if other routes can share its rate limit.
+    pub(super) limit_name: Option<String>,
+    pub(super) has_step: bool,
     /// Whether the log has said that this route gets envelopes of CloudEvents.
     has_warned: Arc<AtomicBool>,
 }
@@ -101,6 +109,34 @@ impl Route {
         self
     }
 
+    /// Replaces the consumer's [attempts](crate::Consumer::attempts) for this route. Zero counts as one.
+    pub fn attempts(mut self, attempts: u32) -> Self {
+        self.overrides.attempts = Some(NonZeroU32::new(attempts).unwrap_or(NonZeroU32::MIN));
+        self
+    }
+
+    /// Replaces the consumer's [backoff](crate::Consumer::backoff) for this route.
+    pub const fn backoff(mut self, first: Duration, longest: Duration) -> Self {
+        self.overrides.backoff = Some((first, longest));
+        self
+    }
+
+    /// Replaces the consumer's [time limit](crate::Consumer::handler_timeout) for this route's step, and for its handler.
+    pub const fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.overrides.handler_timeout = Some(timeout);
+        self
+    }
+
+    /// Runs at most this many of the route's messages at once in one process, from the step to the commit. Zero counts as one. Give
+    /// the consumer a higher [concurrency](crate::Consumer::concurrency), so that other routes have workers left.
+    ///
+    /// Further messages wait as under a [rate limit](Self::rate_limit): they use no attempt and no worker, and hold up only later
+    /// messages with their ordering key. Each message of the route runs in a batch of its own.
+    pub fn concurrency(mut self, messages: usize) -> Self {
+        self.concurrency = Some(messages.max(1));
+        self
+    }
+
     /// Begins at most `runs` of this route's step per `period`, in all processes of the group together. Retries count. Without a
     /// step, it limits the handler, but handlers that have waited for the database can then begin together.
     ///
@@ -114,12 +150,22 @@ impl Route {
     /// This requires a store with [checkpoints](inbox_core::Checkpoints). The consumer refuses to start without their table, and
     /// unless the rate is from one per year to a million per second.
     pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
-        self.rate = Some(Rate {
-            runs,
-            period,
-            counts_steps: false,
-        });
+        self.rate = Some(Rate { runs, period });
         self
+    }
+
+    /// Like [`rate_limit`](Self::rate_limit), but all routes of the group that give the same `name` share the limit, and its holds.
+    /// The consumer refuses to start if two of them have different rates.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_consumer::Route;
+    /// let to_carrier = |subject| Route::subject(subject).shared_rate_limit("carrier", 100, Duration::from_secs(1));
+    /// let (labels, pickups) = (to_carrier("labels.print"), to_carrier("pickups.order"));
+    /// ```
+    pub fn shared_rate_limit(mut self, name: impl Into<String>, runs: u32, period: Duration) -> Self {
+        self.limit_name = Some(name.into());
+        self.rate_limit(runs, period)
     }
 
     /// Matches this subject, even if it looks like a pattern.
@@ -131,7 +177,11 @@ impl Route {
         Self {
             matcher,
             ordering: Ordering::OfTheConsumer,
+            overrides: Overrides::default(),
+            concurrency: None,
             rate: None,
+            limit_name: None,
+            has_step: false,
             has_warned: Arc::default(),
         }
     }

@@ -14,6 +14,8 @@ pub(super) struct KeyQueue<T> {
     load: BySource<Load>,
     /// The number of batches from the store since the last one from the broker.
     store_turns: u32,
+    /// When it has returned from its last turn, in the order of arrivals.
+    pub(super) returned: u64,
 }
 
 impl<T> Default for KeyQueue<T> {
@@ -22,6 +24,7 @@ impl<T> Default for KeyQueue<T> {
             jobs: BySource::default(),
             load: BySource::default(),
             store_turns: 0,
+            returned: 0,
         }
     }
 }
@@ -37,6 +40,11 @@ impl<T> KeyQueue<T> {
     /// Returns the job that runs next. Jobs from the store are older than those from the broker.
     pub(super) fn next(&self) -> Option<&Job<T>> {
         self.first(Source::Store).or_else(|| self.first(Source::Broker))
+    }
+
+    pub(super) fn next_mut(&mut self) -> Option<&mut Job<T>> {
+        let source = Source::of(self.next()?);
+        self.first_mut(source)
     }
 
     pub(super) fn first(&self, source: Source) -> Option<&Job<T>> {

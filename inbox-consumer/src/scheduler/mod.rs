@@ -3,7 +3,8 @@
 //! It promises that:
 //!
 //! - the jobs of an ordering key and source start in the order of their arrival;
-//! - a key is in at most one running batch;
+//! - a key is in at most one running batch, and then goes behind the other keys and jobs that wait;
+//! - no more jobs of a route run than its [cap](caps) allows, and the others hold up only their keys;
 //! - no batch has to wait for the claim of a [copy](copies) in another one;
 //! - a job that must run [alone](Company::Alone) does so;
 //! - the broker and the store share the workers evenly while both have jobs;
@@ -11,6 +12,7 @@
 //! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
 //! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room_with`].
 
+mod caps;
 mod copies;
 mod key_queue;
 mod load;
@@ -26,6 +28,7 @@ use std::time::Duration;
 use inbox_core::MessageId;
 use tokio::time::Instant;
 
+pub(crate) use self::caps::{Caps, Room};
 use self::copies::Copies;
 use self::key_queue::KeyQueue;
 use self::load::BySource;
@@ -51,6 +54,7 @@ pub(crate) struct Scheduler<T> {
     capacity: BySource<Load>,
     /// The jobs that wait or run.
     held: BySource<Load>,
+    /// Counts the arrivals of jobs, and the returns of keys from their turns.
     arrivals: u64,
     keys: HashMap<Key, KeyQueue<T>>,
     /// For each shard that has any.
@@ -61,6 +65,7 @@ pub(crate) struct Scheduler<T> {
     draining: Draining,
     running: Running,
     copies: Copies<T>,
+    pub(crate) caps: Caps,
     /// How long each source has used workers while the other one waited.
     worked: BySource<Duration>,
     solo: Solo<T>,
@@ -96,6 +101,8 @@ pub(crate) struct Turn {
     ids: Vec<MessageId>,
     load: Load,
     company: Company,
+    /// The cap under which its only job has a place.
+    cap: Option<usize>,
 }
 
 /// The result of a batch. Jobs that are in neither list have left the consumer.
@@ -164,6 +171,7 @@ impl<T> Scheduler<T> {
             draining: Draining::default(),
             running: Running::default(),
             copies: Copies::new(options.batch, options.concurrency),
+            caps: Caps::new(&options.policies.caps),
             worked: BySource::default(),
             solo: Solo::None,
             holds_deliveries: false,
@@ -181,7 +189,9 @@ impl<T> Scheduler<T> {
 
     /// Returns the delayed jobs of a source that do not count as prefetched.
     fn allowance(&self, source: Source) -> Load {
-        let is_aside = |job: &Job<T>| (job.conflicts.is_set_aside() || job.is_in_line) && Source::of(job) == source;
+        let is_aside = |job: &Job<T>| {
+            (job.conflicts.is_set_aside() || job.is_in_line || job.is_seated) && Source::of(job) == source
+        };
         let loads = self.delayed.values().filter_map(|entry| match entry {
             Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
             Entry::Key(key) => {
@@ -251,6 +261,7 @@ impl<T> Scheduler<T> {
     pub(crate) fn add(&mut self, mut job: Job<T>) {
         self.arrivals += 1;
         job.arrival = self.arrivals;
+        self.caps.arrive(&job);
         self.insert(job);
     }
 
@@ -297,6 +308,7 @@ impl<T> Scheduler<T> {
             load,
             company,
             shard,
+            cap,
         } = finished.turn;
         self.running.finish(source, shard);
         self.held[source] -= load;
@@ -313,6 +325,10 @@ impl<T> Scheduler<T> {
         for job in finished.again {
             self.insert(job);
         }
+        if let Some(cap) = cap {
+            self.caps.finish(cap, finished.took);
+            self.end_a_seat(cap);
+        }
         for copy in self.copies.finish(&ids) {
             self.offer(Entry::Job(copy));
         }
@@ -327,7 +343,7 @@ impl<T> Scheduler<T> {
             if self.keys.get_mut(&key).is_some_and(|queue| queue.finish_turn(source)) {
                 self.draining.0.push(key);
             } else {
-                self.offer(Entry::Key(key));
+                self.offer_after_turn(key);
             }
         }
         followers
@@ -341,7 +357,7 @@ impl<T> Scheduler<T> {
     /// Lets keys run again, after the jobs of the store's answer were added.
     pub(crate) fn resume(&mut self, keys: Draining) {
         for key in keys.0 {
-            self.offer(Entry::Key(key));
+            self.offer_after_turn(key);
         }
     }
 
@@ -372,25 +388,53 @@ impl<T> Scheduler<T> {
         self.offer(Entry::Key(key));
     }
 
+    /// Lets the job that has waited longest have the place that has become free.
+    fn end_a_seat(&mut self, cap: usize) {
+        while let Some(seat) = self.caps.next_seat(cap) {
+            let Some(mut entry) = self.delayed.remove(&seat) else {
+                continue;
+            };
+            let job = match &mut entry {
+                Entry::Job(job) => Some(job),
+                Entry::Key(key) => self.keys.get_mut(key).and_then(KeyQueue::next_mut),
+            };
+            if let Some(job) = job {
+                (job.not_before, job.is_seated) = (None, false);
+            }
+            return self.offer(entry);
+        }
+    }
+
+    fn offer_after_turn(&mut self, key: Key) {
+        self.arrivals += 1;
+        if let Some(queue) = self.keys.get_mut(&key) {
+            queue.returned = self.arrivals;
+        }
+        self.offer(Entry::Key(key));
+    }
+
     fn offer(&mut self, entry: Entry<Job<T>>) {
         self.offer_at(entry, None);
     }
 
     /// Makes an entry ready, or delays it if its next job is not known to be due. Forgets a key without jobs.
     fn offer_at(&mut self, entry: Entry<Job<T>>, now: Option<Instant>) {
-        let job = match &entry {
-            Entry::Job(job) => job,
-            Entry::Key(key) => match self.keys[key].next() {
-                Some(job) => job,
-                None => return drop(self.keys.remove(key)),
-            },
+        let (job, rank) = match &entry {
+            Entry::Job(job) => (job, job.arrival),
+            Entry::Key(key) => {
+                let queue = &self.keys[key];
+                match queue.next() {
+                    Some(job) => (job, job.arrival.max(queue.returned)),
+                    None => return drop(self.keys.remove(key)),
+                }
+            }
         };
         match job.not_before {
             Some(time) if now.is_none_or(|now| now < time) => drop(self.delayed.insert((time, job.arrival), entry)),
             _ => self.ready[Source::of(job)]
                 .entry(job.shard)
                 .or_default()
-                .insert(job.arrival, entry),
+                .insert(rank, entry),
         }
     }
 
@@ -414,34 +458,34 @@ impl<T> Scheduler<T> {
         ready.min_by_key(|source| (self.running.of(*source), self.worked[*source]))
     }
 
-    /// Builds a batch that begins with the oldest ready job of `source`.
+    /// Builds a batch that begins with the first ready job of `source`.
     fn collect(&mut self, source: Source, now: Instant) -> Option<Batch<T>> {
         let idle_workers = self.idle_workers();
         let shards = self.ready[source]
             .iter_mut()
             .filter(|(shard, _)| self.running.is_available(**shard));
-        let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(arrival, _)| arrival))?;
+        let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(rank, _)| rank))?;
         // A batch blocks its keys, so it leaves some to the other workers.
         let most_keys = ready.len().div_ceil(idle_workers);
         let mut batch = Batch::new(source, shard);
         batch.jobs.reserve(ready.len().min(self.batch));
         let aside_until = self.aside_until.filter(|time| now < *time);
-        while let Some((arrival, first)) = ready.first() {
+        while let Some(first) = ready.first_mut() {
             let job = match first {
-                Entry::Job(job) => Some(job),
-                Entry::Key(key) => self.keys[key].first(source),
+                Entry::Job(job) => job,
+                Entry::Key(key) => self.keys.get_mut(key)?.first_mut(source)?,
             };
-            if let Some(time) = aside_until.filter(|_| job.is_some_and(|job| job.conflicts.is_set_aside())) {
-                let mut entry = ready.pop()?;
-                let job = match &mut entry {
-                    Entry::Job(job) => job,
-                    Entry::Key(key) => self.keys.get_mut(key)?.first_mut(source)?,
-                };
+            let delay = match aside_until {
+                Some(time) if job.conflicts.is_set_aside() => Some(time),
+                _ if self.caps.is_full(job) => self.caps.turn_away(job, now),
+                _ => None,
+            };
+            if let Some(time) = delay {
                 job.not_before = Some(time);
-                self.delayed.insert((time, arrival), entry);
+                self.delayed.insert((time, job.arrival), ready.pop()?);
                 continue;
             }
-            if batch.turn.keys.len() == most_keys || !job.is_some_and(|job| batch.accepts(job, now)) {
+            if batch.turn.keys.len() == most_keys || !batch.accepts(job, now) {
                 break;
             }
             match ready.pop()? {
@@ -461,6 +505,7 @@ impl<T> Scheduler<T> {
         if batch.jobs.is_empty() {
             return self.collect(self.next_source()?, now);
         }
+        batch.turn.cap = self.caps.start(&mut batch.jobs[0]);
         batch.turn.ids = self.copies.start(&batch.jobs);
         Some(batch)
     }
@@ -475,6 +520,7 @@ impl<T> Batch<T> {
             ids: Vec::new(),
             load: Load::default(),
             company: Company::AtMost(usize::MAX),
+            cap: None,
         };
         Self { jobs: Vec::new(), turn }
     }
@@ -486,6 +532,8 @@ impl<T> Batch<T> {
             self.turn.company.min(job.company) > Company::AtMost(self.jobs.len())
                 && job.shard == first.shard
                 && parks(job) == parks(first)
+                // A route has a cap because it is slow, so no other message waits for it in a batch.
+                && job.cap().or(first.cap()).is_none()
                 && job.not_before.is_none_or(|time| time <= now)
         })
     }

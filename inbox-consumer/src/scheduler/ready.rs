@@ -13,11 +13,11 @@ pub(super) enum Entry<J, K = Key> {
     Key(K),
 }
 
-/// Entries in the order of their arrival.
+/// Entries in the order of their *rank*. That is the arrival of a job, or the return of its key from a turn if that is later.
 pub(super) struct Ready<T> {
     /// New jobs belong at the end, and those that run again near the start. Both are cheap in this queue.
     jobs: VecDeque<Job<T>>,
-    /// By the arrival of their next job, which can be anywhere.
+    /// By their rank, which can be anywhere.
     keys: BTreeMap<u64, Key>,
 }
 
@@ -35,27 +35,31 @@ impl<T> Ready<T> {
         self.jobs.len() + self.keys.len()
     }
 
-    pub(super) fn insert(&mut self, arrival: u64, entry: Entry<Job<T>>) {
+    pub(super) fn insert(&mut self, rank: u64, entry: Entry<Job<T>>) {
         match entry {
-            Entry::Job(job) if self.jobs.back().is_none_or(|last| last.arrival < arrival) => self.jobs.push_back(job),
+            Entry::Job(job) if self.jobs.back().is_none_or(|last| last.arrival < rank) => self.jobs.push_back(job),
             Entry::Job(job) => self
                 .jobs
-                .insert(self.jobs.partition_point(|other| other.arrival < arrival), job),
-            Entry::Key(key) => drop(self.keys.insert(arrival, key)),
+                .insert(self.jobs.partition_point(|other| other.arrival < rank), job),
+            Entry::Key(key) => drop(self.keys.insert(rank, key)),
         }
     }
 
-    /// Returns the oldest entry, and its arrival.
+    /// Returns the first entry, and its rank.
     pub(super) fn first(&self) -> Option<(u64, Entry<&Job<T>, &Key>)> {
         let job = self.jobs.front().map(|job| (job.arrival, Entry::Job(job)));
-        let key = self
-            .keys
-            .first_key_value()
-            .map(|(arrival, key)| (*arrival, Entry::Key(key)));
-        job.into_iter().chain(key).min_by_key(|(arrival, _)| *arrival)
+        let key = self.keys.first_key_value().map(|(rank, key)| (*rank, Entry::Key(key)));
+        job.into_iter().chain(key).min_by_key(|(rank, _)| *rank)
     }
 
-    /// Removes the oldest entry.
+    pub(super) fn first_mut(&mut self) -> Option<Entry<&mut Job<T>, &Key>> {
+        match self.first()?.1 {
+            Entry::Job(_) => self.jobs.front_mut().map(Entry::Job),
+            Entry::Key(_) => self.keys.values().next().map(Entry::Key),
+        }
+    }
+
+    /// Removes the first entry.
     pub(super) fn pop(&mut self) -> Option<Entry<Job<T>>> {
         match self.first()?.1 {
             Entry::Job(_) => self.jobs.pop_front().map(Entry::Job),

@@ -221,6 +221,7 @@ fn job<B: Broker, S: Transactions, T, R>(
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
     let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
     (job.shard, job.former_id) = (shard, fetched.former_id);
+    job.policy = options.policy_of(job.message());
 
     let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;
     match invalid {

@@ -7,7 +7,7 @@ use inbox_core::for_consumers::timers::{Content, Slot};
 use inbox_core::{ConsumerGroup, Inbox, Key, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
 
 use crate::schedule::Schedule;
-use crate::timers::{Moment, Slots};
+use crate::timers::{Moment, Request, Slots};
 
 const PAGE: u32 = 1_000;
 
@@ -171,6 +171,7 @@ impl Timeline {
         let Some(store) = inbox.store().pending() else {
             return Ok(timers);
         };
+        self.gather_requests(inbox, slots).await?;
         let start = self.start.unwrap_or_else(SystemTime::now);
         for listed in scan(inbox, &slots.group, PendingState::Waiting).await? {
             let Some(row) = store.find_pending(&listed.pending.key()).await? else {
@@ -190,6 +191,23 @@ impl Timeline {
             timers.push((due, row));
         }
         Ok(timers)
+    }
+
+    /// Gathers requests as if they had been made on this timeline.
+    async fn gather_requests<S: Transactions>(&self, inbox: &Inbox<S>, slots: &Slots<'_, S>) -> Result<()> {
+        let Some(store) = inbox.store().pending() else {
+            return Ok(());
+        };
+        for listed in scan(inbox, &slots.group, PendingState::Waiting).await? {
+            let Some(mut row) = store.find_pending(&listed.pending.key()).await? else {
+                continue;
+            };
+            row.created_at = self.time();
+            if let Some(request) = Request::of(&row) {
+                slots.gather(&[request]).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Fires a slot as if it had been written on this timeline.

@@ -7,6 +7,7 @@
 mod clock;
 mod firing;
 mod lateness;
+mod requests;
 mod round;
 mod slots;
 mod turn;
@@ -24,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use self::clock::Clock;
 use self::firing::since;
 use self::lateness::Lateness;
+pub(crate) use self::requests::Request;
 use self::round::PAUSE_AFTER_REFUSAL;
 pub(crate) use self::slots::Slots;
 use self::turn::Turn;

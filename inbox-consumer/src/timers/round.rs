@@ -9,6 +9,7 @@ use inbox_core::for_consumers::{answer, meter};
 use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take, Transactions};
 
 use super::firing::Firing;
+use super::requests::Request;
 use super::slots::{Committed, Slots};
 use crate::schedule::Times;
 
@@ -40,13 +41,14 @@ impl<S: Transactions> Slots<'_, S> {
     /// `is_home` says whether this shard keeps the schedules.
     pub(super) async fn fire_due(&self, is_home: bool) -> Result<Round> {
         let take = Take::new(BATCH, LEASE).bytes(4 << 20).isolates_interrupted(false);
-        let rows = answer(self.inbox, self.store.take_batch(&self.group, take)).await?;
-        let plans: Vec<_> = rows.iter().map(|row| self.plan(row, taken_at(row))).collect();
-        let plans: Vec<_> = stream::iter(plans).buffered(LOOKS).collect().await;
+        let taken = answer(self.inbox, self.store.take_batch(&self.group, take)).await?;
         let mut round = Round {
-            taken: rows.len(),
+            taken: taken.len(),
             ..Round::default()
         };
+        let rows = self.gather_requests_among(taken).await?;
+        let plans: Vec<_> = rows.iter().map(|row| self.plan(row, taken_at(row))).collect();
+        let plans: Vec<_> = stream::iter(plans).buffered(LOOKS).collect().await;
         let mut firings = Vec::new();
         for (row, plan) in rows.iter().zip(plans) {
             match plan {
@@ -64,6 +66,21 @@ impl<S: Transactions> Slots<'_, S> {
         firings.sort_by_cached_key(Firing::place);
         self.commit_what_is_unchanged(firings).await?;
         Ok(round)
+    }
+
+    /// Returns the other slots.
+    async fn gather_requests_among(&self, mut rows: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
+        let mut requests = Vec::new();
+        rows.retain(|row| Request::of(row).map(|request| requests.push(request)).is_none());
+        if !requests.is_empty() && self.gather(&requests).await.is_err() {
+            // One at a time, so that one job holds no other up.
+            for request in &requests {
+                if let Err(error) = self.gather(slice::from_ref(request)).await {
+                    self.fail(&request.seen, &error).await?;
+                }
+            }
+        }
+        Ok(rows)
     }
 
     async fn commit_what_is_unchanged(&self, mut firings: Vec<Firing>) -> Result<()> {

@@ -164,7 +164,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         job.pending.error = error.stored_text();
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
-                let pause = || self.parts.options.retry.pause_after(job.message().attempt);
+                let pause = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);
                 let pause = retry_after.unwrap_or_else(pause);
                 self.leave(job, Reply::Nack(pause));
             }
@@ -197,7 +197,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         if let Some(Delay::HoldBack(_)) = reason.delay() {
             if let Some(limits) = &self.parts.limits {
                 // It waits like the others, so that it comes back with them if an operator ends the hold.
-                if let Some((reason, hint)) = limits.hold(job.message(), delay, &job.pending.error).await {
+                if let Some((reason, hint)) = limits.hold(job.policy.as_deref(), delay, &job.pending.error).await {
                     return self.defer(job, reason, hint).await;
                 }
             }
@@ -241,7 +241,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     fn not_stored(&mut self, mut job: Job<T>, error: &Error) {
         self.parts.counts.not_stored(&job, error);
         let options = &self.parts.options;
-        let longest_pause = options.retry.pause_after(u32::MAX);
+        let longest_pause = job.retry(options.retry).pause_after(u32::MAX);
         (job.interruptions, job.conflicts) = (0, Conflicts::default());
         job.company = job.company.min(Company::AtMost(1));
         let delay = match job.task {

@@ -1,5 +1,6 @@
 //! [`process`]: the path of a batch from its claims to its acks.
 
+mod admission;
 mod apply;
 mod early_end;
 mod ending;
@@ -38,9 +39,10 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     let started = Instant::now();
     let Batch { mut jobs, turn } = batch;
     let shard = &parts.shards[turn.shard];
-    let limited = match &parts.limits {
-        Some(limits) => Box::pin(limits.admit(&shard.inbox, &mut jobs)).await,
-        None => Vec::new(),
+    let waiting = if parts.limits.is_some() || !parts.options.policies.caps.is_empty() {
+        Box::pin(admission::admit(parts.limits.as_deref(), &shard.inbox, &mut jobs)).await
+    } else {
+        Vec::new()
     };
 
     let outcome = async {
@@ -83,12 +85,12 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     for job in jobs {
         let decision = decide(&job, &context);
         if let Some(limits) = parts.limits.as_ref().filter(|_| has_not_run(&job)) {
-            Box::pin(limits.give_back(job.message())).await;
+            Box::pin(limits.give_back(job.policy.as_deref())).await;
         }
         // Continue after an error, because later messages may have a record and need a pending message.
         applied = applied.and(results.apply(job, decision).await);
     }
-    for (job, decision) in limited {
+    for (job, decision) in waiting {
         applied = applied.and(results.apply(job, decision).await);
     }
     results.report();

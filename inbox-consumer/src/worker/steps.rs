@@ -93,9 +93,10 @@ async fn run_step<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared 
         return;
     }
     let (_time, _call) = (meter::time(shard.inbox.group(), "prepare"), parts.status.call());
+    let timeout = job.timeout(parts.options.handler_timeout);
     tokio::select! {
         biased;
-        result = guarded(parts.options.handler_timeout, job.span.clone(), application.prepare(job.message())) => match result {
+        result = guarded(timeout, job.span.clone(), application.prepare(job.message())) => match result {
             Ok(prepared) => job.prepared = Some(prepared),
             Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
         },
@@ -249,12 +250,14 @@ pub(super) async fn handle<B: Broker, S: Transactions, T, A: Application<S::Tx, 
         };
         let messages: Vec<&Message> = call.iter().map(|job| job.message()).collect();
         let prepared: Vec<&T> = call.iter().filter_map(|job| job.prepared.as_ref()).collect();
-        inbox.store().limit_statements(tx, options.handler_timeout);
+        // Only a call for a single message can be that of a route.
+        let timeout = call[0].timeout(options.handler_timeout);
+        inbox.store().limit_statements(tx, timeout);
         let (_time, _call) = (meter::time(inbox.group(), "handle"), status.call());
         let ids = messages.iter().map(|message| message.id).collect();
         let handler = cancels.watch(application.handle(tx, &messages, &prepared));
         let handler = for_consumers::handling(inbox.group(), ids, handler);
-        if let Err(error) = guarded(options.handler_timeout, span, handler).await {
+        if let Err(error) = guarded(timeout, span, handler).await {
             let (positions, cause) = FailedAt::split(error);
             let error = classify(inbox, cause);
             let is_single = call.len() == 1;

@@ -1,4 +1,4 @@
-//! Sets and cancels timers, and cancels enqueued messages.
+//! Sets and cancels timers, requests runs, and cancels enqueued messages.
 
 use super::cancellation::reported;
 use super::cancels::Cancels;
@@ -44,6 +44,43 @@ impl<S: InboxStore> Inbox<S> {
         S: EnqueueIn<T>,
     {
         let change = TimerChange::set(&self.group, timer)?;
+        self.change_timer(tx, &change).await?;
+        self.wakeups.send(change.slot.group(), Wakeup::Committed);
+        Ok(())
+    }
+
+    /// Asks for one more run of a job, such as `reindex-17`. If `tx` commits, a run of that name starts afterwards, and sees the
+    /// commit.
+    ///
+    /// A run that is waiting serves this request too. One that is running finishes, and one more follows. Runs have the name as
+    /// their ordering key, so they never commit side by side. A run gets the payload of only one of its requests, so let that say
+    /// what to work on, and read the latest state from your database.
+    ///
+    /// A [delay](Timer::after) gathers more requests into one run. Unlike with [`set_timer`](Self::set_timer), a later request does
+    /// not put that run off. Requests take no lock that another one waits for, and cannot be cancelled. The names of jobs are
+    /// separate from those of timers.
+    ///
+    /// ```
+    /// use inbox_core::{Inbox, MemoryInbox, Timer, Transactions};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// let shop = Inbox::new(MemoryInbox::new(), "shop")?;
+    /// let mut tx = shop.store().begin().await?;
+    /// // Change product 17 here.
+    /// shop.request_run(&mut tx, Timer::new("reindex-17", "17")?.subject("products.reindex")).await?;
+    /// shop.store().commit(tx).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `job` has an [id](Timer::id) or an [ordering key](Timer::ordering_key). Otherwise, it
+    /// has the same errors as [`set_timer`](Self::set_timer), and is as cancel safe.
+    pub async fn request_run<T: Send>(&self, tx: &mut T, job: Timer) -> Result<()>
+    where
+        S: EnqueueIn<T>,
+    {
+        let change = TimerChange::request(&self.group, job)?;
         self.change_timer(tx, &change).await?;
         self.wakeups.send(change.slot.group(), Wakeup::Committed);
         Ok(())

@@ -1,9 +1,13 @@
 //! [`TimerChange`]: the steps that set or cancel a timer, without their I/O. SQLite takes them synchronously.
 
+use std::time::Duration;
+
+use uuid::Uuid;
+
 use super::slot::{Content, Slot};
 use super::{Cancellation, Timer};
 use crate::store::Due;
-use crate::{ConsumerGroup, Key, PendingMessage, Result};
+use crate::{ConsumerGroup, Error, Key, PendingMessage, Result};
 
 /// First [replace](crate::Pending::replace) the slot, and then pass its previous content to [`next`](Self::next).
 #[derive(Debug)]
@@ -39,6 +43,30 @@ impl TimerChange {
         let due = content.due();
         change.new = Some((Slot::new(name, content).into_row(&change.slot), due));
         Ok(change)
+    }
+
+    /// Requests a run of a job of `group`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if the timer has an id or an ordering key.
+    pub fn request(group: &ConsumerGroup, timer: Timer) -> Result<Self> {
+        if timer.id.is_some() || timer.message.ordering_key.is_some() {
+            let why =
+                "each run gets a new id, and the name as its ordering key; remove `.id(..)` and `.ordering_key(..)`";
+            return Err(Error::invalid("request", &timer.name, why));
+        }
+        // A run after a restore sees other data, so receivers must not take its follow-ups for copies.
+        let (id, key) = (format!("{}@{}", timer.name, Uuid::new_v4()), timer.name.clone());
+        let Timer { name, message, at, .. } = timer.id(id).ordering_key(key).with_message(Ok)?;
+        let slot = Slot::of_request(group, message.message.id)?;
+        let message = Box::new(message);
+        let row = Slot::new(name, Content::Timer { message, at }).into_row(&slot);
+        Ok(Self {
+            group: group.clone(),
+            slot,
+            new: Some((row, Due::After(Duration::ZERO))),
+        })
     }
 
     /// Cancels a timer of `group`.

@@ -216,6 +216,25 @@ impl Slot {
         key(group, "Inbox-Run", &id.to_string())
     }
 
+    /// Like [`of_timer`](Self::of_timer), for the timer into which the requests for a job are gathered.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`of_timer`](Self::of_timer).
+    pub fn of_job(group: &ConsumerGroup, name: &str) -> Result<Key> {
+        key(group, "Inbox-Job", name)
+    }
+
+    /// Like [`of_timer`](Self::of_timer), for one request. Its slot is that of a timer whose message has this id, and version 0.1.4
+    /// fires it as such.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`of_timer`](Self::of_timer).
+    pub fn of_request(group: &ConsumerGroup, id: MessageId) -> Result<Key> {
+        key(group, "Inbox-Request", &id.to_string())
+    }
+
     /// Returns the id of a schedule's run. It is the same after a restore, so receivers recognize the run's follow-ups.
     pub fn run_id(name: &str, time: SystemTime) -> String {
         format!("{name}@{}", humantime::format_rfc3339_millis(whole(time)))

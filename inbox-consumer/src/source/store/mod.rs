@@ -1,11 +1,13 @@
 //! [`StoreSource`]: takes due messages from the store, and turns them into jobs.
 
 mod appetite;
+mod caller;
 mod requests;
 mod schedule;
 mod unknown_type;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -17,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::appetite::Appetite;
+use self::caller::Caller;
 use self::requests::Taken;
 pub(crate) use self::requests::{keep_listening, release};
 pub(crate) use self::schedule::Outlook;
@@ -26,7 +29,7 @@ use crate::job::{Company, Job, JobState, Origin, Task};
 use crate::options::Sources;
 use crate::parts::Parts;
 use crate::schedule::is_run;
-use crate::scheduler::{Batch, Draining, Finished, Place, Scheduler, Source};
+use crate::scheduler::{Batch, Caps, Draining, Finished, Place, Scheduler, Source};
 use crate::shard::shard_of;
 use crate::worker::Worked;
 
@@ -37,7 +40,9 @@ pub(crate) struct StoreSource<'p, B: Broker, S: Transactions> {
     parts: &'p Parts<B, S>,
     schedule: Schedule,
     appetite: Appetite,
-    requests: FuturesUnordered<BoxFuture<'p, Result<Event>>>,
+    requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p, S>>>>,
+    /// Those that are not in a request.
+    callers: Vec<Caller<'p, S>>,
     wakeups: SelectAll<BoxStream<'static, Wakeup>>,
     /// There is one take at a time, because its answer can be a message that has to run alone.
     is_taking: bool,
@@ -47,13 +52,15 @@ pub(crate) struct StoreSource<'p, B: Broker, S: Transactions> {
     stalled: BTreeSet<usize>,
 }
 
-pub(crate) enum Event {
+pub(crate) enum Event<'p, S> {
     Taken(Take, Cause, Taken, Draining),
     /// A stalled shard has answered.
     Recovered(Taken),
     /// Messages are back in the store.
     Returned(Outlook),
     Woken(Wakeup),
+    /// With how many fewer messages it has found than it wanted.
+    Called(Caller<'p, S>, usize),
 }
 
 impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
@@ -69,6 +76,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
             schedule: Schedule::new(parts.options.poll_interval),
             appetite: Appetite::new(&parts.options),
             requests: FuturesUnordered::new(),
+            callers: Caller::all(parts),
             wakeups: wakeups.map(|shard| stream::unfold(shard, next).boxed()).collect(),
             is_taking: false,
             next_shard: 0,
@@ -101,8 +109,24 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
         }
     }
 
+    /// Calls messages from the line of each route that has room for them.
+    pub(crate) fn call(&mut self, caps: &mut Caps, now: Instant) {
+        for mut caller in mem::take(&mut self.callers) {
+            let room = caps.room(caller.cap, now);
+            if !caller.is_wanted(&room, now) {
+                self.callers.push(caller);
+                continue;
+            }
+            caps.calling(caller.cap, room.messages, now);
+            self.requests.push(Box::pin(async move {
+                let (caller, missing) = caller.call(room.messages).await;
+                Ok(Event::Called(caller, missing))
+            }));
+        }
+    }
+
     /// Waits for the next event. After the shutdown has begun, that is only the end of an open request. Cancel safe.
-    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event>> {
+    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event<'p, S>>> {
         tokio::select! {
             biased;
             Some(event) = self.requests.next() => Some(event),
@@ -112,7 +136,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     }
 
     /// Gives new jobs to the scheduler.
-    pub(crate) fn receive<T>(&mut self, event: Event, scheduler: &mut Scheduler<T>) {
+    pub(crate) fn receive<T>(&mut self, event: Event<'p, S>, scheduler: &mut Scheduler<T>) {
         let (parts, now) = (self.parts, Instant::now());
         match event {
             Event::Taken(take, cause, mut taken, draining) => {
@@ -133,6 +157,10 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
             }
             Event::Returned(outlook) => self.schedule.learn(outlook, now),
             Event::Woken(wakeup) => self.schedule.wake(wakeup, now),
+            Event::Called(caller, missing) => {
+                scheduler.caps.called(caller.cap, missing);
+                self.callers.push(caller);
+            }
         }
     }
 
@@ -228,10 +256,11 @@ fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, mut pen
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
     let mut job = JobState::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
+    job.policy = options.policy_of(job.message());
     if let Some(task) = unknown_type::task(options, &job.pending) {
         job.task = task;
     }
-    let mut attempts = options.retry.attempts();
+    let mut attempts = job.retry(options.retry).attempts();
     if job.pending.state == PendingState::Running && options.blames_crashes {
         job.company = Company::Alone;
         if !options.is_leased() {

@@ -211,7 +211,7 @@ impl<S: Pending> Inbox<S> {
         Ok(Some(Timer::stored(name, *message, at)))
     }
 
-    /// Returns the schedule with this name, or else the timer. Cancel safe.
+    /// Returns the schedule with this name, or else the timer, or else the [requested run](Self::request_run). Cancel safe.
     ///
     /// # Errors
     ///
@@ -243,9 +243,10 @@ impl<S: Pending> Inbox<S> {
     }
 
     async fn find_slot(&self, name: &str) -> Result<Option<(TimerInfo, PendingMessage)>> {
-        let keys: [Key; 2] = [
+        let keys: [Key; 3] = [
             Slot::of_schedule(self.group(), name)?,
             Slot::of_timer(self.group(), name)?,
+            Slot::of_job(self.group(), name)?,
         ];
         for key in keys {
             if let Some(row) = self.store.find_pending(&key).await? {

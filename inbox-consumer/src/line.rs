@@ -10,21 +10,13 @@ use inbox_core::for_consumers::answer;
 use inbox_core::{Inbox, Result, Transactions};
 use tokio::time::Instant;
 
-/// Version 0.1.4 gives this reason for all routes. A consumer that takes such a message finds out its route.
-pub(super) const FORMER_REASON: &str = "it waits for the rate limit of its route";
-
 /// The pause after a search that has found too little grows between these limits, because it has passed over all other messages
 /// that are due later. For the same reason, it is so many times as long as that search.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const PAUSE_PER_SEARCH: u32 = 20;
 
-/// Returns the reason of the messages that wait for a limit. It is part of the stored format.
-pub(super) fn reason(scope: &str) -> String {
-    format!("it waits for the rate limit of {scope}")
-}
-
-pub(super) struct Line<'a, S> {
+pub(crate) struct Line<'a, S> {
     shard: &'a Inbox<S>,
     reason: &'a str,
     /// Where the search continues, so that it does not pass over the same messages again.
@@ -35,7 +27,7 @@ pub(super) struct Line<'a, S> {
 }
 
 impl<'a, S: Transactions> Line<'a, S> {
-    pub(super) const fn new(shard: &'a Inbox<S>, reason: &'a str) -> Self {
+    pub(crate) const fn new(shard: &'a Inbox<S>, reason: &'a str) -> Self {
         Self {
             shard,
             reason,
@@ -46,17 +38,20 @@ impl<'a, S: Transactions> Line<'a, S> {
     }
 
     /// Notes that the line has probably got more messages.
-    pub(super) fn expect_more(&mut self) {
+    pub(crate) fn expect_more(&mut self) {
         self.backoff = SHORTEST_PAUSE;
     }
 
-    /// Makes up to so many messages due, unless it is too soon for another search. Returns their number.
-    pub(super) async fn call(&mut self, wanted: u32) -> u32 {
+    /// Returns whether it is too soon for another search.
+    pub(crate) fn is_resting(&self, now: Instant) -> bool {
+        self.exhausted
+            .is_some_and(|(end, pause)| now < end + pause.max(self.backoff).min(LONGEST_PAUSE))
+    }
+
+    /// Makes up to so many messages due, unless the line is resting. Returns their number.
+    pub(crate) async fn call(&mut self, wanted: u32) -> u32 {
         let began = Instant::now();
-        if self
-            .exhausted
-            .is_some_and(|(end, pause)| began < end + pause.max(self.backoff).min(LONGEST_PAUSE))
-        {
+        if self.is_resting(began) {
             return 0;
         }
         let called = self.search(wanted).await.unwrap_or_else(|error| {
@@ -73,7 +68,7 @@ impl<'a, S: Transactions> Line<'a, S> {
     }
 
     /// Makes up to so many messages due. Returns fewer only if the line has no more.
-    pub(super) async fn search(&mut self, wanted: u32) -> Result<u32> {
+    pub(crate) async fn search(&mut self, wanted: u32) -> Result<u32> {
         let is_in_the_middle = self.from.is_some();
         let mut called = self.bring_forward(wanted).await?;
         if called < wanted && is_in_the_middle {

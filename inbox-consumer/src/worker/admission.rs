@@ -1,0 +1,66 @@
+//! [`admit`]: takes the jobs out of a batch that have to wait for their route, or for their key.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use inbox_core::for_consumers::{self, answer};
+use inbox_core::{Inbox, Result, Transactions};
+
+use crate::decision::{Again, Decision};
+use crate::job::{Job, Origin, Task};
+use crate::limits::Limits;
+
+/// A message in the line of a cap is due after this time if nobody calls it, as after a deployment has removed the cap.
+const HINT: Duration = Duration::from_secs(10 * 60);
+
+/// Removes the jobs of a shard's batch that have to wait, and returns what happens to them.
+pub(super) async fn admit<S: Transactions, T>(
+    limits: Option<&Limits<S>>,
+    shard: &Inbox<S>,
+    jobs: &mut Vec<Job<T>>,
+) -> Vec<(Job<T>, Decision)> {
+    let keys = keys_to_check(jobs);
+    let blocked = blocked_keys(shard, &keys).await.unwrap_or(keys);
+    let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
+    for job in std::mem::take(jobs) {
+        let decision = match (&job.task, limits) {
+            _ if job.key().is_some_and(|key| waiting_keys.contains(key)) => Some(Decision::Again(Again::Unchanged)),
+            (Task::JoinLine(reason), _) => Some(Decision::Defer(reason.clone(), HINT)),
+            (Task::Handle, _) if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::Queue),
+            (Task::Handle, Some(limits)) => limits.decide(job.applicant()).await,
+            _ => None,
+        };
+        if let Some(decision) = decision {
+            waiting_keys.extend(job.key().map(str::to_owned));
+            waiting.push((job, decision));
+        } else {
+            jobs.push(job);
+        }
+    }
+    waiting
+}
+
+/// Returns the keys of deliveries whose route has a line. One that has to wait for its key must use no run, and no step.
+fn keys_to_check<T>(jobs: &[Job<T>]) -> Vec<String> {
+    let is_new =
+        |job: &&Job<T>| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
+    let has_line = |job: &&Job<T>| {
+        let policy = job.policy.as_ref();
+        policy.is_some_and(|policy| policy.limit.is_some() || (policy.cap.is_some() && policy.has_step))
+    };
+    let keys = jobs.iter().filter(is_new).filter(has_line).filter_map(|job| job.key());
+    let mut keys: Vec<String> = keys.map(str::to_owned).collect();
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+async fn blocked_keys<S: Transactions>(shard: &Inbox<S>, keys: &[String]) -> Result<Vec<String>> {
+    let Some(store) = shard.store().pending().filter(|_| !keys.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let mut tx = answer(shard, shard.store().begin()).await?;
+    let blocked = answer(shard, store.blocked_keys(&mut tx, shard.group(), keys)).await;
+    let _ = for_consumers::roll_back(shard, tx).await;
+    blocked
+}
