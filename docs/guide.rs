@@ -38,6 +38,7 @@ pages! {
     Timers: "timers.md",
     Schedules: "schedules.md",
     RateLimits: "rate-limits.md",
+    Tenants: "tenants.md",
     Http: "http.md",
     Webhooks: "webhooks.md",
     Processing: "processing.md",

@@ -6,6 +6,8 @@
 mod billing;
 mod command;
 mod http;
+#[path = "../support/jobs.rs"]
+mod jobs;
 #[allow(dead_code, reason = "the tests in that folder use the rest")]
 #[path = "../system/program.rs"]
 mod program;
@@ -18,4 +20,10 @@ use inbox_test_servers::{MongoDb, unique_name};
 fn new_database() -> String {
     static SERVER: LazyLock<MongoDb> = LazyLock::new(MongoDb::with_users);
     SERVER.url(&unique_name())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_flood_starves_a_tenant_or_a_job() {
+    let store = inbox::mongodb::MongoInbox::connect(&new_database()).await.unwrap();
+    jobs::check("mongodb", store).await;
 }

@@ -13,6 +13,7 @@ mod billing;
 mod brokers;
 #[cfg(feature = "nats")]
 mod jetstream;
+mod jobs;
 mod leases;
 #[cfg(feature = "metrics")]
 mod metrics;

@@ -32,8 +32,10 @@ mod payloads;
 #[path = "../../../tests/support/random.rs"]
 mod random;
 mod rate_limits;
+mod requests;
 mod retention;
 mod reused_ids;
+mod route_policies;
 #[cfg(feature = "json")]
 mod routes;
 mod schedules;
@@ -47,6 +49,7 @@ mod start;
 mod status;
 mod store;
 mod takes;
+mod tenants;
 mod test_kit;
 mod timers;
 mod troubles;

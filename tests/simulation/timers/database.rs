@@ -42,6 +42,19 @@ pub(crate) enum Effect {
         time: Time,
     },
     Call(String),
+    Request(String),
+    /// A requested run, and what it has seen at its start.
+    Served {
+        name: String,
+        seen: Progress,
+    },
+}
+
+/// How many requests and how many runs of a job have committed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Progress {
+    pub(crate) requests: usize,
+    pub(crate) runs: usize,
 }
 
 pub(crate) fn millis(most: u64) -> Duration {

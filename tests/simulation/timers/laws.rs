@@ -76,7 +76,7 @@ fn timers_fire_once(effects: &[Effect], verdict: &mut Verdict) {
                     format!("{id} at {at}, with the setting {setting:?}")
                 });
             }
-            Effect::Run { .. } | Effect::Call(_) => {}
+            Effect::Run { .. } | Effect::Call(_) | Effect::Request(_) | Effect::Served { .. } => {}
         }
     }
     verdict.demand("no timer left", settings.is_empty(), || {

@@ -1,10 +1,11 @@
-//! A deterministic simulation of timers, schedules and rate limits. `README.md` explains it.
+//! A deterministic simulation of timers, schedules, rate limits and requested runs. `README.md` explains it.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod database;
 mod history;
 mod laws;
 mod process;
+mod requests;
 mod world;
 
 use std::collections::BTreeMap;
@@ -32,15 +33,26 @@ fn seeds() -> Range<u64> {
     first.unwrap_or(0)..first.unwrap_or(0) + count
 }
 
-fn run(seed: u64) -> Verdict {
+fn run(seed: u64, history: impl AsyncFn() -> Verdict) -> Verdict {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
     fastrand::seed(seed);
-    runtime.block_on(async { World::new().run().await })
+    runtime.block_on(history())
 }
 
 #[test]
 fn no_history_breaks_a_law_of_time() {
+    let demands = ["a firing", "an order", "a run", "a run after an outage", "the rate"];
+    search(|seed| run(seed, async || World::new().run().await), &demands);
+}
+
+#[test]
+fn no_history_breaks_a_law_of_requests() {
+    search(|seed| run(seed, requests::run), &["one run at a time"]);
+}
+
+/// Runs the seeds. Fails if one breaks a law, or if none has demanded one of the `kinds`.
+fn search(run: fn(u64) -> Verdict, kinds: &[&str]) {
     let (seeds, most_failures) = (seeds(), number("INBOX_TEST_FAILURES").unwrap_or(1));
     let next = AtomicU64::new(seeds.start);
     let (demands, failures) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
@@ -71,7 +83,7 @@ fn no_history_breaks_a_law_of_time() {
     println!("seeds {seeds:?} have demanded {demands:#?}");
     assert!(failures.is_empty(), "these seeds fail: {failures:?}");
     if seeds.end - seeds.start >= SEEDS {
-        for kind in ["a firing", "an order", "a run", "a run after an outage", "the rate"] {
+        for kind in kinds {
             assert!(demands.contains_key(kind), "no history has demanded {kind}");
         }
     }

@@ -1,6 +1,6 @@
 //! `signatures/mod.rs` compiles this file. With `--cfg mistakes`, each line with a comment must give an error that contains it.
 
-use inbox::{BoxError, Json, MemoryTx, Message, Routes, handler_fn};
+use inbox::{BoxError, Json, MemoryTx, Message, Routes, Schedule, handler_fn};
 
 type Tx = MemoryTx<()>;
 type Done = Result<(), BoxError>;
@@ -53,6 +53,14 @@ async fn owned_state(_: &mut Tx, _: Json<u64>, _: Shop) -> Done {
 
 async fn no_result(_: &mut Tx, _: Json<u64>) {}
 
+async fn no_tx(_: Json<u64>) -> Done {
+    Ok(())
+}
+
+async fn no_time(_: &mut Tx) -> Done {
+    Ok(())
+}
+
 fn plain(_: &mut Tx, _: &Message) -> Done {
     Ok(())
 }
@@ -62,7 +70,7 @@ fn compiles() {
 }
 
 #[cfg(mistakes)]
-fn does_not_compile() {
+fn does_not_compile(daily: Schedule) {
     let _ = routes().on("a", no_async); // write `async` before `fn`
     let _ = routes().on("a", |_: &mut Tx, _: Json<u64>| Done::Ok(())); // write `async` before
     let _ = routes().on("a", no_json); // write `Json(value): Json<YourType>`
@@ -73,5 +81,7 @@ fn does_not_compile() {
     let _ = routes().on("a", tx_second); // take the transaction first, as `&mut`
     let _ = routes().on("a", owned_state); // `&Shop` and `&Message` can follow, as references
     let _ = routes().on("a", no_result); // return `Result<(), BoxError>`
+    let _ = routes().on("a", no_tx); // add it with `on_step`
+    let _ = routes().schedule(daily, no_time); // for a schedule, take its time as `SystemTime`
     let _ = handler_fn(plain); // write `async fn
 }

@@ -1,0 +1,162 @@
+//! Requested runs of a job. `tests/simulation/timers/requests.rs` checks their laws.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_consumer::{MemoryBroker, Routes, TestKit};
+use inbox_core::operators::TimerRequest;
+use inbox_core::{BoxError, Cancellation, ErrorKind, Timer, Transactions};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::route_policies::message;
+use crate::store::Tx;
+use crate::timers::{Billing, MINUTE, SECOND, assert_nothing_is_left, billing, effects, process};
+
+/// The second in which each run has started.
+type Starts = Arc<Mutex<Vec<u64>>>;
+
+fn job() -> Timer {
+    Timer::new("reindex-17", "17").unwrap().subject("reindex")
+}
+
+async fn request(inbox: &Billing, job: Timer) {
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox.request_run(&mut tx, job).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+}
+
+/// Runs two processes beside `script`, and for five more minutes. Each run takes ten seconds.
+async fn starts(inbox: &Billing, script: impl Future<Output = ()>) -> Vec<u64> {
+    let (starts, began) = (Starts::default(), Instant::now());
+    let start = || {
+        let starts = Arc::clone(&starts);
+        let step = move |(): ()| {
+            starts.lock().push(began.elapsed().as_secs());
+            async {
+                sleep(10 * SECOND).await;
+                Ok::<_, BoxError>(())
+            }
+        };
+        let consumer = process(inbox, &MemoryBroker::new())
+            .poll_interval(SECOND / 10)
+            .concurrency(2);
+        tokio::spawn(
+            consumer
+                .until(sleep(5 * MINUTE))
+                .run_parallel(Routes::new(()).on_step("reindex", step)),
+        )
+    };
+    let (first, second, ()) = tokio::join!(start(), start(), script);
+    first.unwrap().and(second.unwrap()).unwrap();
+    assert_nothing_is_left(inbox).await;
+    starts.lock().clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_run_serves_all_requests_and_one_follows_a_running_one() {
+    let inbox = billing();
+    for _ in 0..250 {
+        request(&inbox, job()).await;
+    }
+    let during_the_first_run = async {
+        for _ in 0..7 {
+            sleep(SECOND).await;
+            request(&inbox, job()).await;
+        }
+    };
+    assert_eq!(starts(&inbox, during_the_first_run).await, [0, 10]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn delay_counts_from_the_first_request() {
+    let inbox = billing();
+    let busy = async {
+        for _ in 0..20 {
+            request(&inbox, job().after(28 * SECOND)).await;
+            sleep(3 * SECOND).await;
+        }
+    };
+    assert_eq!(starts(&inbox, busy).await, [28, 58]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shorter_delay_brings_the_run_forward() {
+    let inbox = billing();
+    request(&inbox, job().after(2 * MINUTE)).await;
+    let urgent = async {
+        sleep(5 * SECOND).await;
+        request(&inbox, job()).await;
+    };
+    assert_eq!(starts(&inbox, urgent).await, [5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_and_rolled_back_requests_hold_up_no_other_and_cause_no_run() {
+    let inbox = billing();
+    let mut open = inbox.store().begin().await.unwrap();
+    inbox.request_run(&mut open, job()).await.unwrap();
+    request(&inbox, job()).await;
+    let rollback = async {
+        sleep(MINUTE).await;
+        drop(open);
+    };
+    assert_eq!(starts(&inbox, rollback).await, [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn operator_runs_a_job_but_a_timer_of_its_name_does_not_touch_it() {
+    let inbox = billing();
+    request(&inbox, job().after(2 * MINUTE)).await;
+    let others = async {
+        sleep(5 * SECOND).await;
+        let mut tx = inbox.store().begin().await.unwrap();
+        assert_eq!(
+            inbox.cancel_timer(&mut tx, "reindex-17").await.unwrap(),
+            Cancellation::NotFound
+        );
+        inbox.store().commit(tx).await.unwrap();
+        assert_eq!(inbox.timers(9, 9).await.unwrap()[0].name, "reindex-17");
+        inbox
+            .request_timer("reindex-17", TimerRequest::Run)
+            .await
+            .unwrap()
+            .unwrap();
+    };
+    assert_eq!(starts(&inbox, others).await, [5]);
+}
+
+#[tokio::test]
+async fn request_with_an_id_or_a_key_is_refused() {
+    let inbox = billing();
+    for job in [job().id("first"), job().ordering_key("tenant")] {
+        let mut tx = inbox.store().begin().await.unwrap();
+        let error = inbox.request_run(&mut tx, job).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::InvalidInput && error.to_string().contains("remove"));
+    }
+}
+
+#[tokio::test]
+async fn kit_gathers_requests_until_their_delay_has_passed() {
+    async fn changed(tx: &mut Tx, (): (), inbox: &Billing) -> Result<(), BoxError> {
+        Ok(inbox.request_run(tx, job().after(MINUTE)).await?)
+    }
+    async fn reindex(tx: &mut Tx, product: String) -> Result<(), BoxError> {
+        tx.apply(|effects| effects.push(product));
+        Ok(())
+    }
+    let inbox = billing();
+    let kit = TestKit::new(
+        &inbox,
+        Routes::new(inbox.clone()).on("changed", changed).on("reindex", reindex),
+    );
+    let mut runs = Vec::new();
+    for change in 0..4 {
+        kit.deliver_now([message("changed", &change.to_string())])
+            .await
+            .unwrap();
+        kit.advance(Duration::from_secs(35)).await.unwrap();
+        runs.push(effects(&inbox).len());
+    }
+    assert_eq!(runs, [0, 1, 1, 2]);
+}

@@ -1,0 +1,106 @@
+//! The recipes of the guide's page "Tenants and priorities". `tests/system/jobs.rs` has the first one on each store.
+
+use std::time::Duration;
+
+use inbox_consumer::{Consumer, MemoryBroker, Routes};
+use inbox_core::{BoxError, Message, NewMessage};
+use tokio::time::sleep;
+
+use crate::route_policies::{enqueue, message};
+use crate::store::{Tx, handle};
+use crate::timers::{Billing, SECOND, billing, effects, process};
+
+const WORK: Duration = Duration::from_millis(100);
+
+async fn work(tx: &mut Tx, message: Message) -> Result<(), BoxError> {
+    sleep(WORK).await;
+    if message.payload == b"large 0 fails" {
+        return Err("500".into());
+    }
+    handle(tx, &message).await
+}
+
+fn key(tenant: &str, number: usize, keys: usize) -> String {
+    format!("{tenant}/{}", number % keys)
+}
+
+/// Works with four workers for ten seconds.
+async fn work_off(inbox: &Billing) {
+    let consumer = Consumer::from_store(inbox.clone())
+        .concurrency(4)
+        .backoff(20 * SECOND, 20 * SECOND);
+    let run = consumer.until(sleep(10 * SECOND));
+    run.run_parallel(Routes::new(()).on("work", work)).await.unwrap();
+}
+
+fn overtakers(inbox: &Billing) -> usize {
+    effects(inbox).iter().position(|effect| effect == "small").unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_of_a_flood_take_turns_with_another_tenant() {
+    for keys in [3, 4] {
+        let inbox = billing();
+        let large = |number| message("work", &format!("large {number}")).ordering_key(key("large", number, keys));
+        let small = message("work", "small").ordering_key("small/0");
+        enqueue(&inbox, (0..1_000).map(large).chain([small])).await;
+        work_off(&inbox).await;
+        assert!(overtakers(&inbox) <= 8, "{keys} keys: {}", overtakers(&inbox));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_from_a_broker_take_turns_within_the_prefetch() {
+    let (inbox, broker) = (billing(), MemoryBroker::new());
+    for number in 0..100 {
+        broker.publish("work", &number.to_string(), key("large", number, 4));
+    }
+    broker.publish("work", "small", "small");
+    let consumer = process(&inbox, &broker).concurrency(4).prefetch(200);
+    let consumer = consumer.in_order_of(|message| String::from_utf8_lossy(&message.payload).into_owned());
+    let run = consumer.until(sleep(10 * SECOND));
+    run.run_parallel(Routes::new(()).on("work", work)).await.unwrap();
+    assert!(overtakers(&inbox) <= 8, "{}", overtakers(&inbox));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_message_holds_up_only_its_own_key() {
+    let inbox = billing();
+    let texts = ["large 0 fails", "large 1", "large 2", "large 3", "large 4"];
+    let large = |(number, text)| message("work", text).ordering_key(key("large", number, 3));
+    enqueue(&inbox, texts.into_iter().enumerate().map(large)).await;
+    work_off(&inbox).await;
+    let mut done = effects(&inbox);
+    done.sort();
+    assert_eq!(done, ["large 1", "large 2", "large 4"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn flood_of_a_broker_moves_into_the_store() {
+    async fn sort(tx: &mut Tx, message: Message, jobs: &Billing) -> Result<(), BoxError> {
+        let tenant = String::from_utf8(message.payload.clone())?;
+        let key = key(&tenant, message.id.as_bytes()[15].into(), 3);
+        jobs.enqueue(tx, NewMessage::from(message).ordering_key(key)).await?;
+        Ok(())
+    }
+    let (inbox, broker) = (billing(), MemoryBroker::new());
+    for number in 0..1_000 {
+        broker.publish("work", &number.to_string(), "large");
+    }
+    broker.publish("work", "small", "small");
+    let jobs = inbox.for_group("jobs").unwrap();
+    let intake = process(&inbox, &broker).batch(100).until(sleep(SECOND));
+    let intake = intake.run_parallel(Routes::new(jobs.clone()).on("work", sort));
+    assert_eq!(tokio::join!(intake, work_off(&jobs)).0.unwrap().processed, 1_001);
+    assert!(overtakers(&inbox) <= 30, "{}", overtakers(&inbox));
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_group_runs_urgent_work_beside_a_backlog() {
+    let inbox = billing();
+    let urgent = inbox.for_group("urgent").unwrap();
+    enqueue(&inbox, (0..1_000).map(|number| message("work", &number.to_string()))).await;
+    enqueue(&urgent, [message("work", "small")]).await;
+    tokio::join!(work_off(&inbox), work_off(&urgent));
+    assert!(overtakers(&inbox) <= 4, "{}", overtakers(&inbox));
+}
