@@ -3,6 +3,7 @@
 //! The names of the rows and the fields of these types are part of the stored format.
 
 mod evidence;
+mod invariants;
 mod notes;
 mod numbers;
 mod parts;
@@ -32,6 +33,18 @@ use crate::{Message, MessageId};
 /// A record says that one message is finished. A checkpoint says that of whole ranges, and stays when their records are
 /// purged. It is written after the commits that it covers, so a backup that has it also has their effects. Consumers write
 /// checkpoints by themselves; operators read them with [`Inbox::checkpoints`](crate::Inbox::checkpoints).
+///
+/// In this example, the group has begun at 20. Its consumer was at work on 100 to 109 when the backup was made, and the broker has
+/// the acks up to 299. After the restore, the *gap* is read again:
+///
+/// ```text
+/// 0         20                       100        110                     300
+/// |---------|------------------------|----------|-----------------------|------> the log
+///           reread_from              next       reached                 the broker's floor
+///           [------- finished -------)
+/// [------------- passed -------------)
+///                                    [--------------- gap --------------)
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Checkpoint {
@@ -149,6 +162,23 @@ impl Checkpoint {
         checkpoint
     }
 
+    /// Returns what [`reread_from`](Self::reread_from) stands for.
+    #[doc(hidden)]
+    pub const fn rereadable(&self) -> Rereadable {
+        match self.reread_from {
+            u64::MAX => Rereadable::Nothing,
+            position => Rereadable::From(position),
+        }
+    }
+
+    #[doc(hidden)]
+    pub const fn set_rereadable(&mut self, rereadable: Rereadable) {
+        self.reread_from = match rereadable {
+            Rereadable::From(position) => position,
+            Rereadable::Nothing => u64::MAX,
+        };
+    }
+
     /// Returns whether the message at a position is finished, provided that the log still has the [anchor](Self::anchor).
     pub fn covers(&self, position: u64) -> bool {
         self.covered_around(position).is_some()
@@ -226,9 +256,11 @@ impl Checkpoint {
             self.passed = self.passed.start.min(first.start)..self.passed.end.max(last.end);
         }
         for former in &mut self.former {
-            (former.recognized_until, former.is_complete) = (0, false);
+            former.recognized_until = 0;
+            former.is_complete = false;
         }
-        (self.anchor, self.checked_anchor) = (None, None);
+        self.anchor = None;
+        self.checked_anchor = None;
         self.add_unsurveyed(self.passed.clone(), now);
     }
 
@@ -285,6 +317,15 @@ impl Checkpoint {
     pub fn renew_generation(&mut self) {
         self.generation = Uuid::new_v4().simple().to_string();
     }
+}
+
+/// Which messages of a gap may be processed again if they have no record.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rereadable {
+    From(u64),
+    /// The shards have changed since a consumer last began, so a message may have its effect in its former shard.
+    Nothing,
 }
 
 /// One way to divide a group's messages among shards. While it holds, each message stays in its shard.

@@ -17,7 +17,7 @@ pub use super::relatives::Reading;
 pub use super::wakeups::Wakeup;
 pub use crate::checkpoint::{Canary, CheckpointParts, CheckpointTable, GroupNotes};
 #[doc(hidden)]
-pub use crate::checkpoint::{DatabaseName, Evidence, Numbers, Unexplained, heartbeat};
+pub use crate::checkpoint::{DatabaseName, Evidence, Numbers, Rereadable, Unexplained, heartbeat};
 pub use crate::early_end::{HandlerProgress, Remains, is_early_end};
 pub use crate::telemetry::meter;
 use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};

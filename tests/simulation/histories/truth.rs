@@ -292,10 +292,12 @@ impl Facts {
     }
 
     pub(crate) fn wrote(&mut self, place: Place, name: &str, text: Option<&str>) {
-        let is_verbose = std::env::var_os("INBOX_TEST_TRACE").is_some() && name.starts_with("state/log/");
-        let row = text
-            .filter(|_| is_verbose)
-            .map(|text| serde_json::from_str::<inbox_core::Checkpoint>(text).unwrap());
+        let text = text.filter(|_| name.starts_with("state/log/"));
+        let row = text.map(|text| serde_json::from_str::<inbox_core::Checkpoint>(text).unwrap());
+        if let Some(broken) = row.as_ref().and_then(inbox_core::Checkpoint::broken_invariant) {
+            self.violate("a checkpoint breaks an invariant", broken);
+        }
+        let row = row.filter(|_| std::env::var_os("INBOX_TEST_TRACE").is_some());
         self.trace(&format!(
             "    {place:?} writes {}",
             row.map_or(name.into(), |row| describe(&row))

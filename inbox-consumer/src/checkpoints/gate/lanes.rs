@@ -116,9 +116,14 @@ impl Lanes {
             (row.next <= *position && is_spared(row, *position))
                 && Past::of(row, log, *position, &message.subject) == Past::New
         };
-        let lane =
-            (self.partitions.get_mut(partition)).filter(|lane| matches!(&lane.state, State::Open(row) if is_new(row)));
-        lane.map(|lane| lane.note_passed(*position)).is_some()
+        let Some(lane) = self.partitions.get_mut(partition) else {
+            return false;
+        };
+        let may_pass = matches!(&lane.state, State::Open(row) if is_new(row));
+        if may_pass {
+            lane.note_passed(*position);
+        }
+        may_pass
     }
 
     pub(super) fn note_passed(&mut self, partition: &Arc<str>, position: u64) {

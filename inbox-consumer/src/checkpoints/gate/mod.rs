@@ -83,7 +83,9 @@ impl<T> Gate<T> {
     }
 
     pub(crate) fn set_ready(&mut self, shard: usize) {
-        self.shards[shard].iter_mut().for_each(|shard| shard.is_ready = true);
+        if let Some(shard) = &mut self.shards[shard] {
+            shard.is_ready = true;
+        }
     }
 
     pub(crate) fn has_keepers(&self) -> bool {
@@ -143,7 +145,9 @@ impl<T> Gate<T> {
                 pass(job);
                 continue;
             };
-            (self.shards.iter_mut().flatten()).for_each(|shard| shard.count_replayed(&position));
+            for shard in self.shards.iter_mut().flatten() {
+                shard.count_replayed(&position);
+            }
             self.pass_or_hold(position, job, &mut pass);
         }
         self.ask();

@@ -197,7 +197,10 @@ async fn tick(crew: &Crew<'_>, pause: Duration, mut trouble: Trouble) -> Result<
         });
     }
     match crew.rounds.get(crew.rounds.now(), Care::Plain).await {
-        Ok(round) => (partitions, trouble) = (round.partitions().cloned().collect(), Trouble::default()),
+        Ok(round) => {
+            partitions = round.partitions().cloned().collect();
+            trouble = Trouble::default();
+        }
         Err(failure) => crew.endure(failure, false, &mut trouble)?,
     }
     if partitions.is_empty() {

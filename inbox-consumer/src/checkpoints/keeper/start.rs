@@ -80,12 +80,14 @@ impl<'f> FormerLogs<'f> {
         ledger: &mut Ledger,
         own: Recognition,
     ) -> Result<bool, Failure> {
-        let (mut best, mut until) = (None, own.until(ledger.row()));
+        let mut best = None;
+        let mut until = own.until(ledger.row());
         for former in &self.all {
             if until < former.recognized_until() {
                 let recognition = recognize(log, former, &[], look.unacked()).await?;
                 if until < recognition.until(former) {
-                    (best, until) = (Some((*former, recognition)), recognition.until(former));
+                    best = Some((*former, recognition));
+                    until = recognition.until(former);
                 }
             }
         }

@@ -176,9 +176,9 @@ impl<'s> Steward<'_, 's> {
             Outcome::Settled(checkpoint) | Outcome::Contended(Some(checkpoint)) => {
                 self.open(&round, *checkpoint, questions).await?;
             }
-            Outcome::Contended(None) => {}
             // The partition has moved to another consumer, and the workers drop its deliveries.
-            Outcome::Over => questions.iter().for_each(|_| self.answer(Answers::default())),
+            Outcome::Over if questions.is_some() => self.answer(Answers::default()),
+            Outcome::Over | Outcome::Contended(None) => {}
         }
         if self.contention >= LONG_CONTENTION {
             let text = "no checkpoint can be written, because the database changes each time; connect to one primary, or set \

@@ -53,10 +53,10 @@ fn after(anchor: Option<Anchor>) -> u64 {
 pub(crate) fn thin(anchors: &mut Vec<Anchor>) {
     anchors.sort_by_key(|anchor| anchor.position);
     anchors.dedup_by_key(|anchor| anchor.position);
-    let (all, newest) = (mem::take(anchors), NEWEST);
+    let all = mem::take(anchors);
     let end = after(all.last().copied());
     let band = |anchor: &Anchor| (end - anchor.position).ilog(4);
-    let (older, recent) = all.split_at(all.len().saturating_sub(newest));
+    let (older, recent) = all.split_at(all.len().saturating_sub(NEWEST));
     for same in older.chunk_by(|a, b| band(a) == band(b)) {
         anchors.extend(same.first().into_iter().chain(same[1..].last()));
     }
@@ -128,9 +128,9 @@ impl Ledger {
         let (cut, frontier) = (after(confirmed), look.frontier());
         let unsurveyed = self.row.unsurveyed.take();
         self.forget_after(confirmed);
+        self.forget_acks();
         let row = &mut self.row;
         row.left_out.truncate(cut);
-        (row.evidence.acked, row.evidence.numbers) = Default::default();
         row.evidence.unrecognized_until = 0;
         row.accountable_from = row.accountable_from.min(cut);
         row.passed.end = row.passed.end.max(look.progress.floor);
@@ -139,7 +139,10 @@ impl Ledger {
         }
         row.add_unsurveyed(row.next.min(cut)..log_end.max(frontier), row.complete_at);
         let unexplained = row.next.min(cut).max(look.progress.since.unwrap_or(0));
-        (row.next, row.reread_from, row.since) = (frontier, frontier, look.progress.since);
+        row.next = frontier;
+        row.reread_from = frontier;
+        row.since = look.progress.since;
+        row.reached = row.reached.max(frontier);
         row.tenure.clone_from(&look.progress.tenure);
         row.renew_generation();
         self.leave_unexplained(unexplained..frontier, false);
@@ -157,10 +160,12 @@ impl Ledger {
             row.passed = row.passed.start.min(first.start)..row.passed.end.max(end_of(&forgotten));
         }
         for former in row.former.iter_mut().filter(|former| cut < former.recognized_until) {
-            (former.recognized_until, former.is_complete) = (cut, false);
+            former.recognized_until = cut;
+            former.is_complete = false;
         }
         row.evidence.earlier_anchors.retain(|anchor| anchor.position + 1 < cut);
-        (row.anchor, row.checked_anchor) = (confirmed, confirmed);
+        row.anchor = confirmed;
+        row.checked_anchor = confirmed;
         forgotten
     }
 
@@ -168,6 +173,8 @@ impl Ledger {
     pub(super) fn doubt_only_below(&mut self, end: u64) {
         let row = &mut self.row;
         row.passed = row.passed.start.min(end)..row.passed.end.min(end);
-        row.former.iter_mut().for_each(|former| former.finished.truncate(end));
+        for former in &mut row.former {
+            former.finished.truncate(end);
+        }
     }
 }

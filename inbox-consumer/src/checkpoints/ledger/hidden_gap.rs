@@ -40,7 +40,7 @@ fn is_possible(look: &Look<'_>, checkpoint: &Checkpoint) -> bool {
 
 /// A process that stops can close the checkpoint just before another one gets deliveries, and crashes.
 fn has_later_deliveries(look: &Look<'_>, checkpoint: &Checkpoint) -> bool {
-    look.progress.shared_until > checkpoint.next.max(look.progress.floor)
+    look.others_until() > checkpoint.next.max(look.progress.floor)
 }
 
 impl Ledger {
@@ -60,7 +60,7 @@ impl Ledger {
                 complete_at => complete_at.max(deleted_until),
             };
             if has_later_deliveries(look, row) && row.complete_at < deleted_until {
-                row.passed.end = row.passed.end.max(look.progress.shared_until);
+                row.passed.end = row.passed.end.max(look.others_until());
             }
             // A move may also have been a program without checkpoints, which can have got anywhere.
             let end = if look.has_moved(row) {

@@ -7,7 +7,9 @@
 //! | [`subscription`] | a [`Track`] begins; the floor moves on |
 //! | [`scans`] | a gap or older positions were compared with the records |
 //! | [`sharding`] | other shards agree, or have left messages out |
-//! | [`row`] | the rest, and the invariants |
+//! | [`row`] | the rest. After each event, it checks the [invariants](inbox_core::Checkpoint::broken_invariant) |
+//!
+//! [`Checkpoint`](inbox_core::Checkpoint) has a drawing of the positions.
 //!
 //! A checkpoint has two kinds of knowledge. Below `next`, the database has lost nothing that was not repaired or reported.
 //! At the `finished` positions, each message has had a record in it. The first follows from watching the database, and the
@@ -29,7 +31,7 @@ mod track;
 
 pub(super) use self::anchors::{Recognition, thin};
 pub(super) use self::hidden_gap::{is_spared, needs_log_end, records_needed_since};
-pub(super) use self::look::Look;
+pub(super) use self::look::{Kind, Look};
 pub(super) use self::origin::{Absence, is_former_of};
 pub(super) use self::past::{Past, doubtful_until, end_of, is_finished};
 pub(super) use self::report::{Change, Reason, Report, Unchecked};

@@ -54,7 +54,9 @@ impl Ledger {
         this.event("first", |this| {
             let row = &mut this.row;
             // No consumer has left it open.
-            (row.is_open, row.since, row.sharding) = (false, progress.since, sharding);
+            row.is_open = false;
+            row.since = progress.since;
+            row.sharding = sharding;
             row.tenure.clone_from(&progress.tenure);
             row.filter.clone_from(&progress.filter);
             let start = match absence {
@@ -67,37 +69,48 @@ impl Ledger {
                 delivered_after,
             } = absence
             {
-                (row.next, row.reread_from, row.complete_at) = (position, position, delivered_after);
+                row.next = position;
+                row.reread_from = position;
+                row.complete_at = delivered_after;
             }
             row.add_unsurveyed(start..row.next, look.now);
             let unexplained = start.max(progress.since.unwrap_or(0))..row.next.min(look.frontier());
             this.leave_unexplained(unexplained, others.is_empty());
             let others = others.iter().filter(|other| !other.subscription.contains(FORMER_LOG));
-            this.inherit(&others);
+            this.inherit(&others.collect::<Vec<_>>());
         });
         this
     }
 
-    fn inherit<'c>(&mut self, others: &(impl Iterator<Item = &'c Checkpoint> + Clone)) {
+    fn inherit(&mut self, others: &[&Checkpoint]) {
         let row = &mut self.row;
         // The anchors of one vouch only for that.
         let best = others
-            .clone()
+            .iter()
             .max_by_key(|other| (other.filter == row.filter, other.written_at));
-        if let Some(best) = best.cloned() {
+        if let Some(best) = best.copied().cloned() {
             let filter = std::mem::replace(&mut row.filter, best.filter);
-            (row.finished, row.former, row.sealed_at) = (best.finished, best.former, best.sealed_at);
-            (row.anchor, row.checked_anchor) = (best.anchor, best.checked_anchor);
+            row.finished = best.finished;
+            row.former = best.former;
+            row.sealed_at = best.sealed_at;
+            row.anchor = best.anchor;
+            row.checked_anchor = best.checked_anchor;
             row.evidence.earlier_anchors = best.evidence.earlier_anchors;
             // A truncation just after the anchor would go unnoticed.
             row.finished.truncate(row.recognized_until());
-            (row.left_out, row.accountable_from) = (best.left_out, best.accountable_from);
+            row.left_out = best.left_out;
+            row.accountable_from = best.accountable_from;
             row.shards_since = best.shards_since;
-            (row.disputed, row.disputed_epoch) = (best.disputed, best.disputed_epoch);
+            row.disputed = best.disputed;
+            row.disputed_epoch = best.disputed_epoch;
             row.change_filter(&filter);
-            row.former.iter_mut().for_each(|former| former.is_complete = false);
+            for former in &mut row.former {
+                former.is_complete = false;
+            }
         }
-        others.clone().for_each(|other| row.doubt_what_was_passed(other));
+        for other in others {
+            row.doubt_what_was_passed(other);
+        }
     }
 
     /// Returns the copy that waits for the return of this checkpoint's log. It replaces the oldest of the `former` ones if
@@ -112,7 +125,9 @@ impl Ledger {
             (!is_own, occupant.map(|one| one.written_at))
         });
         let mut copy = self.row.clone();
-        (copy.subscription, copy.is_released, copy.written_at) = (best.unwrap_or_default(), true, now);
+        copy.subscription = best.unwrap_or_default();
+        copy.is_released = true;
+        copy.written_at = now;
         copy
     }
 

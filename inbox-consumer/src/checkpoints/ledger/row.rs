@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use inbox_core::Checkpoint;
-use inbox_core::for_consumers::Unexplained;
+use inbox_core::for_consumers::{Numbers, Unexplained};
 use inbox_core::operators::Ranges;
 
 use super::report::{Reason, Report, Unchecked};
@@ -14,42 +14,6 @@ use super::report::{Reason, Report, Unchecked};
 pub(crate) struct Ledger {
     pub(super) row: Checkpoint,
     pub(super) reports: Vec<Report>,
-}
-
-/// Returns the first invariant that a checkpoint breaks.
-pub(super) fn broken_invariant(row: &Checkpoint) -> Option<&'static str> {
-    let anchors = || row.evidence.earlier_anchors.iter().chain(&row.anchor);
-    let mut only_left_out = row.left_out.clone();
-    only_left_out.remove(row.finished.iter());
-    let unexplained = row.evidence.unexplained.iter().map(|one| &one.positions);
-    let mut work = unexplained.chain(row.unsurveyed.iter().map(|one| &one.positions));
-    let invariants = [
-        (
-            anchors().is_sorted_by(|a, b| a.position < b.position),
-            "the anchors ascend",
-        ),
-        (
-            row.anchor.is_some() || (anchors().next().is_none() && row.checked_anchor.is_none()),
-            "only a checkpoint with an anchor has further ones",
-        ),
-        (
-            row.checked_anchor
-                .is_none_or(|one| one.position < row.recognized_until()),
-            "the checked anchor is not beyond the newest",
-        ),
-        (
-            row.former
-                .iter()
-                .all(|one| one.recognized_until <= row.recognized_until()),
-            "the newest anchor recognizes all that former filters skip",
-        ),
-        (only_left_out == row.left_out, "nothing is both finished and left out"),
-        (row.passed.start <= row.passed.end, "the passed positions are a range"),
-        (work.all(|range| !range.is_empty()), "no work is left that is empty"),
-    ];
-    invariants
-        .into_iter()
-        .find_map(|(holds, name)| (!holds).then_some(name))
 }
 
 impl Ledger {
@@ -75,10 +39,10 @@ impl Ledger {
 
     /// Each event goes through this. A row that another program has damaged is not the event's fault.
     pub(super) fn event<T>(&mut self, name: &str, change: impl FnOnce(&mut Self) -> T) -> T {
-        let is_checked = cfg!(debug_assertions) && broken_invariant(&self.row).is_none();
+        let is_checked = cfg!(debug_assertions) && self.row.broken_invariant().is_none();
         let result = change(self);
-        if let Some(broken) = is_checked.then(|| broken_invariant(&self.row)).flatten() {
-            unreachable!("after `{name}`, it is not true that {broken}: {:?}", self.row);
+        if is_checked {
+            assert_eq!(self.row.broken_invariant(), None, "after `{name}`: {:?}", self.row);
         }
         result
     }
@@ -97,24 +61,26 @@ impl Ledger {
     pub(crate) fn disowned(&mut self, now: SystemTime) {
         self.event("disowned", |this| {
             this.forget_after(None);
-            let row = &mut this.row;
-            (row.evidence.acked, row.evidence.numbers) = Default::default();
-            row.cover_nothing(now);
-            row.renew_generation();
+            this.forget_acks();
+            this.row.cover_nothing(now);
+            this.row.renew_generation();
         });
     }
 
     /// Its consumer cannot continue it, so purges must not wait.
     pub(crate) fn abandoned(&mut self) {
         self.event("abandoned", |this| {
-            (this.row.is_open, this.row.unsurveyed) = (false, None);
+            this.row.is_open = false;
+            this.row.unsurveyed = None;
         });
     }
 
     /// Deliveries pass although the log cannot be asked. Purges must spare their records until the broker has their acks.
     pub(crate) fn passed_unseen(&mut self, positions: impl Iterator<Item = u64>, now: SystemTime) {
         self.event("passed unseen", |this| {
-            positions.for_each(|position| this.row.add_unsurveyed(position..position + 1, now));
+            for position in positions {
+                this.row.add_unsurveyed(position..position + 1, now);
+            }
             this.row.written_at = now;
         });
     }
@@ -136,8 +102,20 @@ impl Ledger {
         self.row.finished != earlier.finished || new.acked != old.acked || new.numbers.last() > old.numbers.last()
     }
 
+    /// Drops what consumers have told each other of their deliveries.
+    pub(super) fn forget_acks(&mut self) {
+        self.row.evidence.acked = Ranges::default();
+        self.row.evidence.numbers = Numbers::default();
+    }
+
     pub(super) fn cover(&mut self, positions: Range<u64>) {
         self.row.cover(&Ranges::from_iter([positions]));
+    }
+
+    /// The acks below this position are accounted for.
+    pub(super) const fn move_on_to(&mut self, next: u64) {
+        self.row.next = next;
+        self.row.rereads = 0;
     }
 
     pub(super) fn leave_unexplained(&mut self, positions: Range<u64>, may_be_purged: bool) {

@@ -56,7 +56,7 @@ impl Ledger {
     pub(crate) fn gap_finished(&mut self, end: u64, seen: &[Anchor]) {
         self.event("gap finished", |this| {
             this.cover(this.row.next..seen.last().map_or(0, |last| last.position + 1));
-            (this.row.next, this.row.rereads) = (end, 0);
+            this.move_on_to(end);
             this.add_anchors(seen);
         });
     }
@@ -74,9 +74,8 @@ impl Ledger {
             if let Some((first, reason)) = first {
                 this.report_unchecked(first, end - first, reason);
             }
-            let row = &mut this.row;
-            row.add_unsurveyed(row.next..end, row.complete_at);
-            (row.next, row.rereads) = (end, 0);
+            this.row.add_unsurveyed(this.row.next..end, this.row.complete_at);
+            this.move_on_to(end);
         });
     }
 
@@ -103,9 +102,11 @@ impl Ledger {
             }
             row.trim_unsurveyed();
             this.add_anchors(&found.anchors);
-            if (found.fates.iter()).any(|(position, fate)| watched_from <= *position && *fate != Fate::Explained) {
-                let was_shared = this.is_shared_with_another_database();
-                (this.reports).extend((!was_shared).then_some(Report::Change(Change::OtherDatabase)));
+            let is_foreign = |(position, fate): &(u64, Fate)| watched_from <= *position && *fate != Fate::Explained;
+            if found.fates.iter().any(is_foreign) {
+                if !this.is_shared_with_another_database() {
+                    this.reports.push(Report::Change(Change::OtherDatabase));
+                }
                 this.row.evidence.shared_at = Some(now);
             }
             this.explain(&found.fates);
@@ -118,12 +119,15 @@ impl Ledger {
         let Some(mut left) = self.row.evidence.unexplained.take() else {
             return;
         };
-        let (all, mut is_certain) = (left.positions.clone(), false);
+        let all = left.positions.clone();
+        let mut is_certain = false;
         for &(position, fate) in fates.iter().filter(|(position, _)| all.contains(position)) {
-            match fate {
-                Fate::Explained => (left.positions.start, left.is_missing) = (position + 1, false),
-                _ if left.is_missing => {}
-                _ => (left.positions.start, left.is_missing) = (position, true),
+            if fate == Fate::Explained {
+                left.positions.start = position + 1;
+                left.is_missing = false;
+            } else if !left.is_missing {
+                left.positions.start = position;
+                left.is_missing = true;
             }
             if fate == Fate::Missing || (fate == Fate::Unknown && !left.may_be_purged) {
                 is_certain = true;

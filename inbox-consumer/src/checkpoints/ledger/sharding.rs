@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use inbox_core::Checkpoint;
+use inbox_core::for_consumers::Rereadable;
 use inbox_core::operators::{Ranges, Sharding};
 
 use super::past::end_of;
 use super::row::Ledger;
-use super::subscription::OTHER_SHARDS;
 
 /// What the checkpoints of all shards say of a partition, whichever shard a message has belonged to.
 pub(crate) struct Terms {
@@ -34,7 +34,9 @@ impl Ledger {
             // A closed checkpoint needs no records, and this shard's canaries are new.
             row.complete_at = if terms.is_open { since } else { now };
             row.written_at = now;
-            (row.unsurveyed, row.left_out, row.evidence.unexplained) = (None, Ranges::default(), None);
+            row.unsurveyed = None;
+            row.left_out = Ranges::default();
+            row.evidence.unexplained = None;
         });
         this.agreed(terms, since);
         this
@@ -44,14 +46,16 @@ impl Ledger {
     /// nothing, so keepers that race come to an end.
     pub(crate) fn agreed(&mut self, terms: &Terms, since: SystemTime) {
         self.event("agreed", |this| {
+            this.forget_acks();
             let row = &mut this.row;
             row.uncover(&terms.disputed);
-            (row.evidence.acked, row.evidence.numbers) = Default::default();
-            (row.disputed, row.disputed_epoch) = terms.ever_disputed.clone();
+            row.disputed = terms.ever_disputed.0.clone();
+            row.disputed_epoch = terms.ever_disputed.1;
             row.is_open = terms.is_open;
             row.passed = terms.passed.clone().unwrap_or(row.passed.clone());
             if terms.next < row.next {
-                (row.next, row.complete_at) = (terms.next, since);
+                row.next = terms.next;
+                row.complete_at = since;
             }
             // A later keeper cannot tell the new shards from the others.
             if row.shards_since.len() != terms.added.len() {
@@ -71,14 +75,15 @@ impl Ledger {
             let row = &mut this.row;
             row.passed = 0..row.passed.end.max(end_of(&row.finished));
             row.uncover(&Ranges::from_iter(Some(0..u64::MAX)));
-            (row.evidence.acked, row.evidence.numbers) = Default::default();
+            this.forget_acks();
         });
     }
 
     /// All shards have [agreed](Self::agreed), so messages may move.
     pub(crate) fn resharded(&mut self, sharding: Sharding) {
         self.event("resharded", |this| {
-            (this.row.sharding, this.row.reread_from) = (sharding, OTHER_SHARDS);
+            this.row.sharding = sharding;
+            this.row.set_rereadable(Rereadable::Nothing);
             this.row.renew_generation();
         });
     }

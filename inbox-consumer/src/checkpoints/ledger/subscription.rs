@@ -3,18 +3,14 @@
 use std::ops::Range;
 use std::time::SystemTime;
 
-use inbox_core::for_consumers::Numbers;
+use inbox_core::for_consumers::{Numbers, Rereadable};
 use inbox_core::operators::Ranges;
 
-use super::look::Look;
+use super::look::{Kind, Look, Move};
 use super::past::{doubtful_until, end_of};
 use super::report::{Change, Report};
 use super::row::Ledger;
 use super::track::{LIVE, Track};
-
-/// How [`Checkpoint::reread_from`](inbox_core::Checkpoint::reread_from) stores that the shards have changed since the last
-/// track began. A message of the gap may have its effect in its former shard.
-pub(super) const OTHER_SHARDS: u64 = u64::MAX;
 
 /// This limit keeps the row small. What does not fit is read from the log.
 const MOST_ACKED: usize = 500;
@@ -34,40 +30,27 @@ impl Ledger {
     /// A process begins to watch the partition. Brings the checkpoint into line with the subscription, and opens it.
     pub(crate) fn began(&mut self, look: &Look<'_>, start: Start) -> Track {
         self.event("began", |this| {
-            let (row, progress) = (&mut this.row, look.progress);
-            row.passed.end = row.passed.end.max(start.passed_elsewhere);
-            if row.is_released {
-                // Their records may be gone when the broker delivers them again.
-                let mut acked = row.evidence.acked.clone();
-                acked.remove([0..row.evidence.unrecognized_until, row.recognized_until()..u64::MAX]);
-                row.cover(&acked);
+            this.row.passed.end = this.row.passed.end.max(start.passed_elsewhere);
+            if this.row.is_released {
+                this.cover_known_acks();
             }
-            if let (None, Some(end)) = (row.anchor, start.log_end) {
+            if let (None, Some(end)) = (this.row.anchor, start.log_end) {
                 // Waiting deliveries may be a replay of a log that is gone.
                 this.doubt_only_below(end.max(look.asked_until));
             }
-            let has_other_filter = this.follow_filter(&progress.filter);
-            // A truncation just after the anchor would go unnoticed.
-            let unrecognized = this.row.recognized_until()..end_of(&this.row.finished);
-            this.row.finished.truncate(unrecognized.start);
-            this.row.add_unsurveyed(unrecognized, this.row.complete_at);
+            let has_other_filter = this.row.filter != look.progress.filter;
+            if has_other_filter {
+                this.follow_filter(&look.progress.filter);
+            }
+            this.uncover_after_anchor();
             this.spare_hidden_gap(look, start.log_end, start.kept_since);
             this.follow_moves(look, has_other_filter);
-
-            if progress.floor < this.row.passed.end {
+            this.leave_others_acks_out(look);
+            if look.progress.floor < this.row.passed.end {
                 this.row.evidence.replayed_until = this.row.passed.end;
             }
-
             let track = Track::new(look, &this.row);
-            let (row, last_number) = (&mut this.row, progress.last_number.unwrap_or(0));
-            if row.tenure != progress.tenure || Some(last_number) < row.evidence.numbers.last() {
-                row.evidence.numbers = Numbers::default();
-            }
-            row.evidence.acked.truncate(row.recognized_until().max(look.frontier()));
-            row.evidence.unrecognized_until = row.evidence.unrecognized_until.min(look.frontier());
-            row.evidence.watched_from = None;
-            row.since = progress.since;
-            row.tenure.clone_from(&progress.tenure);
+            this.adopt_tenure(look);
             track
         })
     }
@@ -79,84 +62,139 @@ impl Ledger {
         self.reports.is_empty() && floor <= self.row.next && doubtful_until(&self.row) <= floor
     }
 
-    fn follow_filter(&mut self, filter: &str) -> bool {
-        let (is_other, row) = (self.row.filter != filter, &mut self.row);
-        if is_other {
-            row.change_filter(filter);
-            (row.evidence.acked, row.evidence.numbers) = Default::default();
-            row.renew_generation();
-            self.reports.push(Report::Change(Change::OtherFilter));
-        }
-        is_other
+    /// Their records may be gone when the broker delivers them again.
+    fn cover_known_acks(&mut self) {
+        let row = &mut self.row;
+        let mut acked = row.evidence.acked.clone();
+        acked.remove([0..row.evidence.unrecognized_until, row.recognized_until()..u64::MAX]);
+        row.cover(&acked);
     }
 
-    /// Decides where the gap begins, and which part of it may be processed again.
+    fn follow_filter(&mut self, filter: &str) {
+        self.row.change_filter(filter);
+        self.forget_acks();
+        self.row.renew_generation();
+        self.reports.push(Report::Change(Change::OtherFilter));
+    }
+
+    /// A truncation just after the anchor would go unnoticed.
+    fn uncover_after_anchor(&mut self) {
+        let row = &mut self.row;
+        let unrecognized = row.recognized_until()..end_of(&row.finished);
+        row.finished.truncate(unrecognized.start);
+        row.add_unsurveyed(unrecognized, row.complete_at);
+    }
+
+    /// Decides where the gap begins, and which part of it may be processed again. With `next` at 100, and the floor at 300:
+    ///
+    /// 1. Nobody has moved the subscription. The gap is 100 to 299, and may be processed again.
+    /// 2. It was moved to 200. The gap begins there, and 100 to 199 are left to a survey.
+    /// 3. It was moved to 50. The gap begins there, but a message below 100 without a record was left out before, and stays so.
+    /// 4. It was moved, and the broker does not say where to. The gap is only reported.
     fn follow_moves(&mut self, look: &Look<'_>, has_other_filter: bool) {
         let (row, progress, frontier) = (&mut self.row, look.progress, look.frontier());
-        if row.reread_from == OTHER_SHARDS && row.next < progress.floor {
+        let rereadable_from = match row.rereadable() {
+            Rereadable::From(position) => position.min(frontier),
+            Rereadable::Nothing => frontier,
+        };
+        if row.rereadable() == Rereadable::Nothing && row.next < progress.floor {
             self.reports.push(Report::Change(Change::OtherShards));
         }
-        let has_moved = look.has_moved(row);
-        let moved_to = progress.since.filter(|_| has_moved);
         // A rewind to where the subscription has begun shows only in its tenure, and its first deliveries may be under way.
         let rewound_to = progress.since.filter(|_| row.tenure != progress.tenure);
-        let stopped_at = row
-            .next
-            .min(rewound_to.map_or(frontier, |since| since.max(progress.floor).min(frontier)));
-        row.reread_from = match moved_to {
+        let end = rewound_to.map_or(frontier, |since| since.max(progress.floor).min(frontier));
+        let stopped_at = row.next.min(end);
+
+        let moved = look.move_since(row);
+        row.reread_from = match moved {
             _ if has_other_filter => frontier,
-            Some(since) => since.max(stopped_at).max(row.reread_from.min(frontier)),
-            None if has_moved => frontier,
-            None => row.reread_from.min(frontier),
+            Move::None => rereadable_from,
+            Move::To(since) => since.max(stopped_at).max(rereadable_from),
+            Move::Somewhere => frontier,
         };
-        if let Some(positions) = moved_to
-            .and_then(|since| since.checked_sub(row.next))
-            .filter(|n| *n > 0)
-        {
-            self.reports.push(Report::Change(Change::MovedForward(positions)));
+        row.reached = row.reached.max(frontier).max(row.reread_from);
+        let moved_to = match moved {
+            Move::To(since) => Some(since),
+            Move::None | Move::Somewhere => None,
+        };
+        if let Some(since) = moved_to.filter(|since| row.next < *since) {
+            self.reports
+                .push(Report::Change(Change::MovedForward(since - row.next)));
         }
-        row.next = stopped_at.min(moved_to.unwrap_or(u64::MAX));
+        row.next = moved_to.map_or(stopped_at, |since| stopped_at.min(since));
         // After a rewind, each shard gets earlier messages too.
         for position in row.shards_since.iter_mut().chain([&mut row.accountable_from]) {
             *position = row.next.min(*position);
         }
-        // The broker shows no ack of this database there. But some of these messages may have records.
-        let mut own_from = moved_to.unwrap_or(0).min(frontier);
-        if row.evidence.is_named && own_from.max(row.next) < progress.foreign_until {
-            own_from = progress.foreign_until;
+    }
+
+    /// The broker shows no ack of this database before a move, or before another database's. But some of these messages may have
+    /// records.
+    fn leave_others_acks_out(&mut self, look: &Look<'_>) {
+        let row = &mut self.row;
+        let mut own_from = match look.move_since(row) {
+            Move::To(since) => since.min(look.frontier()),
+            Move::None | Move::Somewhere => 0,
+        };
+        if row.evidence.is_named && own_from.max(row.next) < look.progress.foreign_until {
+            own_from = look.progress.foreign_until;
             self.reports.push(Report::Change(Change::OtherDatabase));
         }
         row.add_unsurveyed(row.next..own_from, row.complete_at);
         row.next = row.next.max(own_from);
     }
 
+    /// Drops the evidence that belongs to an earlier run of the subscription.
+    fn adopt_tenure(&mut self, look: &Look<'_>) {
+        let (row, progress) = (&mut self.row, look.progress);
+        let last_number = look.kind.last_number().unwrap_or(0);
+        if row.tenure != progress.tenure || Some(last_number) < row.evidence.numbers.last() {
+            row.evidence.numbers = Numbers::default();
+        }
+        row.evidence.acked.truncate(row.recognized_until().max(look.frontier()));
+        row.evidence.unrecognized_until = row.evidence.unrecognized_until.min(look.frontier());
+        row.evidence.watched_from = None;
+        row.since = progress.since;
+        row.tenure.clone_from(&progress.tenure);
+    }
+
     /// The broker's floor is where the look says. Follows it as far as that needs no scan.
     pub(crate) fn acked(&mut self, look: &Look<'_>, track: &mut Track, kept_since: Option<SystemTime>) {
         self.event("acked", |this| {
-            let floor = look.progress.floor;
             this.pool(look, track);
-            this.pass_known(floor, track);
-            if (track.watched_from..floor).contains(&this.row.next) {
-                let mut finished = Ranges::from_iter([track.own_acks(look)]);
-                // With numbers, the processes soon cover whole ranges together.
-                if look.progress.last_number.is_none() || look.progress.is_over {
-                    finished.extend(track.acked.iter());
-                }
-                this.pass(floor, finished);
-            }
-            let unsurveyed = this.row.unsurveyed.as_ref().map_or(0..0, |left| left.positions.clone());
-            for acks in track
-                .acks_among(&this.row.evidence.numbers, !this.row.filter.is_empty())
-                .iter()
-            {
-                let end = acks.end.min(unsurveyed.end).min(this.row.next);
-                this.cover_recognized(acks.start.max(unsurveyed.start)..end);
-            }
+            this.pass_known(look.progress.floor, track);
+            this.pass_watched(look, track);
+            this.cover_numbered(track);
             this.row.trim_unsurveyed();
             this.doubt_unless_kept(kept_since);
             this.count_sharers(look, track);
             this.keep_open(look, track);
         });
+    }
+
+    /// Passes the positions of which the database has lost nothing, unless a gap comes first.
+    fn pass_watched(&mut self, look: &Look<'_>, track: &Track) {
+        let floor = look.progress.floor;
+        if !(track.watched_from..floor).contains(&self.row.next) {
+            return;
+        }
+        let mut finished = Ranges::from_iter([track.own_acks(look)]);
+        // With numbers, the processes soon cover whole ranges together.
+        if look.kind == Kind::Owned || look.progress.is_over {
+            finished.extend(track.acked.iter());
+        }
+        self.pass(floor, finished);
+    }
+
+    /// Covers the unsurveyed positions whose deliveries have all gone to this database's processes.
+    fn cover_numbered(&mut self, track: &Track) {
+        let unsurveyed = self.row.unsurveyed.as_ref().map_or(0..0, |left| left.positions.clone());
+        let has_filter = !self.row.filter.is_empty();
+        let all_acks = track.acks_among(&self.row.evidence.numbers, has_filter);
+        for acks in all_acks.iter() {
+            let end = acks.end.min(unsurveyed.end).min(self.row.next);
+            self.cover_recognized(acks.start.max(unsurveyed.start)..end);
+        }
     }
 
     /// Adds what this process has seen to what the others have.
@@ -197,7 +235,7 @@ impl Ledger {
         self.row.cover(&finished);
         let covered_until = self.row.finished.around(start).map_or(start, |covered| covered.end);
         self.row.add_unsurveyed(covered_until..end, self.row.complete_at);
-        (self.row.next, self.row.rereads) = (end, 0);
+        self.move_on_to(end);
     }
 
     fn cover_recognized(&mut self, positions: Range<u64>) {

@@ -7,7 +7,6 @@ use inbox_core::operators::{Anchor, Sharding};
 use inbox_core::{Message, MessageId};
 use tokio::time::Instant;
 
-use super::row::broken_invariant;
 use super::*;
 use crate::broker::LogProgress;
 use crate::sightings::Sighting;
@@ -28,7 +27,8 @@ fn anchor(position: u64) -> Anchor {
 /// All clients share the partition, and have acknowledged one delivery for each position below the floor.
 fn shared(floor: u64) -> LogProgress {
     let mut progress = LogProgress::new("orders", "first", floor);
-    (progress.since, progress.last_number) = (Some(0), Some(floor));
+    progress.since = Some(0);
+    progress.last_number = Some(floor);
     progress
 }
 
@@ -41,6 +41,7 @@ fn look(progress: &LogProgress) -> Look<'_> {
         timeline: "first",
         passed_until: 0,
         asked_until: 0,
+        kind: Kind::of(progress),
         progress,
     }
 }
@@ -153,8 +154,10 @@ fn a_million_anchors_are_thinned_to_a_few_at_all_distances() {
 #[test]
 fn invariants_name_what_is_wrong() {
     let mut row = begin(0).0.into_row();
-    assert_eq!(broken_invariant(&row), None);
+    assert_eq!(row.broken_invariant(), None);
     row.finished.add(0..5);
     row.left_out.add(4..6);
-    assert_eq!(broken_invariant(&row), Some("nothing is both finished and left out"));
+    assert_eq!(row.broken_invariant(), Some("nothing is both finished and left out"));
+    row.next = row.reached + 1;
+    assert_eq!(row.broken_invariant(), Some("the next position was reached"));
 }

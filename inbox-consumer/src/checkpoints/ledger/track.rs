@@ -10,7 +10,7 @@ use inbox_core::operators::{Anchor, Ranges};
 use tokio::time::Instant;
 
 use super::anchors::thin;
-use super::look::Look;
+use super::look::{Kind, Look};
 use crate::sightings::Sighting;
 
 /// Each running consumer writes what it knows within this time.
@@ -54,25 +54,32 @@ struct Mark {
     at: Instant,
     floor: u64,
     delivered_until: u64,
-    last_number: Option<u64>,
+    kind: Kind,
     silences: u64,
 }
 
 impl Mark {
-    const fn of(
-        Look {
-            ended_at,
-            progress,
-            silences,
-            ..
-        }: &Look<'_>,
-    ) -> Self {
+    const fn of(look: &Look<'_>) -> Self {
         Self {
-            at: *ended_at,
-            floor: progress.floor,
-            delivered_until: progress.delivered_until,
-            last_number: progress.last_number,
-            silences: *silences,
+            at: look.ended_at,
+            floor: look.progress.floor,
+            delivered_until: look.progress.delivered_until,
+            kind: look.kind,
+            silences: look.silences,
+        }
+    }
+
+    /// Returns whether only their times differ.
+    fn repeats(&self, other: &Self) -> bool {
+        let state = |one: &Self| (one.floor, one.delivered_until, one.kind, one.silences);
+        state(self) == state(other)
+    }
+
+    /// Returns the numbers of the deliveries between an earlier mark and this one.
+    const fn numbers_since(&self, earlier: &Self) -> Option<Range<u64>> {
+        match (earlier.kind, self.kind) {
+            (Kind::Shared { last_number: first }, Kind::Shared { last_number: last }) => Some(first + 1..last + 1),
+            _ => None,
         }
     }
 }
@@ -114,7 +121,7 @@ impl Track {
             && self
                 .marks
                 .iter()
-                .all(|mark| mark.last_number <= look.progress.last_number)
+                .all(|mark| mark.kind.last_number() <= look.kind.last_number())
             && row.filter == look.progress.filter;
         let is_same_database =
             self.timeline == look.timeline && self.generation == row.generation && self.next <= row.next;
@@ -129,20 +136,23 @@ impl Track {
 
     /// Takes a look that [continues](Self::continues) this series, and the replies from before it.
     pub(crate) fn observe(&mut self, look: &Look<'_>, row: &Checkpoint, mut sightings: Vec<Sighting>) {
-        (self.frontier, self.next) = (look.frontier(), row.next);
-        // Another process has written that since this series began.
-        self.watched_from = self.watched_from.min(row.evidence.watched_from.unwrap_or(u64::MAX));
-        let (mark, state) = (Mark::of(look), |one: &Mark| {
-            (one.floor, one.delivered_until, one.last_number, one.silences)
-        });
-        if self.marks.back().map(state) != Some(state(&mark)) {
+        self.frontier = look.frontier();
+        self.next = row.next;
+        if let Some(position) = row.evidence.watched_from {
+            // Another process has written that since this series began.
+            self.watched_from = self.watched_from.min(position);
+        }
+        let mark = Mark::of(look);
+        if self.marks.back().is_none_or(|last| !mark.repeats(last)) {
             self.marks.drain(..self.marks.len().saturating_sub(MARKS - 1));
             self.marks.push_back(mark);
         }
 
         // Other deliveries may be from the log before this one, or their commits from the database before this one.
-        let is_new = |one: &Sighting| self.began_at <= one.anchor.position || self.first.last_number < one.number;
-        let is_known = |one: &Sighting| one.anchor.position < mark.delivered_until && one.number <= mark.last_number;
+        let is_new =
+            |one: &Sighting| self.began_at <= one.anchor.position || self.first.kind.last_number() < one.number;
+        let is_known =
+            |one: &Sighting| one.anchor.position < mark.delivered_until && one.number <= mark.kind.last_number();
         sightings.retain(|one| is_new(one) && is_known(one));
         sightings.sort_by_key(|one| (one.number, one.arrived_at));
         self.unwritten.note_anchors(&sightings);
@@ -163,7 +173,10 @@ impl Track {
     /// Returns whether other clients get deliveries too. Their server then keeps the subscription's position, and goes on from
     /// there after it has lost the end of its log. So the tenure says nothing about the log.
     pub(crate) fn is_shared(&self, look: &Look<'_>) -> bool {
-        look.progress.last_number.is_some() || self.began_at < look.progress.shared_until
+        match look.kind {
+            Kind::Shared { .. } => true,
+            Kind::Owned => self.began_at < look.others_until(),
+        }
     }
 
     /// Returns the messages that the log must still have if this process's acks are to cover their positions.
@@ -187,7 +200,7 @@ impl Track {
 
     /// Returns the position from which the other processes may still vouch for the acks, so that a survey would be wasted.
     pub(crate) fn undecided_from(&self, look: &Look<'_>) -> u64 {
-        if look.progress.last_number.is_none() {
+        if look.kind == Kind::Owned {
             return look.progress.floor;
         }
         let old = self.marks.iter().rfind(|mark| mark.at + LIVE <= look.ended_at);
@@ -196,18 +209,19 @@ impl Track {
 
     /// Returns the positions whose acks can only have come from this process.
     pub(super) fn own_acks(&self, look: &Look<'_>) -> Range<u64> {
-        self.began_at.max(look.progress.shared_until)..look.progress.floor
+        self.began_at.max(look.others_until())..look.progress.floor
     }
 
     /// Returns the positions that have had no other deliveries than those with these numbers, and are acknowledged.
     pub(super) fn acks_among(&self, numbers: &Numbers, has_filter: bool) -> Ranges {
-        let (mut acks, mut marks) = (Ranges::default(), self.marks.iter());
+        let mut acks = Ranges::default();
+        let mut marks = self.marks.iter();
         let Some(mut earlier) = marks.next() else { return acks };
         let mut start = earlier.delivered_until;
         for later in marks {
-            let is_whole = (earlier.last_number.zip(later.last_number))
-                .is_some_and(|(first, last)| numbers.contains_all(first + 1..last + 1));
-            let delivered = later.last_number.unwrap_or(0) - earlier.last_number.unwrap_or(0);
+            let between = later.numbers_since(earlier);
+            let is_whole = between.clone().is_some_and(|between| numbers.contains_all(between));
+            let delivered = between.map_or(0, |between| between.end - between.start);
             let has_jumped = !has_filter && earlier.delivered_until + delivered < later.delivered_until;
             // In a silence, the server may have lost messages that the filter had left out, and passed others in their place.
             if is_whole && !has_jumped && earlier.silences == later.silences {

@@ -30,12 +30,14 @@ pub(crate) enum Step {
     Moved,
     /// Nothing can be done before the next round.
     Later,
-    /// The database has lost these messages. Once they have run, the gap is finished up to `end`.
-    Lost {
-        messages: Vec<Fetched<u64>>,
-        end: u64,
-        seen: Vec<Anchor>,
-    },
+    Lost(Lost),
+}
+
+/// The database has lost these messages. Once they have run, the gap is finished up to `end`.
+pub(crate) struct Lost {
+    pub(crate) messages: Vec<Fetched<u64>>,
+    pub(crate) end: u64,
+    pub(crate) seen: Vec<Anchor>,
 }
 
 pub(crate) struct Gap<'g, 's> {
@@ -97,8 +99,11 @@ impl Gap<'_, '_> {
             let hearing = &self.round.hearing;
             match hearing.explains_gap(self.log, self.look, row, foreign, &lost).await {
                 Ok(true) if misses => {
-                    let (messages, end) = (lost, excerpt.end);
-                    return Ok(Step::Lost { messages, end, seen });
+                    return Ok(Step::Lost(Lost {
+                        messages: lost,
+                        end: excerpt.end,
+                        seen,
+                    }));
                 }
                 Ok(true) => self.ledger.gap_finished(excerpt.end, &seen),
                 Ok(false) => self.ledger.gap_left(end, Some((start, Reason::Unversioned))),
@@ -181,7 +186,8 @@ impl Gap<'_, '_> {
             let Some(left) = deliveries.checked_sub(excerpt.messages.len() as u64) else {
                 return Ok(true);
             };
-            (from, deliveries) = (excerpt.end, left);
+            from = excerpt.end;
+            deliveries = left;
         }
         self.memory.has_counted = true;
         tracing::warn!(

@@ -41,8 +41,12 @@ impl Survey {
         };
         let continues = |one: &Self| (one.found.positions.start..=one.left.start).contains(&all.start);
         if let Some(earlier) = earlier.filter(continues) {
-            (survey.left.start, survey.found, survey.others) = (earlier.left.start, earlier.found, earlier.others);
-            survey.others.iter_mut().for_each(OtherShards::expire);
+            survey.left.start = earlier.left.start;
+            survey.found = earlier.found;
+            survey.others = earlier.others;
+            if let Some(others) = &mut survey.others {
+                others.expire();
+            }
         }
         survey.found.positions.start = all.start;
         Some(survey)

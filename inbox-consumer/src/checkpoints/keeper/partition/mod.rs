@@ -1,0 +1,378 @@
+//! [`Partition`]: gathers the evidence for one partition, tells its ledger, and writes the result.
+
+mod begin;
+mod reread;
+mod watch;
+
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::Checkpoint;
+use inbox_core::for_consumers::heartbeat;
+use inbox_core::operators::Sharding;
+use tokio::sync::{MutexGuard, Notify};
+use tokio::time::Instant;
+
+use self::watch::Watch;
+use super::crew::Crew;
+use super::start::FormerLogs;
+use crate::broker::LogProgress;
+use crate::checkpoints::evidence::Ticket;
+use crate::checkpoints::gate::Question;
+use crate::checkpoints::ledger::{Change, Findings, Kind, Ledger, Look, Past, Recognition, Report, Unchecked};
+use crate::checkpoints::round::Round;
+use crate::checkpoints::scan::{Step, Survey};
+use crate::checkpoints::servers::{Failure, Reader};
+use crate::sightings::Sighting;
+
+/// A member that was expelled from its group learns of that within this time.
+const DISPLACEMENT: Duration = Duration::from_secs(60);
+
+pub(super) enum Outcome {
+    /// Deliveries may pass, if this checkpoint spares their records and does not cover them.
+    Settled(Box<Checkpoint>),
+    /// Somebody else has changed the stored checkpoint first. The same holds for the one that was read, if a track has opened it.
+    Contended(Option<Box<Checkpoint>>),
+    /// There is more to do at once.
+    Behind,
+    /// This consumer has lost the partition.
+    Over,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Urgency<'u> {
+    /// These deliveries wait.
+    Asked(&'u [Question]),
+    /// None does until this is notified.
+    Until(&'u Notify),
+}
+
+pub(super) struct Partition<'c, 's> {
+    crew: &'c Crew<'s>,
+    log: &'s Reader,
+    name: Arc<str>,
+    sharding: Option<Sharding>,
+    watch: Option<Watch>,
+    /// The replies from before the current round.
+    sightings: Vec<Sighting>,
+    /// What the broker said when another owner took the checkpoint over.
+    displaced: Option<(LogProgress, Instant)>,
+    has_had_checkpoint: bool,
+    /// The errors since the last write. After a failed write, the same are found again.
+    reported: Vec<(u64, u64)>,
+}
+
+/// When the rest of a gap is checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rest {
+    AtOnce,
+    Later,
+}
+
+/// Whether an update may read the log.
+enum LogTurn<'c> {
+    /// No other partition without waiting deliveries reads it until this is dropped.
+    Own {
+        _guard: MutexGuard<'c, ()>,
+    },
+    /// Deliveries wait, so it needs no turn.
+    Urgent,
+    None,
+}
+
+/// One update.
+struct Visit<'v, 's> {
+    round: &'v Round<'s>,
+    look: Look<'v>,
+    urgency: Urgency<'v>,
+    stored: Option<&'v Checkpoint>,
+}
+
+impl Visit<'_, '_> {
+    const fn questions(&self) -> &[Question] {
+        match self.urgency {
+            Urgency::Asked(questions) => questions,
+            Urgency::Until(_) => &[],
+        }
+    }
+
+    fn has_replays(&self, log: &Reader, row: &Checkpoint) -> bool {
+        self.questions().iter().any(|one| one.past(row, &*log.log) != Past::New)
+    }
+}
+
+impl<'c> LogTurn<'c> {
+    /// Gives up if deliveries arrive meanwhile.
+    async fn wait(crew: &'c Crew<'_>, urgency: Urgency<'_>) -> Self {
+        let Urgency::Until(question) = urgency else {
+            return Self::Urgent;
+        };
+        tokio::select! {
+            biased;
+            guard = crew.log_turn.lock() => Self::Own { _guard: guard },
+            () = question.notified() => Self::None,
+        }
+    }
+
+    fn if_free(crew: &'c Crew<'_>) -> Self {
+        crew.log_turn
+            .try_lock()
+            .map_or(Self::None, |guard| Self::Own { _guard: guard })
+    }
+}
+
+impl<'c, 's> Partition<'c, 's> {
+    pub(super) const fn new(crew: &'c Crew<'s>, log: &'s Reader, name: Arc<str>) -> Self {
+        Self {
+            crew,
+            log,
+            name,
+            sharding: None,
+            watch: None,
+            sightings: Vec::new(),
+            displaced: None,
+            has_had_checkpoint: false,
+            reported: Vec::new(),
+        }
+    }
+
+    /// Notes that this consumer does not watch the database for a while.
+    pub(super) fn look_away(&mut self) {
+        self.watch = None;
+        self.crew.post.lanes.lock().close(&self.name);
+    }
+
+    pub(super) fn survey(&mut self) -> Option<&mut Survey> {
+        self.watch.as_mut()?.survey.as_mut()
+    }
+
+    /// Returns whether no other shard can have passed more than these checkpoints say.
+    pub(super) fn has_heard_other_shards(&self, stored: &[Checkpoint]) -> bool {
+        let Crew { site, shards, .. } = self.crew;
+        shards.ready(site, stored, &self.name, self.sharding).is_some()
+            && (self.watch.is_some() || !shards.must_be_heard())
+    }
+
+    /// Moves the checkpoint on. Call this as soon as the round has returned.
+    pub(super) async fn update(&mut self, round: &Round<'s>, urgency: Urgency<'_>) -> Result<Outcome, Failure> {
+        let crew = self.crew;
+        self.sightings = crew.rounds.sightings(&self.name);
+        let all = round.stored(&self.name);
+        let stored = all.iter().find(|one| one.subscription == self.log.subscription);
+        let Some(progress) = round.progress.get(&self.name) else {
+            self.look_away();
+            return Ok(Outcome::Over);
+        };
+        let mut visit = Visit {
+            round,
+            look: Look {
+                now: round.now,
+                ended_at: round.ended_at,
+                silences: round.silences,
+                process: crew.process,
+                timeline: &round.timeline,
+                passed_until: crew.post.lanes.lock().passed_until(&self.name),
+                asked_until: 0,
+                kind: Kind::of(progress),
+                progress,
+            },
+            urgency,
+            stored,
+        };
+        visit.look.asked_until = visit
+            .questions()
+            .iter()
+            .map(|one| one.position() + 1)
+            .max()
+            .unwrap_or(0);
+
+        let sharding = crew.shards.ready(crew.site, all, &self.name, self.sharding);
+        self.sharding = sharding.or(self.sharding);
+        // The next owner of the partition may have opened the checkpoint already, and must find it open.
+        let is_own = |row: &&Checkpoint| sharding.is_some() && (!progress.is_over || row.tenure == progress.tenure);
+        match (stored.filter(is_own), &mut self.watch) {
+            (Some(row), Some(watch)) if watch.track.is_displaced(&visit.look, row) => {
+                self.look_away();
+                self.displaced = Some((progress.clone(), Instant::now()));
+            }
+            (Some(row), Some(watch)) if watch.track.continues(&visit.look, row) => {
+                watch.track.observe(&visit.look, row, mem::take(&mut self.sightings));
+                return self.carry_on(&visit, row).await;
+            }
+            _ => self.look_away(),
+        }
+        // A member that has lost its partition without knowing it gets nothing more, and must not disturb the next owner.
+        let is_still = |(last, since): &(LogProgress, Instant)| last == progress && since.elapsed() < DISPLACEMENT;
+        let has_work = !visit.questions().is_empty() || stored.is_some_and(|row| row.next < progress.floor);
+        self.displaced = self.displaced.take().filter(|one| is_still(one) && !has_work);
+        match sharding {
+            _ if progress.is_over || self.displaced.is_some() => Ok(Outcome::Over),
+            Some(sharding) => self.begin(&visit, sharding).await,
+            None => {
+                let others: Vec<_> = round.partitions().cloned().collect();
+                crew.shards.prepare(crew.site, self.log, &self.name, &others).await?;
+                Ok(Outcome::Behind)
+            }
+        }
+    }
+
+    /// Continues a track.
+    async fn carry_on(&mut self, visit: &Visit<'_, 's>, stored: &Checkpoint) -> Result<Outcome, Failure> {
+        let Visit { round, look, .. } = visit;
+        let mut ledger = Ledger::new(stored.clone());
+        let Some(watch) = &mut self.watch else {
+            return Ok(Outcome::Behind);
+        };
+        let has_gap = ledger.gap(look, &watch.track).is_some();
+        // An owner learns late that its log was replaced, and a scan would mix the anchors of both.
+        let needs_anchors = has_gap || visit.has_replays(self.log, stored) || watch.needs_anchors(look, stored);
+        let turn = if needs_anchors {
+            LogTurn::wait(self.crew, visit.urgency).await
+        } else if watch.is_due() {
+            LogTurn::if_free(self.crew)
+        } else {
+            LogTurn::None
+        };
+        let asks_log = !matches!(turn, LogTurn::None);
+        if needs_anchors && !asks_log {
+            return Ok(Outcome::Behind);
+        }
+        if asks_log {
+            let found = watch.ask_for_anchors(self.log, look, ledger.row()).await?;
+            if let Recognition::Other { .. } = found.recognition {
+                self.look_away();
+                return self.begin_in_log(visit, ledger, found.recognition).await;
+            }
+            if found.recognition == Recognition::Empty {
+                let former = FormerLogs::of(&self.log.subscription, round.stored(&self.name));
+                let is_shelved = former.shelve(round, &ledger, None).await?;
+                if !is_shelved {
+                    return Ok(Outcome::Contended(None));
+                }
+            }
+            watch.note(&found, look, &mut ledger);
+        }
+        let recognized = ledger.row().clone();
+
+        let nothing = Findings::default();
+        let findings = watch.survey.as_mut().map_or(&nothing, Survey::findings);
+        ledger.surveyed(findings, watch.track.watched_from(), look.now);
+        let mut commits = if findings.finished.is_empty() {
+            round.commits
+        } else {
+            self.crew.seal.ticket()
+        };
+        ledger.acked(look, &mut watch.track, round.noted_kept_since());
+
+        let mut rest = Some(Rest::AtOnce);
+        if let Some(gap) = ledger.gap(look, &watch.track) {
+            let step = self.check_gap(visit, &mut ledger, gap.clone()).await?;
+            drop(turn);
+            rest = match step {
+                Step::Moved => Some(Rest::AtOnce),
+                Step::Later => Some(Rest::Later),
+                Step::Lost(lost) => {
+                    self.process_again(visit, &mut ledger, &recognized, lost, gap.end)
+                        .await?
+                }
+            };
+            commits = self.crew.seal.ticket();
+            if let Some(watch) = self.watch.as_mut().filter(|_| rest.is_some()) {
+                ledger.acked(look, &mut watch.track, round.noted_kept_since());
+            }
+        }
+        let Some(rest) = rest else {
+            return Ok(Outcome::Contended(None));
+        };
+
+        let is_written = self.write(visit, &mut ledger, &recognized, commits).await?;
+        if !is_written {
+            return Ok(Outcome::Contended((!has_gap).then(|| Box::new(recognized))));
+        }
+        if let Some(watch) = self.watch.as_mut().filter(|_| asks_log) {
+            watch.recognized_at = Some(Instant::now());
+        }
+        Ok(self.conclude(visit, ledger, rest))
+    }
+
+    /// Writes the checkpoint if it has changed, and logs its reports. If it covers more than `before`, the seal gets a time
+    /// after these `commits` first. Returns `false` if the write has failed its comparison.
+    async fn write(
+        &mut self,
+        visit: &Visit<'_, 's>,
+        ledger: &mut Ledger,
+        before: &Checkpoint,
+        commits: Ticket,
+    ) -> Result<bool, Failure> {
+        let site = self.crew.site;
+        let mut changes: Vec<Change> = Vec::new();
+        for report in ledger.take_reports() {
+            match report {
+                Report::Change(change) => changes.push(change),
+                Report::Unchecked(unchecked) => self.report(unchecked),
+            }
+        }
+        if ledger.has_more_commits_than(before) {
+            ledger.sealed(visit.round.seal_after(commits).await?);
+        }
+        let heartbeat = heartbeat(visit.round.partitions().count());
+        // The first write of a track also shows that the database is still the one that was read.
+        if self.watch.is_none()
+            || visit
+                .stored
+                .is_none_or(|stored| is_worth_writing(stored, ledger.row(), heartbeat))
+        {
+            ledger.stamped(visit.look.now);
+            let is_written = visit.round.write(ledger.row()).await?;
+            if !is_written {
+                return Ok(false);
+            }
+        }
+        self.reported.clear();
+        for change in changes {
+            site.warn_of(change, ledger.row());
+        }
+        if let Some(Watch { track, survey, .. }) = &mut self.watch {
+            track.written(ledger.row());
+            if let Some(survey) = survey {
+                survey.note_written();
+            }
+        }
+        Ok(true)
+    }
+
+    fn report(&mut self, unchecked: Unchecked) {
+        let key = (unchecked.position, unchecked.positions);
+        if !self.reported.contains(&key) {
+            self.reported.push(key);
+            self.crew.site.report_unchecked(&self.name, unchecked);
+        }
+    }
+
+    /// Says what follows from a checkpoint that is written.
+    fn conclude(&mut self, Visit { look, .. }: &Visit<'_, 's>, ledger: Ledger, rest: Rest) -> Outcome {
+        let Some(watch) = &mut self.watch else {
+            return Outcome::Behind;
+        };
+        if rest == Rest::AtOnce && ledger.gap(look, &watch.track).is_some() {
+            return Outcome::Behind;
+        }
+        if look.progress.is_over {
+            self.look_away();
+            return Outcome::Over;
+        }
+        if watch.recognized_at.is_some() {
+            let end = watch.track.undecided_from(look);
+            watch.survey = Survey::plan(watch.survey.take(), ledger.row(), end, self.crew.shards);
+        }
+        Outcome::Settled(Box::new(ledger.into_row()))
+    }
+}
+
+/// An idle checkpoint is written now and then, so that purges do not wait for it.
+fn is_worth_writing(stored: &Checkpoint, new: &Checkpoint, heartbeat: Duration) -> bool {
+    let mut same_but_later = stored.clone();
+    same_but_later.complete_at = new.complete_at;
+    same_but_later != *new || new.complete_at >= stored.complete_at + heartbeat
+}

@@ -1,0 +1,57 @@
+//! What is true of each [`Checkpoint`] that a consumer or a purge writes.
+
+use super::{Checkpoint, Rereadable};
+
+impl Checkpoint {
+    /// Returns the first invariant that it breaks. A row of 0.1.3 can break those about `reached`.
+    #[doc(hidden)]
+    pub fn broken_invariant(&self) -> Option<&'static str> {
+        let all = self
+            .invariants_of_positions()
+            .into_iter()
+            .chain(self.invariants_of_anchors());
+        all.filter(|(holds, _)| !holds).map(|(_, name)| name).next()
+    }
+
+    fn invariants_of_positions(&self) -> [(bool, &'static str); 5] {
+        let is_rereadable = match self.rereadable() {
+            Rereadable::From(position) => position <= self.reached,
+            Rereadable::Nothing => true,
+        };
+        let mut only_left_out = self.left_out.clone();
+        only_left_out.remove(self.finished.iter());
+        let unexplained = self.evidence.unexplained.iter().map(|one| &one.positions);
+        let mut work = unexplained.chain(self.unsurveyed.iter().map(|one| &one.positions));
+        [
+            (self.next <= self.reached, "the next position was reached"),
+            (
+                is_rereadable,
+                "lost messages are read again from a position that was reached",
+            ),
+            (only_left_out == self.left_out, "nothing is both finished and left out"),
+            (self.passed.start <= self.passed.end, "the passed positions are a range"),
+            (work.all(|range| !range.is_empty()), "no work is left that is empty"),
+        ]
+    }
+
+    fn invariants_of_anchors(&self) -> [(bool, &'static str); 4] {
+        let (earlier, end) = (&self.evidence.earlier_anchors, self.recognized_until());
+        let all = earlier.iter().chain(&self.anchor);
+        let has_further = !earlier.is_empty() || self.checked_anchor.is_some();
+        [
+            (all.is_sorted_by(|a, b| a.position < b.position), "the anchors ascend"),
+            (
+                self.anchor.is_some() || !has_further,
+                "only a checkpoint with an anchor has further ones",
+            ),
+            (
+                self.checked_anchor.is_none_or(|one| one.position < end),
+                "the checked anchor is not beyond the newest",
+            ),
+            (
+                self.former.iter().all(|one| one.recognized_until <= end),
+                "the newest anchor recognizes all that former filters skip",
+            ),
+        ]
+    }
+}
