@@ -49,7 +49,7 @@ pub(crate) struct Shard<S> {
 /// What a shard was like before the consumer used it.
 #[derive(Clone, Copy)]
 pub(crate) struct Start {
-    /// The age of the group's newest record, if the consumer purges and the store knows it.
+    /// For how long the group has not worked, if the consumer purges and the store knows it.
     pub(crate) idle: Option<Duration>,
 }
 

@@ -4,13 +4,17 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use inbox_core::for_consumers::purge_from_start;
-use inbox_core::{Inbox, Message, Purge, RecordAges, Result, Upkeep};
+use inbox_core::for_consumers::{CheckpointTable, purge_from_start};
+use inbox_core::{Inbox, Message, Purge, RecordAges, Result, Transactions, Upkeep};
 
 use crate::parts::Shard;
+use crate::rows;
 
 /// The longest time between two purges.
 const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// The processes of a group that return from a pause begin within this time of each other.
+const START: Duration = Duration::from_secs(10 * 60);
 
 /// Calls [`Upkeep::record_ages`].
 pub(crate) type Ages<S> = fn(&Inbox<S>) -> BoxFuture<'_, Result<RecordAges>>;
@@ -49,8 +53,23 @@ impl<S> Retention<S> {
         (self.keep)(inbox, self.duration).await
     }
 
-    pub(crate) async fn ages(&self, inbox: &Inbox<S>) -> Result<RecordAges> {
-        (self.ages)(inbox).await
+    /// Returns for how long the group has not worked. Purges count back from then until this process has caught up.
+    pub(crate) async fn idle(&self, inbox: &Inbox<S>, has_log: bool) -> Result<Duration>
+    where
+        S: Transactions,
+    {
+        let newest = (self.ages)(inbox).await?.newest;
+        let Some(store) = inbox.store().checkpoints().filter(|_| has_log) else {
+            return Ok(newest);
+        };
+        match CheckpointTable::read(store, inbox.group())
+            .await
+            .and_then(|table| rest(&table))
+        {
+            Ok(rest) => Ok(newest.max(rest)),
+            Err(error) if rows::is_refusal(&error) => Ok(newest),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns a future that deletes old records until it is dropped, or an error if the retention is zero.
@@ -59,7 +78,23 @@ impl<S> Retention<S> {
     }
 }
 
-/// Without checkpoints, warns once if the broker keeps messages for longer than the consumer keeps records. Such a message
+/// Returns for how long a closed checkpoint has waited for a consumer. The newest record does not tell that, because another process
+/// may have just begun. A checkpoint that consumers have left closed while they wrote canaries is not in use.
+fn rest(table: &CheckpointTable<'_>) -> Result<Duration> {
+    let age = |time| table.now().duration_since(time).unwrap_or_default();
+    let checkpoints = table.checkpoints()?;
+    let closed = checkpoints.iter().filter(|one| !one.is_open && !one.is_released);
+    let longest = closed.map(|one| age(one.complete_at)).max().unwrap_or_default();
+    let canaries = table.notes()?.canaries;
+    let last_work = canaries
+        .iter()
+        .map(|canary| age(canary.at))
+        .filter(|age| *age > START)
+        .min();
+    Ok(last_work.map_or(longest, |last| longest.min(last)))
+}
+
+/// Warns once of a message that no checkpoint covers, and that is older than the records. Such a message
 /// still runs, because it looks the same as one from a long backlog.
 #[derive(Default)]
 pub(crate) struct AgeCheck(Option<Duration>);
@@ -72,7 +107,8 @@ impl AgeCheck {
                 message_id = message.original_id,
                 origin = message.origin,
                 ?retention,
-                "the broker delivers messages that are older than the retention, so their effects can be repeated; keep \
+                "the broker delivers messages that are older than the retention, so their effects can be repeated; unless \
+                 this is a backlog that the group has never had, stop the consumer and move the subscription forward, and keep \
                  records for longer than the broker keeps messages"
             );
         }

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::broker::{Broker, DeliveryOrder};
+use crate::checkpointing::Checkpointing;
 use crate::checkpoints::Keepers;
 use crate::counts::ConsumerCounts;
 use crate::dispatch::Dispatcher;
@@ -85,9 +86,10 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         let work = async {
             // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
             // delivery counts.
+            let has_log = parts.options.checkpointing != Checkpointing::Off && parts.broker.log().is_some();
             let start = async |(position, shard)| {
                 let limits = parts.limits.as_deref().filter(|_| position == 0);
-                start::shard(shard, parts.options.group, retention.as_ref(), limits).await
+                start::shard(shard, parts.options.group, has_log, retention.as_ref(), limits).await
             };
             let mut starts: FuturesUnordered<_> = parts.shards.iter().enumerate().map(start).collect();
             starts.next().await.transpose()?;

@@ -69,6 +69,7 @@ fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) ->
 pub(crate) async fn shard<S: Transactions>(
     shard: &Shard<S>,
     group: GroupUse,
+    has_log: bool,
     retention: Option<&Retention<S>>,
     limits: Option<&Limits<S>>,
 ) -> Result<()> {
@@ -88,11 +89,9 @@ pub(crate) async fn shard<S: Transactions>(
     }
     shard.pause.look(inbox, health).await;
     let idle = match retention {
-        Some(retention) => for_consumers::answer(inbox, retention.ages(inbox)).await.ok(),
+        Some(retention) => for_consumers::answer(inbox, retention.idle(inbox, has_log)).await.ok(),
         None => None,
     };
-    shard.set_started(Start {
-        idle: idle.map(|ages| ages.newest),
-    });
+    shard.set_started(Start { idle });
     Ok(())
 }

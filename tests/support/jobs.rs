@@ -62,7 +62,7 @@ async fn overtakers<S: Transactions + Pending>(inbox: &Inbox<S>, flood: usize, k
     for page in numbers.chunks(100) {
         let mut tx = inbox.store().begin().await.unwrap();
         inbox
-            .enqueue_batch(&mut tx, page.iter().copied().map(message))
+            .enqueue_batch(&mut tx, page.iter().copied().map(message).collect::<Vec<_>>())
             .await
             .unwrap();
         inbox.store().commit(tx).await.unwrap();

@@ -115,6 +115,9 @@ pub struct LogProgress {
     ///
     /// `None` if that is unknown. [`tenure`](Self::tenure) must then be the same in all clients.
     pub since: Option<u64>,
+    /// No delivery to any client has had a lower position. Set it if you know that without knowing [`since`](Self::since), so that a
+    /// new subscription is not asked for the messages before its start. Other clients need not know it.
+    pub first_delivery: Option<u64>,
     /// The number of deliveries to all clients since the subscription has begun or was last moved, with redeliveries.
     ///
     /// Set it if [`since`](Self::since) can miss a move. A gap with more messages than that is not processed again.
@@ -145,6 +148,7 @@ impl LogProgress {
             delivered_until: floor,
             shared_until: floor,
             since: None,
+            first_delivery: None,
             deliveries: None,
             last_number: None,
             own_since: None,

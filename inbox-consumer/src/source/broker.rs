@@ -92,7 +92,8 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
             Event::Fetched(deliveries) => self.admit(deliveries, scheduler),
             Event::News(shard, News::Ready) => self.gate.set_ready(shard),
             Event::News(shard, News::Answers(partition, answers)) => {
-                let skipped = self.gate.answer(shard, partition, &answers, |job| scheduler.add(job));
+                let pass = |job| pass(job, &mut self.age_check, scheduler);
+                let skipped = self.gate.answer(shard, partition, &answers, pass);
                 self.skip(skipped);
             }
             Event::News(_, News::Lost(messages)) => {
@@ -109,14 +110,11 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
     }
 
     fn admit(&mut self, deliveries: Deliveries<B>, scheduler: &mut Scheduler<T>) {
-        let (parts, has_checkpoints) = (self.parts, self.gate.has_checkpoints());
+        let parts = self.parts;
         let arrived_at = self.gate.has_keepers().then(Instant::now);
         let jobs = deliveries.into_iter().map(|mut fetched| {
             let sighting = arrived_at.and_then(|time| Sighting::of(&fetched, time));
             let position = fetched.position.take();
-            if position.is_none() || !has_checkpoints {
-                self.age_check.look_at(&fetched.message);
-            }
             (
                 position,
                 job(parts, &self.order, fetched, |receipt| {
@@ -124,7 +122,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
                 }),
             )
         });
-        self.gate.admit(jobs, |job| scheduler.add(job));
+        self.gate.admit(jobs, |job| pass(job, &mut self.age_check, scheduler));
     }
 
     /// Acknowledges the messages of a replay.
@@ -174,6 +172,12 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
         let is_wanted = messages > 0 && room.bytes > options.prefetch_bytes / 8;
         (is_wanted && has_store() && acks.has_room()).then(|| FetchLimit::new(messages, room.bytes))
     }
+}
+
+/// Schedules a delivery that no checkpoint covers. So only its record could keep it from running twice.
+fn pass<T>(job: Job<T>, age_check: &mut AgeCheck, scheduler: &mut Scheduler<T>) {
+    age_check.look_at(job.message());
+    scheduler.add(job);
 }
 
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.

@@ -72,6 +72,15 @@ impl Durable {
         }
     }
 
+    /// Returns a position below which no client has had a delivery. This client may have had the `very_first`.
+    pub(super) fn first_delivery(&self, very_first: Option<u64>) -> Option<u64> {
+        if self.deliveries() == 0 {
+            Some(self.floor())
+        } else {
+            very_first
+        }
+    }
+
     /// Returns the same as a request for a message, which can also name a time. `None` if the server cannot move the
     /// consumer.
     pub(super) fn start_before_resets(&self) -> Option<Value> {

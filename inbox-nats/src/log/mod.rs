@@ -174,6 +174,9 @@ impl StreamLog {
         let mut progress = LogProgress::new(Arc::clone(&self.partition), tenure, durable.floor());
         (progress.delivered_until, progress.shared_until) = (durable.delivered_until(), durable.delivered_until());
         (progress.since, progress.filter) = (since, durable.filter().describe());
+        if reset.is_none() {
+            progress.first_delivery = durable.first_delivery(self.received.deliveries.lock().very_first);
+        }
         progress.deliveries = durable.can_be_reset().then(|| durable.deliveries());
         progress.last_number = Some(durable.deliveries());
         progress

@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 
 use inbox_consumer::{Checkpointing, Outbox};
 use inbox_core::{Inbox, PendingCounts, PendingState};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::broker::{Entry, PartitionLog};
-use crate::database::GROUP;
+use crate::database::{Backup, GROUP};
 use crate::process::shard_of;
 use crate::setting::{Kind, RETENTION, Random, SECOND, Setting};
 use crate::truth::Service;
@@ -15,14 +15,20 @@ use crate::world::World;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
+    /// The subscription is created somewhere in the log.
+    Begin,
     Publish,
     PublishAgain,
+    /// A second copy of any earlier message.
+    PublishLate,
     Start,
     StartWithoutCheckpoints,
     StartGreen,
     Stop,
     Crash,
     Rest,
+    /// The service rests at zero for most of a retention, and that backup is restored later. Two processes then start.
+    RestoreAtZero,
     Storm,
     /// A process is replaced while one partition cannot be read for four retentions, and purges go on.
     Outage,
@@ -36,8 +42,12 @@ pub(crate) enum Action {
     /// Rewinds each partition to its start.
     Replay,
     Move,
+    /// The same, as a runbook says.
+    Rewind,
     ChangeFilter,
     Rename,
+    /// The service moves to a copy of its log under another name, and reads that from the start.
+    Mirror,
     AddPartition,
     DropPartition,
     SwapVolume,
@@ -60,7 +70,7 @@ impl Action {
             Publish, Publish, Publish, Publish, Start, Start, Stop, Crash, Rest, Purge,
         ];
         let mut hazards: Vec<&[Self]> = vec![
-            &[PublishAgain],
+            &[PublishAgain, PublishLate],
             &[StartWithoutCheckpoints],
             &[StartGreen],
             &[Storm],
@@ -75,7 +85,9 @@ impl Action {
             &[BackUp, FailOver],
         ];
         if setting.kind != Kind::WorkQueue {
-            hazards.extend::<[&[Self]; 10]>([
+            hazards.extend::<[&[Self]; 12]>([
+                &[Mirror],
+                &[RestoreAtZero],
                 &[Replay],
                 &[Replay],
                 &[Move],
@@ -98,6 +110,25 @@ impl Action {
         }
         (0..=random.below(4)).for_each(|_| menu.extend(random.pick(&hazards)));
         menu
+    }
+
+    /// Returns whether this is part of the life of every service.
+    pub(crate) const fn is_healthy(self) -> bool {
+        use Action::*;
+        matches!(
+            self,
+            Begin
+                | Publish
+                | PublishAgain
+                | PublishLate
+                | Start
+                | Stop
+                | Rest
+                | Rebalance
+                | BackUp
+                | Purge
+                | AddPartition
+        )
     }
 
     /// Returns whether the messages of a key must still have their effects in order after this.
@@ -130,7 +161,10 @@ impl World {
     pub(crate) async fn act(&mut self, action: Action) {
         use Action::*;
         match action {
-            Publish | PublishAgain => self.publish(action),
+            Begin => self.begin_anywhere(),
+            Publish | PublishAgain | PublishLate => self.publish(action),
+            RestoreAtZero => Box::pin(self.restore_at_zero()).await,
+            Rewind => unreachable!("only the operator rewinds"),
             Start | StartWithoutCheckpoints | StartGreen | Stop | Crash | Rest => self.act_on_processes(action).await,
             Storm => {
                 let time = self.random.millis(10_000);
@@ -140,12 +174,45 @@ impl World {
             Outage => Box::pin(self.outlast_an_outage()).await,
             BackUp | Restore | FailOver | RestoreRecords | MoveShards => self.act_on_databases(action).await,
             Purge | PurgeBlindly | Forget | Reset | Release => self.act_on_records(action).await,
-            Rebalance | Replay | Move | ChangeFilter | Rename | AddPartition | DropPartition => {
+            Rebalance | Replay | Move | ChangeFilter | Rename | Mirror | AddPartition | DropPartition => {
                 self.act_on_subscription(action).await;
             }
             SwapVolume | Cut | Compact | Expire | Damage => self.act_on_log(action),
         }
         self.cluster.news.notify_waiters();
+    }
+
+    fn begin_anywhere(&mut self) {
+        let mut server = self.cluster.lock();
+        for partition in 0..server.logs().len() {
+            let position = self.random.up_to(server.logs()[partition].end());
+            server.move_to(&self.subscription, partition, position);
+            self.truth
+                .lock()
+                .acted_at(Action::Begin, partition, position, Vec::new());
+        }
+    }
+
+    async fn restore_at_zero(&mut self) {
+        self.settle().await;
+        self.stop_all().await;
+        self.note(Action::Stop, "all");
+        let backup = self.blue[0].backup();
+        self.act(Action::Publish).await;
+        self.settle().await;
+        self.restore_to(&backup).await;
+        self.pass(RETENTION / 5).await;
+        self.act(Action::Start).await;
+        // A member gets its partitions only after a while.
+        self.cluster.lock().assigns_from = Instant::now() + 3 * SECOND;
+        self.pass(SECOND + SECOND / 2).await;
+        self.act(Action::Start).await;
+    }
+
+    pub(crate) async fn restore_to(&mut self, backup: &Backup) {
+        self.crash_all().await;
+        self.blue[0].restore(backup, false);
+        self.note(Action::Restore, "shard 0");
     }
 
     async fn outlast_an_outage(&mut self) {
@@ -154,7 +221,7 @@ impl World {
             return;
         }
         let partition = self.random.below(self.cluster.lock().logs().len());
-        self.note(Action::Outage, partition);
+        self.truth.lock().acted_in(Action::Outage, partition..partition + 1);
         self.cluster.lock().unreadable.insert(partition);
         self.act(Action::Crash).await;
         self.ensure_process();
@@ -175,6 +242,9 @@ impl World {
                 let partition = self.random.below(server.logs().len());
                 truth.published(server.append(serial, serial, partition, now));
             }
+        } else if action == Action::PublishLate {
+            let original = truth.entries[self.random.below(first)];
+            truth.published(server.append(first, original.order, original.partition, now));
         } else if let Some(last) = truth.entries.last().copied() {
             // The guide asks for a retention that is much longer than a producer repeats a message.
             let original = truth.entries[last.order];
@@ -242,10 +312,7 @@ impl World {
     async fn move_shards(&mut self) {
         loop {
             self.finish_pending().await;
-            while let Some(process) = self.processes.pop() {
-                let ended = process.stop().await;
-                self.ended(ended);
-            }
+            self.stop_all().await;
             if self.pending().await.is_empty() || self.truth.lock().has_violation() {
                 break;
             }
@@ -313,7 +380,7 @@ impl World {
     }
 
     async fn act_on_subscription(&mut self, action: Action) {
-        if matches!(action, Action::Rename | Action::DropPartition) {
+        if matches!(action, Action::Rename | Action::Mirror | Action::DropPartition) {
             while let Some(process) = self.processes.pop() {
                 let ended = if self.random.one_in(3) {
                     process.crash().await
@@ -347,7 +414,7 @@ impl World {
                 let partition = random.below(all.end);
                 let position = random.up_to(server.logs()[partition].end());
                 server.move_to(&self.subscription, partition, position);
-                format!("to {partition}/{position}")
+                return self.truth.lock().acted_at(action, partition, position, Vec::new());
             }
             Action::ChangeFilter => {
                 let filter = random.pick(&["", "a", "b"]);
@@ -364,10 +431,11 @@ impl World {
                 self.subscription = name;
                 format!("continues: {continues}")
             }
+            Action::Mirror => format!("{:?}", server.mirror()),
             Action::AddPartition if all.end < 5 => format!("{:?}", server.add_partition()),
             Action::DropPartition if self.partitions.min(all.end) > 1 => {
                 self.partitions = self.partitions.min(all.end) - 1;
-                format!("{}", self.partitions)
+                return self.truth.lock().acted_in(action, self.partitions..usize::MAX);
             }
             _ => return,
         };
@@ -378,7 +446,7 @@ impl World {
         let (mut server, random) = (self.cluster.lock(), &self.random);
         let partition = random.below(server.logs().len());
         let (start, end) = (server.logs()[partition].start, server.logs()[partition].end());
-        let position = start + random.up_to(end - start);
+        let mut position = start + random.up_to(end - start);
         let downtime = SECOND + random.millis(3_000);
         let entries: Vec<Entry> = match action {
             Action::SwapVolume => {
@@ -388,12 +456,12 @@ impl World {
                     .flat_map(|log| log.entries.iter().flatten().copied())
                     .collect();
                 server.swap_volume(downtime);
-                all
+                return self.truth.lock().acted(action, all, "");
             }
             Action::Cut => server.cut(partition, position, downtime),
             Action::Compact => {
                 let last = server.floor(&self.subscription, partition).saturating_sub(1);
-                let position = if random.one_in(3) { position } else { last };
+                position = if random.one_in(3) { position } else { last };
                 server.logs()[partition].delete(position).into_iter().collect()
             }
             Action::Expire => {
@@ -407,13 +475,12 @@ impl World {
                     return;
                 };
                 server.damaged.insert((partition, floor));
-                server.move_to(&self.subscription, partition, floor + 1);
+                position = floor + 1;
+                server.move_to(&self.subscription, partition, position);
                 vec![damaged]
             }
         };
-        let first = entries.first().map(|first| (first.partition, first.position));
-        let details = format!("{} from {first:?}", entries.len());
-        self.truth.lock().acted(action, entries, &details);
+        self.truth.lock().acted_at(action, partition, position, entries);
     }
 
     /// Lets the operator retry the dead letters, and waits until no message is pending.

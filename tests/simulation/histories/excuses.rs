@@ -1,7 +1,9 @@
 //! The closed list of reasons for which a message may be repeated, or stay lost. They are the guide's limits.
 //!
-//! Each follows from what the simulator has done, and never from what a consumer says. None excuses a false skip,
-//! except after a restore that has [undone a move](Facts::has_undone_move).
+//! Each follows from what the simulator has done to the message's own partition, and never from what a consumer says. None excuses
+//! a false skip, except after a restore that has [undone a move](Facts::has_undone_move).
+
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -10,6 +12,9 @@ use crate::broker::Entry;
 use crate::setting::{Kind, RETENTION, SECOND};
 use crate::truth::{Deleter, Done, Facts, Loss, Service, Step};
 
+/// Without a retention, a consumer notices a purge within this time.
+pub(crate) const NOTICE: Duration = Duration::from_secs(65);
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Excuse {
     Operator,
@@ -17,26 +22,42 @@ pub(crate) enum Excuse {
     RecordsDeleted,
     MessagesDeleted,
     SubscriptionChanged,
+    OtherName,
     NoCheckpoint,
     OtherDatabase,
     ShardsChanged,
 }
 
-/// Whether the consumer must have reported a loss as an error.
+/// What the consumer must at least have said of a loss that it has not repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Report {
-    Required,
-    /// The broker no longer shows the ack, or an operator has asked for this.
-    NotPossible,
+pub(crate) enum Demand {
+    /// An error with its position.
+    Error,
+    /// A warning with its position, because an operator may have wanted this.
+    Warning,
+    Nothing(Twin),
+}
+
+/// A harmless history that looks to the consumer like one with a loss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Twin {
+    Forgotten,
+    NeverPublished,
+    NeverRead,
+    Purged,
+    LeftOut,
+    /// The history breaks an assumption of the guide. The consumer logs an error without a position.
+    Assumed,
 }
 
 impl Excuse {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Operator,
         Self::SecondCopy,
         Self::RecordsDeleted,
         Self::MessagesDeleted,
         Self::SubscriptionChanged,
+        Self::OtherName,
         Self::NoCheckpoint,
         Self::OtherDatabase,
         Self::ShardsChanged,
@@ -49,6 +70,7 @@ impl Excuse {
             Self::RecordsDeleted => "Records were deleted too early",
             Self::MessagesDeleted => "The broker has lost messages",
             Self::SubscriptionChanged => "The subscription has changed",
+            Self::OtherName => "The log has another name",
             Self::NoCheckpoint => "There was no checkpoint",
             Self::OtherDatabase => "Another database shares the subscription",
             Self::ShardsChanged => "The shards have not caught up",
@@ -56,42 +78,111 @@ impl Excuse {
     }
 }
 
+impl Twin {
+    pub(crate) const IN_THE_GUIDE: [Self; 5] = [
+        Self::Forgotten,
+        Self::NeverPublished,
+        Self::NeverRead,
+        Self::Purged,
+        Self::LeftOut,
+    ];
+
+    pub(crate) const fn in_the_guide(self) -> &'static str {
+        match self {
+            Self::Forgotten => "you want them left out",
+            Self::NeverPublished => "they never existed",
+            Self::NeverRead => "the group never read them",
+            Self::Purged => "their records were purged",
+            Self::LeftOut => "the group began after them",
+            Self::Assumed => "",
+        }
+    }
+}
+
 impl Facts {
-    fn steps_since(&self, time: Instant, actions: &[Action]) -> impl Iterator<Item = &Step> {
-        (self.steps.iter()).filter(move |step| time <= step.at && actions.contains(&step.action))
+    /// Returns whether a restore has taken the data away that an operator had moved between shards.
+    pub(crate) fn has_undone_move(&self, loss: Loss) -> bool {
+        let is_between = |step: &Step| (loss.backup_at..=loss.at).contains(&step.at);
+        self.steps
+            .iter()
+            .any(|step| step.action == Action::MoveShards && is_between(step))
+    }
+}
+
+/// The history of one entry's partition.
+#[derive(Clone, Copy)]
+struct Case<'f> {
+    facts: &'f Facts,
+    entry: Entry,
+}
+
+impl<'f> Case<'f> {
+    fn start(self) -> Instant {
+        self.facts.steps[0].at
     }
 
-    fn happened_since(&self, time: Instant, actions: &[Action]) -> bool {
+    fn steps_since(self, time: Instant, actions: &[Action]) -> impl Iterator<Item = &'f Step> {
+        let own = self
+            .facts
+            .steps
+            .iter()
+            .filter(move |step| step.partitions.contains(&self.entry.partition));
+        own.filter(move |step| time <= step.at && actions.contains(&step.action))
+    }
+
+    fn happened_since(self, time: Instant, actions: &[Action]) -> bool {
         self.steps_since(time, actions).next().is_some()
     }
 
-    fn happened(&self, actions: &[Action]) -> bool {
-        self.steps.iter().any(|step| actions.contains(&step.action))
+    fn happened(self, actions: &[Action]) -> bool {
+        self.happened_since(self.start(), actions)
     }
 
-    /// Returns whether a restore has taken the data away that an operator had moved between shards.
-    pub(crate) fn has_undone_move(&self, loss: Loss) -> bool {
-        (self.steps_since(loss.backup_at, &[Action::MoveShards])).any(|step| step.at <= loss.at)
+    /// Returns whether one of these actions has taken the entry from the log.
+    fn was_taken_since(self, time: Instant, actions: &[Action]) -> bool {
+        self.steps_since(time, actions)
+            .any(|step| step.entries.contains(&self.entry))
     }
 
-    fn is_second_copy(&self, entry: Entry) -> bool {
-        self.entries
-            .iter()
-            .any(|other| other.order == entry.order && *other != entry)
+    /// Returns whether one of these actions has put the subscription behind the entry.
+    fn was_passed_since(self, time: Instant, actions: &[Action]) -> bool {
+        self.steps_since(time, actions)
+            .any(|step| Some(self.entry.position) < step.position)
     }
 
-    fn was_forgotten(&self, entry: Entry) -> bool {
-        let forgets = self.steps.iter().filter(|step| step.action == Action::Forget);
+    fn is_owned(self) -> bool {
+        self.facts.setting.kind == Kind::Owned
+    }
+
+    fn first_copy(self) -> Entry {
+        self.facts.entries[self.entry.order]
+    }
+
+    fn has_copy(self) -> bool {
+        (self.facts.entries.iter()).any(|other| other.order == self.entry.order && *other != self.entry)
+    }
+
+    fn was_forgotten(self) -> bool {
+        let forgets = self.facts.steps.iter().filter(|step| step.action == Action::Forget);
         forgets
             .flat_map(|step| &step.entries)
-            .any(|one| one.order == entry.order)
+            .any(|one| one.order == self.entry.order)
     }
 
-    /// Counts the messages that the broker has lost from a position on.
-    fn lost_from(&self, entry: Entry) -> usize {
-        let steps = self.steps_since(self.steps[0].at, &[Action::Cut, Action::Compact, Action::Expire]);
-        let is_later = |one: &&Entry| one.partition == entry.partition && entry.serial <= one.serial;
-        steps.flat_map(|step| &step.entries).filter(is_later).count()
+    /// Counts the messages that the broker has lost from the entry on.
+    fn lost_from_here(self) -> usize {
+        let steps = self.steps_since(self.start(), &[Action::Cut, Action::Compact, Action::Expire]);
+        steps
+            .flat_map(|step| &step.entries)
+            .filter(|one| self.entry.serial <= one.serial)
+            .count()
+    }
+
+    /// Returns whether another database has acknowledged a later message.
+    fn was_passed_by_green(self) -> bool {
+        let acked = self.facts.acks.keys().filter(|(service, _)| *service == Service::Green);
+        let mut entries = acked.map(|(_, serial)| self.facts.entries[*serial]);
+        entries.any(|one| one.partition == self.entry.partition && self.entry.position <= one.position)
     }
 }
 
@@ -107,101 +198,89 @@ pub(crate) fn for_repeat(
     done: &Done,
     has_checkpoints: bool,
 ) -> Option<Excuse> {
-    let has_moved = facts.happened(&[Action::MoveShards]);
+    use Action::*;
+    let case = Case { facts, entry };
+    let has_moved = case.happened(&[MoveShards]);
     let (_, deleter) = done.deleted.or(has_moved.then_some((done.at, Deleter::Library)))?;
-    let (since, is_settled) = (done.rested_at.unwrap_or(facts.steps[0].at), done.settled_at.is_some());
+    let (since, is_settled) = (done.rested_at.unwrap_or(case.start()), done.settled_at.is_some());
     let unsettled = |actions| {
-        let mut steps = facts.steps_since(since, actions);
+        let mut steps = case.steps_since(since, actions);
         steps.any(|step| done.settled_at.is_none_or(|settled| step.at < settled))
     };
     // The library's own purges wait for a checkpoint, unless it is released.
-    let was_abandoned = unsettled(&[
-        Action::DropPartition,
-        Action::Rename,
-        Action::SwapVolume,
-        Action::StartGreen,
-        Action::StartWithoutCheckpoints,
-    ]);
+    let was_abandoned = unsettled(&[DropPartition, Rename, SwapVolume, StartGreen, StartWithoutCheckpoints]);
     // A survey reads each position once.
-    let was_replayed = (facts.steps.iter()).any(|step| step.action == Action::Replay && step.at <= done.at);
-    let last_swap = facts.steps_since(done.at, &[Action::SwapVolume]).last();
-    let mut deletions = facts
-        .steps_since(done.at, &[Action::Compact, Action::Expire])
-        .chain(last_swap);
-    let is_gone = deletions.any(|step| step.entries.contains(&entry));
+    let was_replayed = case.steps_since(case.start(), &[Replay]).any(|step| step.at <= done.at);
+    let last_swap = case.steps_since(done.at, &[SwapVolume]).last();
+    let is_gone = case.was_taken_since(done.at, &[Compact, Expire])
+        || last_swap.is_some_and(|step| step.entries.contains(&entry));
+    // One process was still reading a gap again when the next had to report it.
+    let was_reread_late = done.effects.iter().any(|effect| effect.is_reread)
+        && case.steps_since(since, &[PurgeBlindly]).any(|step| step.at <= done.at);
     first([
         (
-            facts.was_forgotten(entry) || facts.happened_since(since, &[Action::Reset]),
+            case.was_forgotten() || case.happened_since(since, &[Reset]),
             Excuse::Operator,
         ),
-        (unsettled(&[Action::Release]), Excuse::Operator),
-        (facts.is_second_copy(entry), Excuse::SecondCopy),
+        (unsettled(&[Release]), Excuse::Operator),
+        (case.has_copy(), Excuse::SecondCopy),
         (
             !has_checkpoints || (!done.has_checkpoints && (!is_settled || was_replayed)),
             Excuse::NoCheckpoint,
         ),
+        (case.happened_since(done.at, &[Mirror]), Excuse::OtherName),
+        (case.happened_since(done.at, &[RestoreRecords]), Excuse::NoCheckpoint),
         (
-            facts.happened_since(done.at, &[Action::RestoreRecords]),
-            Excuse::NoCheckpoint,
-        ),
-        (
-            unsettled(&[Action::FailOver]) && facts.happened_since(since, &[Action::Crash, Action::Restore]),
+            unsettled(&[FailOver]) && case.happened_since(since, &[Crash, Restore]),
             Excuse::NoCheckpoint,
         ),
         (!is_settled && deleter == Deleter::Stranger, Excuse::RecordsDeleted),
-        // One process was still reading a gap again when the next had to report it.
         (
-            done.effects.iter().any(|effect| effect.is_reread)
-                && (facts.steps_since(since, &[Action::PurgeBlindly])).any(|step| step.at <= done.at),
+            was_reread_late || was_abandoned || case.happened(&[Damage]),
             Excuse::RecordsDeleted,
         ),
+        (unsettled(&[ChangeFilter, Move]), Excuse::SubscriptionChanged),
+        (case.lost_from_here() > 1 || is_gone, Excuse::MessagesDeleted),
         (
-            was_abandoned || facts.happened(&[Action::Damage]),
-            Excuse::RecordsDeleted,
-        ),
-        (
-            unsettled(&[Action::ChangeFilter, Action::Move]),
-            Excuse::SubscriptionChanged,
-        ),
-        (facts.lost_from(entry) > 1 || is_gone, Excuse::MessagesDeleted),
-        (
-            facts.steps_since(since, &[Action::Rename]).count() > 0
-                && facts.happened(&[Action::ChangeFilter, Action::SwapVolume]),
+            case.happened_since(since, &[Rename]) && case.happened(&[ChangeFilter, SwapVolume]),
             Excuse::SubscriptionChanged,
         ),
         (
-            !is_settled && done.rested_at.is_none() && facts.happened(&[Action::Outage]),
+            !is_settled && done.rested_at.is_none() && case.happened(&[Outage]),
             Excuse::NoCheckpoint,
         ),
         (
-            has_moved
-                && service == Service::Blue
-                && facts.happened(&[Action::Restore, Action::FailOver, Action::SwapVolume]),
+            has_moved && service == Service::Blue && case.happened(&[Restore, FailOver, SwapVolume]),
             Excuse::ShardsChanged,
         ),
         // The stop before the move may have left one shard's checkpoint behind.
-        (
-            has_moved && unsettled(&[Action::Storm, Action::Replay]),
-            Excuse::ShardsChanged,
-        ),
+        (has_moved && unsettled(&[Storm, Replay]), Excuse::ShardsChanged),
     ])
 }
 
 /// The consumer has read a message again that was done.
 pub(crate) fn for_rerun(facts: &Facts, service: Service, entry: Entry, done: &Done) -> Option<Excuse> {
+    let case = Case { facts, entry };
     // After a reset, nothing tells the acks of a log that returns from those of the one before it.
-    let is_after = |action| facts.happened_since(done.at, &[action]);
-    let is_unknown = is_after(Action::Reset) && is_after(Action::SwapVolume);
+    let is_unknown =
+        case.happened_since(done.at, &[Action::Reset]) && case.happened_since(done.at, &[Action::SwapVolume]);
     // Its first run was a repetition too, which a restore has undone.
     let has_lost_repeat = facts.lost_repeats.contains(&(service, entry.serial));
+    // Consumers allow for copies within half of their retention.
+    let allowance = facts
+        .setting
+        .retention
+        .map_or(RETENTION / 10, |retention| retention / 2);
+    let is_late = case.first_copy().published_at + allowance < entry.published_at;
     first([
-        (facts.was_forgotten(entry) || is_unknown, Excuse::Operator),
-        (has_lost_repeat, Excuse::SecondCopy),
+        (case.was_forgotten() || is_unknown, Excuse::Operator),
+        (has_lost_repeat || is_late, Excuse::SecondCopy),
     ])
 }
 
 /// The consumer has read a message again that it had never processed.
 pub(crate) fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Option<Excuse> {
+    let case = Case { facts, entry };
     let other = if service == Service::Blue {
         Service::Green
     } else {
@@ -209,119 +288,123 @@ pub(crate) fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Opt
     };
     let is_foreign = facts.acks.contains_key(&(other, entry.serial));
     // Only an owner's commit can name its database.
-    let is_unnamed = facts.setting.kind != Kind::Owned || facts.happened(&[Action::StartWithoutCheckpoints]);
+    let is_unnamed = !case.is_owned() || case.happened(&[Action::StartWithoutCheckpoints]);
     first([
         (is_foreign && is_unnamed, Excuse::OtherDatabase),
         (
-            facts.happened(&[Action::Cut, Action::SwapVolume]),
+            case.happened(&[Action::Cut, Action::SwapVolume]),
             Excuse::MessagesDeleted,
         ),
-        (facts.happened(&[Action::ChangeFilter]), Excuse::SubscriptionChanged),
+        (case.happened(&[Action::ChangeFilter]), Excuse::SubscriptionChanged),
     ])
 }
 
-/// A restore has lost an acknowledged message, and it has not run again.
-pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss) -> Option<(Excuse, Report)> {
-    use Report::{NotPossible, Required};
-    let since = loss.rested_at.unwrap_or(facts.steps[0].at);
-    let happened = |actions| facts.happened_since(since, actions);
-    let took = |actions| {
-        facts
-            .steps_since(since, actions)
-            .any(|step| step.entries.contains(&entry))
+/// A restore has lost an acknowledged message, and it has not run again. `is_read` says whether the subscription would still get it.
+pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Option<(Excuse, Demand)> {
+    use Action::*;
+    use Demand::{Error, Nothing, Warning};
+    let case = Case { facts, entry };
+    let since = loss.rested_at.unwrap_or(case.start());
+    let happened = |actions| case.happened_since(since, actions);
+    let is_unknown = loss.known_partitions <= entry.partition || happened(&[Mirror]);
+    let is_deleted = case.was_taken_since(since, &[Expire]) || facts.setting.kind == Kind::WorkQueue;
+    // Without its acks, a log that begins later is all that the broker shows.
+    let has_lost_acks = happened(&[SwapVolume, Replay, Move, Damage, Rename, ChangeFilter]);
+    let was_passed =
+        case.was_passed_since(since, &[Move, Damage]) || (case.is_owned() && case.was_passed_since(since, &[Cut]));
+    let was_passed_by_green = case.is_owned() && case.was_passed_by_green();
+    // The backup had left it out, and a rewind has been undone with its effect.
+    let was_left_out = facts.acks[&(Service::Blue, entry.serial)].0 < loss.done_at
+        || case
+            .steps_since(case.start(), &[Begin, Move, Damage])
+            .any(|step| step.at < loss.done_at && Some(entry.position) < step.position);
+    let may_be_purged = facts.setting.retention.is_none() || facts.published_at[entry.serial].elapsed() >= RETENTION;
+    let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
+    first([
+        (
+            case.was_forgotten() || happened(&[Reset]),
+            (Excuse::Operator, Nothing(Twin::Forgotten)),
+        ),
+        (
+            happened(&[RestoreRecords]),
+            (Excuse::NoCheckpoint, Nothing(Twin::Assumed)),
+        ),
+        (
+            facts.has_undone_move(loss),
+            (Excuse::ShardsChanged, Nothing(Twin::Assumed)),
+        ),
+        (
+            case.was_taken_since(since, &[Cut, Compact, SwapVolume, Damage]),
+            (Excuse::MessagesDeleted, Nothing(Twin::NeverPublished)),
+        ),
+        (
+            is_deleted && (has_lost_acks || is_unknown),
+            (Excuse::MessagesDeleted, Nothing(Twin::NeverPublished)),
+        ),
+        (!is_read, (Excuse::SubscriptionChanged, Nothing(Twin::NeverRead))),
+        (
+            was_left_out && happened(&[Replay, Move]),
+            (Excuse::SubscriptionChanged, Nothing(Twin::LeftOut)),
+        ),
+        (
+            is_unknown && (was_passed || happened(&[Rename])),
+            (Excuse::NoCheckpoint, Nothing(Twin::LeftOut)),
+        ),
+        (
+            is_unknown && may_be_purged,
+            (Excuse::NoCheckpoint, Nothing(Twin::Purged)),
+        ),
+        (was_passed, (Excuse::SubscriptionChanged, Warning)),
+        (was_passed_by_green, (Excuse::OtherDatabase, Warning)),
+        (
+            happened(&[Rename, ChangeFilter, Damage]) || facts.setting.hides_start && happened(&[Replay, Move]),
+            (Excuse::SubscriptionChanged, Error),
+        ),
+        (
+            is_unknown && (!case.is_owned() || loss.known_partitions == 0 || facts.setting.shards > 1),
+            (Excuse::NoCheckpoint, Error),
+        ),
+        (
+            is_deleted || happened(&[Cut, SwapVolume]),
+            (Excuse::MessagesDeleted, Error),
+        ),
+        (case.happened(&[StartGreen]), (Excuse::OtherDatabase, Error)),
+        (
+            is_unversioned || happened(&[MoveShards]),
+            (Excuse::ShardsChanged, Error),
+        ),
+        (happened(&[Release, DropPartition]), (Excuse::Operator, Error)),
+        (has_purged(case, loss, is_unknown), (Excuse::RecordsDeleted, Error)),
+    ])
+}
+
+/// Returns whether a purge can explain that the entry has no record. One in the history that the restore has ended does no harm.
+fn has_purged(case: Case<'_>, loss: Loss, is_unknown: bool) -> bool {
+    let (facts, since) = (case.facts, loss.rested_at.unwrap_or(case.start()));
+    let unnoticed_from = match facts.setting.retention {
+        Some(_) => since,
+        None => since.checked_sub(NOTICE).unwrap_or(case.start()),
     };
-    let is_owned = facts.setting.kind == Kind::Owned;
-    let purges = [Action::Purge, Action::PurgeBlindly];
-    // A purge in the history that the restore has ended does no harm. Without a retention, canaries are a minute apart.
-    let harms = |step: &&Step| {
-        let first = if facts.setting.retention.is_some() {
-            since
-        } else {
-            facts.steps[0].at
-        };
-        (first..=loss.own_backup_at).contains(&step.at) || loss.at <= step.at
-    };
-    let has_purged = facts.steps_since(facts.steps[0].at, &purges).any(|step| harms(&step));
-    // A consumer needs canaries from half a retention before its checkpoint. And a purge may be under way in a failover.
+    let mut by_operators = case.steps_since(unnoticed_from, &[Action::Purge, Action::PurgeBlindly]);
+    if by_operators.any(|step| step.at <= loss.own_backup_at || loss.at <= step.at) {
+        return true;
+    }
+    // A consumer needs canaries from half a retention before its checkpoint, and writes none while it is away.
     let recently = loss.backup_at.checked_sub(2 * RETENTION).unwrap_or(since)..=loss.backup_at;
-    let breaks = facts
-        .steps_since(facts.steps[0].at, &[Action::Restore, Action::FailOver, Action::Stop])
-        .map(|step| step.at);
-    let was_interrupted = breaks
-        .chain(facts.lone_starts.iter().skip(1).copied())
-        .any(|at| recently.contains(&at));
-    let in_flight = if happened(&[Action::Storm]) {
+    let restores = case.steps_since(case.start(), &[Action::Restore, Action::FailOver]);
+    let mut returns = restores
+        .map(|step| step.at)
+        .chain(facts.lone_starts.iter().skip(1).copied());
+    let was_away = returns.any(|at| recently.contains(&at));
+    // A purge may be under way in a failover.
+    let latency = if case.happened_since(since, &[Action::Storm]) {
         4 * SECOND
     } else {
         SECOND / 50
     };
     let is_harmful = |at: &Instant| {
-        (was_interrupted && (recently.contains(at) || loss.at <= *at)) || (loss.at..loss.at + in_flight).contains(at)
+        let is_later = loss.at <= *at;
+        (was_away && (recently.contains(at) || is_later)) || (is_later && (is_unknown || *at < loss.at + latency))
     };
-    // The backup has no canary from the time of a partition that it does not know.
-    let is_unknown = loss.known_partitions <= entry.partition;
-    let has_purged = has_purged || (facts.purges.iter()).any(|at| is_harmful(at) || (is_unknown && loss.at <= *at));
-    let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
-    let may_be_purged = facts.setting.retention.is_none() || facts.published_at[entry.serial].elapsed() >= RETENTION;
-    first([
-        (
-            facts.was_forgotten(entry) || happened(&[Action::Reset]),
-            (Excuse::Operator, NotPossible),
-        ),
-        (happened(&[Action::RestoreRecords]), (Excuse::NoCheckpoint, NotPossible)),
-        (facts.has_undone_move(loss), (Excuse::ShardsChanged, NotPossible)),
-        (
-            took(&[Action::Expire]) && happened(&[Action::SwapVolume, Action::Replay]),
-            (Excuse::MessagesDeleted, NotPossible),
-        ),
-        (
-            took(&[Action::Cut, Action::Compact, Action::SwapVolume]),
-            (Excuse::MessagesDeleted, NotPossible),
-        ),
-        (
-            happened(&[
-                Action::Move,
-                Action::Rename,
-                Action::ChangeFilter,
-                Action::DropPartition,
-                Action::Damage,
-            ]),
-            (Excuse::SubscriptionChanged, NotPossible),
-        ),
-        (
-            facts.acks[&(Service::Blue, entry.serial)].0 < loss.done_at && happened(&[Action::Replay]),
-            (Excuse::SubscriptionChanged, NotPossible),
-        ),
-        (
-            is_owned && happened(&[Action::Expire, Action::Cut]),
-            (Excuse::MessagesDeleted, NotPossible),
-        ),
-        (
-            is_owned && facts.happened(&[Action::StartGreen]),
-            (Excuse::OtherDatabase, NotPossible),
-        ),
-        (
-            is_unknown && (may_be_purged || took(&[Action::Expire]) || facts.setting.kind == Kind::WorkQueue),
-            (Excuse::NoCheckpoint, NotPossible),
-        ),
-        (
-            is_unknown && (!is_owned || loss.known_partitions == 0 || facts.setting.shards > 1),
-            (Excuse::NoCheckpoint, Required),
-        ),
-        (
-            took(&[Action::Expire]) || facts.setting.kind == Kind::WorkQueue,
-            (Excuse::MessagesDeleted, Required),
-        ),
-        (
-            happened(&[Action::Cut, Action::SwapVolume]),
-            (Excuse::MessagesDeleted, Required),
-        ),
-        (facts.happened(&[Action::StartGreen]), (Excuse::OtherDatabase, Required)),
-        (
-            is_unversioned || happened(&[Action::MoveShards]),
-            (Excuse::ShardsChanged, Required),
-        ),
-        (happened(&[Action::Release]), (Excuse::Operator, Required)),
-        (has_purged, (Excuse::RecordsDeleted, Required)),
-    ])
+    facts.purges.iter().any(is_harmful)
 }

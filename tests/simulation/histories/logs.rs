@@ -1,4 +1,4 @@
-//! Writes the consumers' warnings into the history, and collects the errors that report a loss.
+//! Writes the consumers' warnings into the history, and collects the alarms.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,6 +7,8 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+use crate::alarms::Kind;
+use crate::broker::partition_of;
 use crate::truth::Truth;
 
 pub(crate) struct Logs(pub(crate) Truth);
@@ -26,7 +28,7 @@ impl Visit for Fields {
 
 impl Subscriber for Logs {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() <= Level::WARN && metadata.fields().field("partition").is_some()
+        metadata.is_event() && *metadata.level() <= Level::WARN && metadata.target().starts_with("inbox_consumer")
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -34,6 +36,12 @@ impl Subscriber for Logs {
         event.record(&mut fields);
         let text = |name| fields.0.get(name).map_or("", String::as_str);
         let number = |name| text(name).parse::<u64>().ok();
+        let is_of_checkpoints = ["checkpoints", "retention"]
+            .iter()
+            .any(|module| event.metadata().target().contains(module));
+        if !is_of_checkpoints {
+            return;
+        }
         let mut truth = self.0.lock();
         let start = |text: &str| text.chars().take(48).collect::<String>();
         let (message, reason) = (start(text("message")), start(text("reason")));
@@ -42,11 +50,25 @@ impl Subscriber for Logs {
             text("partition"),
             text("position")
         ));
-        if let (&Level::ERROR, Some(first), Some(count)) =
-            (event.metadata().level(), number("position"), number("messages"))
-        {
-            truth.reported(text("partition").parse().unwrap(), first..first + count);
-        }
+        let says = |words| text("message").contains(words);
+        let (kind, end) = match number("position") {
+            first if *event.metadata().level() == Level::ERROR => (
+                Kind::Missing,
+                first.zip(number("messages")).map(|(first, count)| first + count),
+            ),
+            Some(first) if says("has moved the subscription forward") => {
+                (Kind::Passed, number("positions").map(|count| first + count))
+            }
+            Some(_) if says("of another database") => (Kind::Passed, Some(u64::MAX)),
+            Some(_) if says("their effects are repeated") => (Kind::InDoubt, number("until")),
+            _ if says("older than the retention") => (Kind::OldMessage, None),
+            _ => return,
+        };
+        let positions = number("position").zip(end).map(|(first, end)| first..end);
+        truth.alarmed(
+            kind,
+            positions.map(|positions| (partition_of(text("partition")), positions)),
+        );
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

@@ -2,12 +2,15 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod actions;
+mod alarms;
 mod broker;
 mod database;
 mod excuses;
 mod logs;
 mod network;
+mod operator;
 mod process;
+mod scripts;
 mod setting;
 mod timers;
 mod truth;
@@ -18,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use self::excuses::Excuse;
+use self::excuses::{Excuse, Twin};
 use self::truth::{Tally, Verdict};
 use self::world::World;
 
@@ -76,12 +79,12 @@ fn no_history_breaks_a_law() {
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
 
     let (tally, failures) = (tally.into_inner(), failures.into_inner());
-    println!("seeds {seeds:?}: {tally:#?}");
+    println!("seeds {seeds:?}: {tally:#?}\n{}", tally.shares());
     assert!(failures.is_empty(), "these seeds fail: {failures:?}");
     if seeds.end - seeds.start >= SEEDS {
         // Excuses must not swallow the test. About half of all losses have one, and that varies with the seeds.
         let (repaired, skipped) = (
-            2 * tally.repaired > tally.excused_losses,
+            2 * tally.repaired > tally.excused_losses(),
             tally.skipped > 2 * tally.excused_repeats,
         );
         assert!(repaired && skipped, "{tally:?}");
@@ -117,4 +120,9 @@ fn the_excuses_are_the_limits_in_the_guide() {
         .filter_map(|line| line.strip_prefix("- **")?.split_once(".**"));
     let named: Vec<&str> = named.map(|(name, _)| name).collect();
     assert_eq!(named, Excuse::ALL.map(Excuse::in_the_guide));
+    let rows = limits
+        .lines()
+        .filter_map(|line| line.strip_suffix(" |")?.rsplit_once(" | "));
+    let twins: Vec<&str> = rows.skip(2).map(|(_, twin)| twin).collect();
+    assert_eq!(twins, Twin::IN_THE_GUIDE.map(Twin::in_the_guide));
 }

@@ -9,10 +9,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::setting::Random;
 
+pub(crate) const FAST: u64 = 2;
+
 #[derive(Clone)]
 pub(crate) struct Network {
     random: Random,
     storm_ends: Arc<Mutex<Instant>>,
+    /// The longest usual delay of a request or its answer, in milliseconds.
+    latency: Arc<Mutex<u64>>,
 }
 
 impl Network {
@@ -20,11 +24,16 @@ impl Network {
         Self {
             random,
             storm_ends: Arc::new(Mutex::new(Instant::now())),
+            latency: Arc::new(Mutex::new(FAST)),
         }
     }
 
     pub(crate) fn storm_for(&self, time: Duration) {
         *self.storm_ends.lock() = Instant::now() + time;
+    }
+
+    pub(crate) fn set_latency(&self, millis: u64) {
+        *self.latency.lock() = millis;
     }
 
     pub(crate) fn is_calm(&self) -> bool {
@@ -38,7 +47,7 @@ impl Network {
         } else {
             Some(self.random.below(12))
         };
-        let delay = if fate == Some(0) { 2_000 } else { 2 };
+        let delay = if fate == Some(0) { 2_000 } else { *self.latency.lock() };
         sleep(Duration::from_millis(1) + self.random.millis(delay)).await;
         match fate {
             Some(1) => Err(unavailable()),

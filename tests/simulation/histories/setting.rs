@@ -69,6 +69,8 @@ pub(crate) struct Setting {
     pub(crate) handlers: Handlers,
     pub(crate) is_ordered: bool,
     pub(crate) has_outbox: bool,
+    /// Whether the broker does not say where a subscription has begun, as JetStream does not for `deliver_policy: new`.
+    pub(crate) hides_start: bool,
 }
 
 impl Setting {
@@ -90,6 +92,7 @@ impl Setting {
             handlers: random.pick(&[Handlers::Reliable, Handlers::Reliable, Handlers::Failing]),
             is_ordered: is_owned && random.one_in(3),
             has_outbox: random.one_in(6),
+            hides_start: kind == Kind::Shared && random.one_in(6),
         }
     }
 }

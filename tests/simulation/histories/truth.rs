@@ -10,8 +10,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::actions::Action;
+use crate::alarms::{Alarm, Kind};
 use crate::broker::Entry;
-use crate::excuses::{self, Excuse, Report};
+use crate::excuses::{self, Demand, Excuse, Twin};
 use crate::process::is_poison;
 use crate::setting::Setting;
 
@@ -90,6 +91,10 @@ pub(crate) struct Step {
     pub(crate) at: Instant,
     pub(crate) action: Action,
     pub(crate) entries: Vec<Entry>,
+    /// Those that it has touched.
+    pub(crate) partitions: Range<usize>,
+    /// Where it has put the subscription, or the start or the end of the log.
+    pub(crate) position: Option<u64>,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -97,19 +102,46 @@ pub(crate) struct Tally {
     pub(crate) effects: u64,
     /// Acks of finished messages whose records were gone.
     pub(crate) skipped: u64,
-    pub(crate) repaired: u64,
     pub(crate) excused_repeats: u64,
-    pub(crate) excused_losses: u64,
+    /// Each lost message counts in one of these four.
+    pub(crate) repaired: u64,
+    errors: u64,
+    warnings: u64,
+    silent: BTreeMap<Twin, u64>,
+    /// The lost messages that the operator's rewind has brought back.
+    rewound: u64,
     excuses: BTreeMap<Excuse, u64>,
 }
 
 impl Tally {
+    pub(crate) fn excused_losses(&self) -> u64 {
+        self.errors + self.warnings + self.silent.values().sum::<u64>()
+    }
+
+    pub(crate) fn shares(&self) -> String {
+        let all = self.repaired + self.excused_losses();
+        let share = |count: u64| {
+            let permille = 1_000 * count / all.max(1);
+            format!("{}.{}%", permille / 10, permille % 10)
+        };
+        let [repaired, errors, warnings, silent] =
+            [self.repaired, self.errors, self.warnings, self.silent.values().sum()].map(share);
+        format!(
+            "of {all} lost messages, {repaired} were repaired, {errors} in an error, {warnings} in a warning, {silent} silent"
+        )
+    }
+
     pub(crate) fn add(&mut self, other: &Self) {
         self.effects += other.effects;
         self.skipped += other.skipped;
         self.repaired += other.repaired;
         self.excused_repeats += other.excused_repeats;
-        self.excused_losses += other.excused_losses;
+        self.errors += other.errors;
+        self.warnings += other.warnings;
+        self.rewound += other.rewound;
+        for (twin, count) in &other.silent {
+            *self.silent.entry(*twin).or_default() += count;
+        }
         for (excuse, count) in &other.excuses {
             *self.excuses.entry(*excuse).or_default() += count;
         }
@@ -155,7 +187,9 @@ pub(crate) struct Facts {
     pub(crate) lone_starts: Vec<Instant>,
     /// The entries that have run although their message was done.
     pub(crate) lost_repeats: BTreeSet<(Service, usize)>,
-    reports: Vec<(Instant, usize, Range<u64>)>,
+    pub(crate) alarms: Vec<Alarm>,
+    /// The lost entries of which the consumers need not have said anything.
+    unreportable: BTreeSet<usize>,
     /// For each run of a handler, whether it was committed, and whether its follow-up was published.
     runs: Vec<(bool, bool)>,
     /// The last effect of each ordering key.
@@ -178,7 +212,8 @@ impl Truth {
             purges: Vec::new(),
             lone_starts: Vec::new(),
             lost_repeats: BTreeSet::new(),
-            reports: Vec::new(),
+            alarms: Vec::new(),
+            unreportable: BTreeSet::new(),
             runs: Vec::new(),
             last_serials: BTreeMap::new(),
             verdict: Verdict {
@@ -205,8 +240,28 @@ impl Facts {
 
     pub(crate) fn acted(&mut self, action: Action, entries: Vec<Entry>, details: &str) {
         self.tell(&format!("{action:?} {details}"));
-        let at = Instant::now();
-        self.steps.push(Step { at, action, entries });
+        self.steps.push(Step {
+            at: Instant::now(),
+            action,
+            entries,
+            partitions: 0..usize::MAX,
+            position: None,
+        });
+    }
+
+    /// Notes an action that has touched only these partitions.
+    pub(crate) fn acted_in(&mut self, action: Action, partitions: Range<usize>) {
+        self.acted(action, Vec::new(), &format!("in {partitions:?}"));
+        self.steps.last_mut().unwrap().partitions = partitions;
+    }
+
+    /// Notes an action at one position.
+    pub(crate) fn acted_at(&mut self, action: Action, partition: usize, position: u64, entries: Vec<Entry>) {
+        let details = format!("at {partition}/{position}, taking {}", entries.len());
+        self.acted(action, entries, &details);
+        let step = self.steps.last_mut().unwrap();
+        step.partitions = partition..partition + 1;
+        step.position = Some(position);
     }
 
     pub(crate) fn published(&mut self, entry: Entry) {
@@ -287,8 +342,21 @@ impl Facts {
         }
     }
 
-    pub(crate) fn reported(&mut self, partition: usize, positions: Range<u64>) {
-        self.reports.push((Instant::now(), partition, positions));
+    /// A healthy service raises no alert.
+    pub(crate) fn alarmed(&mut self, kind: Kind, place: Option<(usize, Range<u64>)>) {
+        if kind == Kind::Missing && self.steps.iter().all(|step| step.action.is_healthy()) {
+            self.violate("an alert of a healthy service", &place);
+        }
+        let at = Instant::now();
+        self.alarms.push(Alarm { at, kind, place });
+    }
+
+    fn was_logged(&self, kind: Kind, since: Instant, entry: Entry) -> bool {
+        let mut alarms = self
+            .alarms
+            .iter()
+            .filter(|alarm| alarm.kind == kind && since <= alarm.at);
+        alarms.any(|alarm| alarm.names(entry.partition, entry.position))
     }
 
     pub(crate) fn wrote(&mut self, place: Place, name: &str, text: Option<&str>) {
@@ -430,17 +498,35 @@ impl Facts {
                 "a rerun of what was not lost",
             ),
             None => {
-                self.verdict.tally.repaired += u64::from(effect.is_reread);
+                let is_rewound = self.steps.iter().any(|step| step.action == Action::Rewind);
+                self.verdict.tally.repaired += u64::from(effect.is_reread && !is_rewound);
+                self.verdict.tally.rewound += u64::from(was_lost && is_rewound);
                 return self.check_order(entry);
             }
         };
         match excuse {
+            Some(excuse) if !self.has_warned_of_repeat(entry, excuse) => {
+                self.violate("a repetition without a warning", (entry, excuse))
+            }
             Some(excuse) => {
                 self.lost_repeats.insert((service, entry.serial));
                 self.verdict.tally.excused_repeats += 1;
                 *self.verdict.tally.excuses.entry(excuse).or_default() += 1;
             }
             None => self.violate(law, (service, entry, earlier.map(|done| self.describe(&done)))),
+        }
+    }
+
+    /// Checkpoints must not hide the warning of a consumer without them, and the runbook's rewind repeats nothing in silence.
+    fn has_warned_of_repeat(&self, entry: Entry, excuse: Excuse) -> bool {
+        let last = self.steps.iter().rfind(|step| step.action != Action::Rest);
+        let is_rewound = last.is_some_and(|step| step.action == Action::Rewind);
+        let has_logged = |kind| self.alarms.iter().any(|alarm| alarm.kind == kind);
+        match excuse {
+            Excuse::OtherName => self.setting.retention.is_none() || has_logged(Kind::OldMessage),
+            // The error that has asked for the rewind says that it repeats messages whose records were purged.
+            _ if is_rewound => has_logged(Kind::Missing) || self.was_logged(Kind::InDoubt, self.began_at, entry),
+            _ => true,
         }
     }
 
@@ -461,7 +547,7 @@ impl Facts {
     }
 
     /// No silent loss, and each restore is repaired. Call this once all has settled.
-    pub(crate) fn check_losses(&mut self, service: Service) {
+    pub(crate) fn check_losses(&mut self, service: Service, is_read: impl Fn(Entry) -> bool) {
         let acked = self
             .entries
             .iter()
@@ -474,16 +560,35 @@ impl Facts {
             let Some(&loss) = self.losses.get(&(service, entry.id())) else {
                 return self.violate("a false skip", entry);
             };
-            let is_reported = self.reports.iter().any(|(at, partition, positions)| {
-                loss.done_at <= *at && *partition == entry.partition && positions.contains(&entry.position)
-            });
-            match excuses::for_loss(self, entry, loss) {
-                None => self.violate("a restore was not repaired", entry),
-                Some((excuse, Report::Required)) if !is_reported => self.violate("a silent loss", (entry, excuse)),
-                Some((excuse, _)) => {
-                    self.verdict.tally.excused_losses += 1;
-                    *self.verdict.tally.excuses.entry(excuse).or_default() += 1;
-                }
+            let Some((excuse, demand)) = excuses::for_loss(self, entry, loss, is_read(entry)) else {
+                return self.violate("a restore was not repaired", entry);
+            };
+            if let Demand::Nothing(_) = demand {
+                self.unreportable.insert(entry.serial);
+            }
+            let is_group_error =
+                |alarm: &Alarm| alarm.kind == Kind::Missing && alarm.place.is_none() && loss.at <= alarm.at;
+            let is_error = self.was_logged(Kind::Missing, loss.done_at, entry)
+                || (demand == Demand::Nothing(Twin::Assumed) && self.alarms.iter().any(is_group_error));
+            let is_warning = self.was_logged(Kind::Passed, loss.done_at, entry);
+            let tally = &mut self.verdict.tally;
+            *tally.excuses.entry(excuse).or_default() += 1;
+            match demand {
+                _ if is_error => tally.errors += 1,
+                Demand::Warning | Demand::Nothing(_) if is_warning => tally.warnings += 1,
+                Demand::Nothing(twin) => *tally.silent.entry(twin).or_default() += 1,
+                Demand::Warning | Demand::Error => self.violate("a silent loss", (entry, excuse)),
+            }
+        }
+    }
+
+    /// After the runbook's rewind, no lost message is missing among those that the broker would deliver.
+    pub(crate) fn check_repair(&mut self, service: Service, deliverable: &[Entry]) {
+        for entry in deliverable {
+            let was_lost =
+                self.losses.contains_key(&(service, entry.id())) && self.acks.contains_key(&(service, entry.serial));
+            if was_lost && !self.is_done(service, *entry) && !self.unreportable.contains(&entry.serial) {
+                self.violate("the runbook has not brought a message back", entry);
             }
         }
     }

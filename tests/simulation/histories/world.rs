@@ -9,8 +9,9 @@ use inbox_core::{Checkpoints, Inbox, MemoryInbox, Result};
 use tokio::time::{Instant, sleep};
 
 use crate::actions::Action;
-use crate::broker::Cluster;
+use crate::broker::{Cluster, Entry};
 use crate::database::{Backup, Database, GROUP, group};
+use crate::excuses::NOTICE;
 use crate::logs::Logs;
 use crate::network::Network;
 use crate::process::{Process, Program};
@@ -45,8 +46,16 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) async fn new(seed: u64) -> Self {
-        let (random, empty) = (Random::new(seed), MemoryInbox::new());
-        let setting = Setting::draw(&random);
+        let random = Random::new(seed);
+        Self::with(Setting::draw(&random), random).await
+    }
+
+    pub(crate) async fn with(setting: Setting, random: Random) -> Self {
+        let empty = MemoryInbox::new();
+        // By the machine's clock, all messages are older than the retention.
+        empty.set_clock(SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000));
+        let cluster = Cluster::new(setting.kind, setting.partitions);
+        cluster.lock().hides_start = setting.hides_start;
         let truth = Truth::new(setting);
         let shards = |service| {
             (0..setting.shards)
@@ -57,7 +66,7 @@ impl World {
         Self {
             setting,
             network: Network::new(random.clone()),
-            cluster: Cluster::new(setting.kind, setting.partitions),
+            cluster,
             subscription: "billing".into(),
             partitions: usize::MAX,
             backups: blue.iter().map(|database| vec![database.backup()]).collect(),
@@ -73,12 +82,29 @@ impl World {
         }
     }
 
-    pub(crate) async fn run(mut self) -> Verdict {
+    pub(crate) async fn run(self) -> Verdict {
+        self.follow(Self::act_at_random).await
+    }
+
+    pub(crate) async fn follow(mut self, history: impl AsyncFn(&mut Self)) -> Verdict {
         let _logs = inbox_test_servers::collect_logs(Logs(self.truth.clone()));
+        history(&mut self).await;
+        self.check_the_end().await;
+        self.crash_all().await;
+        self.truth.lock().take_verdict()
+    }
+
+    async fn act_at_random(&mut self) {
         let menu = Action::draw_menu(self.setting, &self.random);
         // Most groups have had checkpoints for a while when their first backup is made.
         self.act(Action::Publish).await;
+        if self.setting.kind != Kind::WorkQueue && (self.setting.hides_start || self.random.one_in(8)) {
+            self.act(Action::Begin).await;
+        }
         if !self.random.one_in(5) {
+            if self.random.one_in(3) {
+                self.season().await;
+            }
             self.act(Action::Rest).await;
             self.backups = self.blue.iter().map(|database| vec![database.backup()]).collect();
         }
@@ -86,16 +112,31 @@ impl World {
             self.act(self.random.pick(&menu)).await;
             self.pass(self.random.millis(self.random.pick(&[10, 100, 2_000]))).await;
         }
-        self.check_the_end().await;
-        self.crash_all().await;
-        self.truth.lock().take_verdict()
+    }
+
+    /// Works until purges have long been running.
+    async fn season(&mut self) {
+        self.ensure_process();
+        for _ in 0..2 {
+            self.act(Action::Publish).await;
+            self.pass(RETENTION).await;
+        }
+        if self.setting.retention.is_none() {
+            self.act(Action::Purge).await;
+            self.pass(NOTICE).await;
+        }
     }
 
     /// Checks the laws that hold only once all has settled.
     async fn check_the_end(&mut self) {
         self.truth.lock().tell("the end begins");
         self.settle().await;
-        self.truth.lock().check_losses(Service::Blue);
+        let filter = self.cluster.lock().filter(&self.subscription);
+        let is_read = |entry: Entry| entry.partition < self.partitions && entry.is_selected_by(filter);
+        self.truth.lock().check_losses(Service::Blue, is_read);
+        if self.setting.kind != Kind::WorkQueue {
+            self.follow_the_runbook().await;
+        }
         if self.setting.kind == Kind::Owned && self.partitions_read() > 1 && self.random.one_in(3) {
             self.check_that_partitions_are_independent().await;
         }
@@ -243,6 +284,13 @@ impl World {
             truth: self.truth.clone(),
             is_repaired: Arc::clone(&self.is_repaired),
         }));
+    }
+
+    pub(crate) async fn stop_all(&mut self) {
+        while let Some(process) = self.processes.pop() {
+            let ended = process.stop().await;
+            self.ended(ended);
+        }
     }
 
     pub(crate) async fn crash_all(&mut self) {

@@ -92,10 +92,6 @@ impl<T> Gate<T> {
         self.shards.iter().flatten().any(|shard| shard.lanes.lock().is_on())
     }
 
-    pub(crate) fn has_checkpoints(&self) -> bool {
-        (self.shards.iter()).all(|shard| shard.as_ref().is_some_and(|shard| shard.lanes.lock().is_on()))
-    }
-
     /// Returns what the waiting deliveries take of the prefetch. Up to a limit, they leave it to the partitions that go on.
     pub(crate) fn load(&self) -> Load {
         let goes_on = |shard: &Shard<T>| shard.lanes.lock().has_open(|name| !self.is_waiting(name));

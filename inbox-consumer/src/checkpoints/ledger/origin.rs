@@ -35,6 +35,12 @@ pub(crate) fn is_former_of(subscription: &str, row: &Checkpoint) -> bool {
     (row.subscription.strip_prefix(subscription)).is_some_and(|rest| rest.starts_with(FORMER_LOG))
 }
 
+/// Returns the position below which a checkpoint has lost nothing that was not repaired or reported.
+fn explained_until(row: &Checkpoint) -> u64 {
+    let unexplained = row.evidence.unexplained.as_ref();
+    unexplained.map_or(row.next, |left| row.next.min(left.positions.start))
+}
+
 impl Ledger {
     /// Creates a checkpoint that has what the `others` of its partition have finished.
     pub(crate) fn first(
@@ -45,6 +51,11 @@ impl Ledger {
         others: &[Checkpoint],
     ) -> Self {
         let progress = look.progress;
+        let current = others.iter().filter(|other| !other.subscription.contains(FORMER_LOG));
+        // The anchors of one vouch only for that.
+        let predecessor = current
+            .clone()
+            .max_by_key(|other| (other.filter == progress.filter, other.written_at));
         let mut this = Self::new(Checkpoint::new(
             subscription,
             &*progress.partition,
@@ -73,43 +84,42 @@ impl Ledger {
                 row.reread_from = position;
                 row.complete_at = delivered_after;
             }
-            row.add_unsurveyed(start..row.next, look.now);
-            let unexplained = start.max(progress.since.unwrap_or(0))..row.next.min(look.frontier());
-            this.leave_unexplained(unexplained, others.is_empty());
-            let others = others.iter().filter(|other| !other.subscription.contains(FORMER_LOG));
-            this.inherit(&others.collect::<Vec<_>>());
+            let began_at = progress.since.max(progress.first_delivery).unwrap_or(0);
+            let own_from = start.max(began_at);
+            // A restore can have lost the last messages of an earlier subscription, together with the checkpoint that had them.
+            let from = predecessor.map_or(own_from, |earlier| own_from.min(explained_until(earlier)));
+            row.add_unsurveyed(start.min(from)..row.next, look.now);
+            let end = row.next.min(look.frontier());
+            this.leave_unexplained(from..end, others.is_empty());
+            if let Some(predecessor) = predecessor {
+                this.inherit(predecessor);
+            }
+            for other in current {
+                this.row.doubt_what_was_passed(other);
+            }
         });
         this
     }
 
-    fn inherit(&mut self, others: &[&Checkpoint]) {
-        let row = &mut self.row;
-        // The anchors of one vouch only for that.
-        let best = others
-            .iter()
-            .max_by_key(|other| (other.filter == row.filter, other.written_at));
-        if let Some(best) = best.copied().cloned() {
-            let filter = std::mem::replace(&mut row.filter, best.filter);
-            row.finished = best.finished;
-            row.former = best.former;
-            row.sealed_at = best.sealed_at;
-            row.anchor = best.anchor;
-            row.checked_anchor = best.checked_anchor;
-            row.evidence.earlier_anchors = best.evidence.earlier_anchors;
-            // A truncation just after the anchor would go unnoticed.
-            row.finished.truncate(row.recognized_until());
-            row.left_out = best.left_out;
-            row.accountable_from = best.accountable_from;
-            row.shards_since = best.shards_since;
-            row.disputed = best.disputed;
-            row.disputed_epoch = best.disputed_epoch;
-            row.change_filter(&filter);
-            for former in &mut row.former {
-                former.is_complete = false;
-            }
-        }
-        for other in others {
-            row.doubt_what_was_passed(other);
+    fn inherit(&mut self, predecessor: &Checkpoint) {
+        let (row, earlier) = (&mut self.row, predecessor.clone());
+        let filter = std::mem::replace(&mut row.filter, earlier.filter);
+        row.finished = earlier.finished;
+        row.former = earlier.former;
+        row.sealed_at = earlier.sealed_at;
+        row.anchor = earlier.anchor;
+        row.checked_anchor = earlier.checked_anchor;
+        row.evidence.earlier_anchors = earlier.evidence.earlier_anchors;
+        // A truncation just after the anchor would go unnoticed.
+        row.finished.truncate(row.recognized_until());
+        row.left_out = earlier.left_out;
+        row.accountable_from = earlier.accountable_from;
+        row.shards_since = earlier.shards_since;
+        row.disputed = earlier.disputed;
+        row.disputed_epoch = earlier.disputed_epoch;
+        row.change_filter(&filter);
+        for former in &mut row.former {
+            former.is_complete = false;
         }
     }
 

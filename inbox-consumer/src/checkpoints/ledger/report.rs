@@ -4,10 +4,19 @@ use std::time::SystemTime;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Report {
-    /// It is logged once the checkpoint is written.
     Change(Change),
-    /// It is logged before that, because a crash in between must not hide it.
     Unchecked(Unchecked),
+}
+
+impl Report {
+    /// Such a report is logged before its checkpoint is written, because a crash in between must not hide it. The others are
+    /// logged afterwards, and so only once.
+    pub(crate) const fn may_be_a_loss(self) -> bool {
+        matches!(
+            self,
+            Self::Unchecked(_) | Self::Change(Change::MovedForward { .. } | Change::OtherDatabase { .. })
+        )
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,10 +27,15 @@ pub(crate) enum Change {
     OtherFilter,
     /// The shards have changed, and there is a gap from before that.
     OtherShards,
-    /// The subscription has passed this many positions without a consumer that keeps checkpoints.
-    MovedForward(u64),
-    /// Consumers of another database have acknowledged messages.
-    OtherDatabase,
+    /// The subscription has passed so many positions without a consumer that keeps checkpoints.
+    MovedForward {
+        position: u64,
+        positions: u64,
+    },
+    /// Consumers of another database have acknowledged messages, at this position or later.
+    OtherDatabase {
+        position: u64,
+    },
 }
 
 /// Acknowledged messages that may be lost, and are not processed again.
@@ -50,8 +64,11 @@ pub(crate) enum Reason {
 impl Reason {
     pub(crate) const fn text(self) -> &'static str {
         match self {
-            Self::Deleted => "the broker has deleted them",
-            Self::Purged => "records were deleted since, so messages without one may have been processed",
+            Self::Deleted => "the broker has deleted them; have their producers send them again, with the same ids",
+            Self::Purged => {
+                "records were deleted since, so messages without one may have been processed; if their effects are missing, \
+                 rewind the subscription to this position"
+            }
             Self::Moved => {
                 "the subscription was moved, or its filter or shards have changed, so they may be left out on purpose or \
                  processed elsewhere; to process them, rewind it to this position"
@@ -69,11 +86,14 @@ impl Reason {
                  here, rewind it to this position"
             }
             Self::NoCheckpoint => {
-                "they have no record, and were acknowledged before this database had a checkpoint for their log; if their \
-                 effects are missing, rewind the subscription to this position. If the group was renamed, do not rewind, \
-                 because that would repeat their effects"
+                "they have no record, and were acknowledged before this database had a checkpoint for their subscription; \
+                 if their effects are missing, rewind the subscription to this position. If the inbox's group was \
+                 renamed, do not rewind, because that would repeat their effects"
             }
-            Self::Released => "the checkpoint was released, and the broker does not return them",
+            Self::Released => {
+                "the checkpoint was released, and the broker does not return them; have their producers send them again, with \
+                 the same ids"
+            }
         }
     }
 }

@@ -27,13 +27,17 @@ pub(crate) struct Findings {
     pub(crate) left_out: Ranges,
     /// The messages of this shard, in their order. Of a run with the same fate, the first and the last are enough.
     pub(crate) fates: Vec<(u64, Fate)>,
+    /// Whether the broker has failed to return the next messages.
+    pub(crate) is_blocked: bool,
 }
 
 /// What has happened to a message that the broker counts as acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It has a record, or is older than the retention.
+    /// It has a record.
     Explained,
+    /// It has no record, and is older than the retention.
+    Expired,
     /// It has no record, and may be old enough for a purge.
     Unknown,
     /// It has no record, and is too young for a purge.
@@ -102,15 +106,41 @@ impl Ledger {
             }
             row.trim_unsurveyed();
             this.add_anchors(&found.anchors);
-            let is_foreign = |(position, fate): &(u64, Fate)| watched_from <= *position && *fate != Fate::Explained;
-            if found.fates.iter().any(is_foreign) {
+            let is_foreign = |(position, fate): &(u64, Fate)| {
+                watched_from <= *position && matches!(fate, Fate::Unknown | Fate::Missing)
+            };
+            if let Some((position, _)) = found.fates.iter().copied().find(is_foreign) {
                 if !this.is_shared_with_another_database() {
-                    this.reports.push(Report::Change(Change::OtherDatabase));
+                    this.reports.push(Report::Change(Change::OtherDatabase { position }));
                 }
                 this.row.evidence.shared_at = Some(now);
             }
             this.explain(&found.fates);
+            if found.is_blocked {
+                this.give_up_explaining();
+            }
         });
+    }
+
+    /// Reports the positions that are under suspicion, because a damaged message can stop their survey for good.
+    fn give_up_explaining(&mut self) {
+        if let Some(left) = self.row.evidence.unexplained.take_if(|left| !left.may_be_purged) {
+            let Range { start, end } = left.positions;
+            self.report_unchecked(start, end - start, Reason::NoCheckpoint);
+        }
+    }
+
+    /// Returns `Missing` only if nothing but a loss explains a fate, and `Unknown` if a later record would.
+    fn weigh(&self, position: u64, fate: Fate, may_be_purged: bool) -> Fate {
+        let first_finished = self.row.finished.iter().next().map(|first| first.start);
+        let may_be_before_the_start = self.row.since.is_none() && first_finished.is_none_or(|first| position < first);
+        match fate {
+            Fate::Explained => Fate::Explained,
+            _ if !may_be_purged => Fate::Missing,
+            Fate::Expired => Fate::Explained,
+            Fate::Missing if !may_be_before_the_start => Fate::Missing,
+            Fate::Missing | Fate::Unknown => Fate::Unknown,
+        }
     }
 
     /// Purges delete the oldest records, and a restore loses the newest. So a message that may be purged is explained by any
@@ -122,6 +152,7 @@ impl Ledger {
         let all = left.positions.clone();
         let mut is_certain = false;
         for &(position, fate) in fates.iter().filter(|(position, _)| all.contains(position)) {
+            let fate = self.weigh(position, fate, left.may_be_purged);
             if fate == Fate::Explained {
                 left.positions.start = position + 1;
                 left.is_missing = false;
@@ -129,7 +160,7 @@ impl Ledger {
                 left.positions.start = position;
                 left.is_missing = true;
             }
-            if fate == Fate::Missing || (fate == Fate::Unknown && !left.may_be_purged) {
+            if fate == Fate::Missing {
                 is_certain = true;
                 break;
             }

@@ -118,8 +118,9 @@ impl Ledger {
             Move::None | Move::Somewhere => None,
         };
         if let Some(since) = moved_to.filter(|since| row.next < *since) {
+            let (position, positions) = (row.next, since - row.next);
             self.reports
-                .push(Report::Change(Change::MovedForward(since - row.next)));
+                .push(Report::Change(Change::MovedForward { position, positions }));
         }
         row.next = moved_to.map_or(stopped_at, |since| stopped_at.min(since));
         // After a rewind, each shard gets earlier messages too.
@@ -138,7 +139,8 @@ impl Ledger {
         };
         if row.evidence.is_named && own_from.max(row.next) < look.progress.foreign_until {
             own_from = look.progress.foreign_until;
-            self.reports.push(Report::Change(Change::OtherDatabase));
+            self.reports
+                .push(Report::Change(Change::OtherDatabase { position: row.next }));
         }
         row.add_unsurveyed(row.next..own_from, row.complete_at);
         row.next = row.next.max(own_from);

@@ -108,8 +108,9 @@ fn another_log_keeps_the_coverage_up_to_the_anchor_that_it_confirms() {
 
 #[test]
 fn first_survey_reports_missing_records_unless_a_purge_explains_them() {
-    use Fate::{Explained, Missing, Unknown};
+    use Fate::{Expired, Explained, Missing, Unknown};
     for (fates, expected) in [
+        (vec![(0, Expired), (9, Expired)], None),
         (vec![(0, Unknown), (4, Unknown), (5, Explained), (9, Explained)], None),
         (
             vec![(0, Explained), (4, Explained), (5, Unknown), (9, Unknown)],

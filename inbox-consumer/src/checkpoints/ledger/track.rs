@@ -128,6 +128,10 @@ impl Track {
         is_same_subscription && is_same_database && !row.is_released
     }
 
+    pub(crate) fn has_other_timeline(&self, look: &Look<'_>) -> bool {
+        self.timeline != look.timeline
+    }
+
     /// Returns whether another owner of the partition has begun since. Only one of the two still is its owner.
     pub(crate) fn is_displaced(&self, look: &Look<'_>, row: &Checkpoint) -> bool {
         let is_later = self.timeline == look.timeline && self.began < row.written_at;

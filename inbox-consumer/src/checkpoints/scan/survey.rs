@@ -79,7 +79,9 @@ impl Survey {
                 return Ok(());
             }
         }
-        let mut excerpt = log.read(&checkpoint.partition, self.left.clone()).await?;
+        let excerpt = log.read(&checkpoint.partition, self.left.clone()).await;
+        self.found.is_blocked = excerpt.is_err();
+        let mut excerpt = excerpt?;
         let seen = anchors(&excerpt);
         // A move can pass the end of the log, so only a message shows that the positions before it will get none.
         let Some(end) = seen.last().map(|last| last.position + 1) else {
@@ -181,7 +183,7 @@ fn fate(site: &Site, message: &Message, now: SystemTime, kept_since: Option<Syst
     match site.retention {
         _ if kept_since.is_some_and(|kept| kept <= time) => Fate::Missing,
         Some(retention) if now.duration_since(time).unwrap_or_default() < retention => Fate::Missing,
-        Some(_) => Fate::Explained,
+        Some(_) => Fate::Expired,
         None => Fate::Unknown,
     }
 }

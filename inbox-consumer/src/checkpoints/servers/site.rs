@@ -13,7 +13,7 @@ use super::reader::Reader;
 use super::store::{Records, Store};
 use crate::broker::{Broker, Log};
 use crate::checkpointing::Checkpointing;
-use crate::checkpoints::ledger::{Change, Unchecked};
+use crate::checkpoints::ledger::{Change, Report, Unchecked};
 use crate::counts::LiveCounts;
 use crate::job::delivery_from_broker;
 use crate::outage::StoreHealth;
@@ -97,18 +97,26 @@ impl Site {
         Ok(deliveries.into_iter().filter(|one| !missing.contains(one)).collect())
     }
 
-    pub(crate) fn report_unchecked(&self, partition: &str, unchecked: Unchecked) {
+    pub(crate) fn report(&self, report: Report, checkpoint: &Checkpoint) {
+        match report {
+            Report::Change(change) => self.warn_of(change, checkpoint),
+            Report::Unchecked(unchecked) => self.report_unchecked(&checkpoint.partition, unchecked),
+        }
+    }
+
+    fn report_unchecked(&self, partition: &str, unchecked: Unchecked) {
         let (group, positions) = (self.store.group(), unchecked.positions);
         self.counts.unchecked(group, positions);
         tracing::error!(
             %group, partition, position = unchecked.position, messages = positions,
             since = %humantime::format_rfc3339_seconds(unchecked.since), reason = unchecked.reason.text(),
             "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
-             their effects are missing, and their producers have to send them again"
+             their effects may be missing. The reason says what to do. A rewind also repeats the effects of messages whose records \
+             were only purged"
         );
     }
 
-    pub(crate) fn warn_of(&self, change: Change, checkpoint: &Checkpoint) {
+    fn warn_of(&self, change: Change, checkpoint: &Checkpoint) {
         let (group, partition) = (self.store.group(), &checkpoint.partition);
         match change {
             Change::OtherLog => tracing::warn!(
@@ -134,15 +142,17 @@ impl Site {
                 "messages may have moved before all shards had caught up; if one was restored, its lost messages are \
                  processed only after a rewind to this position"
             ),
-            Change::MovedForward(positions) => tracing::warn!(
-                %group, partition, positions,
+            Change::MovedForward { position, positions } => tracing::warn!(
+                %group, partition, position, positions,
                 "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint \
-                 leaves out those of these positions that have no record"
+                 leaves out those of these positions that have no record. If the database was restored, their effects may be \
+                 missing; then rewind the subscription to this position"
             ),
-            Change::OtherDatabase => tracing::warn!(
-                %group, partition,
+            Change::OtherDatabase { position } => tracing::warn!(
+                %group, partition, position,
                 "a consumer of another database has acknowledged messages of this subscription; the checkpoint leaves them \
-                 out, so a replay processes them here"
+                 out, so a replay processes them here. If this database was restored, its own lost messages may be among them; then \
+                 rewind the subscription to this position"
             ),
         }
     }

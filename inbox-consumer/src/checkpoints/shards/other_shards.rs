@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use super::placed::Placed;
 use super::several::{Several, unless_without_checkpoints};
 use crate::broker::Log;
-use crate::checkpoints::ledger::{Ledger, is_finished};
+use crate::checkpoints::evidence::recognize;
+use crate::checkpoints::ledger::{Ledger, Recognition, is_finished};
 use crate::checkpoints::servers::Site;
 
 /// Each keeper sees a change within this time. A difference that lasts longer is one between two processes' names for a run.
@@ -44,6 +45,16 @@ enum State {
 }
 
 impl Other {
+    /// A keeper adopts a tenure before it has looked at the log. So the same tenure does not show that its positions are ours.
+    async fn compare_with_log(&mut self, site: &Site) {
+        let Some(log) = site.log.as_ref().filter(|_| self.state == State::InStep) else {
+            return;
+        };
+        if let Ok(Recognition::Other { .. }) = recognize(log, &self.checkpoint, &[], 0..0).await {
+            self.state = State::OutOfStep;
+        }
+    }
+
     /// Returns the position from which it is worth waiting for this shard.
     const fn undecided_from(&self) -> u64 {
         match self.state {
@@ -109,6 +120,9 @@ impl OtherShards {
                 let read = shard.table().await.and_then(|table| self.find(&table, shard, own));
                 others.extend(unless_without_checkpoints(read)?.flatten());
             }
+            for other in &mut others {
+                other.compare_with_log(site).await;
+            }
             self.read = Some(others);
         }
         Ok(self.all().map(Other::undecided_from).fold(u64::MAX, u64::min))
@@ -160,16 +174,19 @@ impl OtherShards {
         for shard in shards.except(site) {
             let write = async {
                 let mut table = shard.table().await?;
-                match self.find(&table, shard, own)? {
-                    None => Ok(true),
-                    // A replay may have finished them.
-                    Some(other) if other.state == State::OutOfStep => Ok(false),
-                    Some(other) => {
-                        let mut ledger = Ledger::new(other.checkpoint);
-                        ledger.left_out_elsewhere(positions);
-                        table.write(ledger.row()).await
-                    }
+                let Some(mut other) = self.find(&table, shard, own)? else {
+                    return Ok(true);
+                };
+                let mut ledger = Ledger::new(other.checkpoint.clone());
+                ledger.left_out_elsewhere(positions);
+                if *ledger.row() != other.checkpoint {
+                    other.compare_with_log(site).await;
                 }
+                // A replay may have finished them, or these positions are those of another log.
+                if other.state == State::OutOfStep {
+                    return Ok(false);
+                }
+                table.write(ledger.row()).await
             };
             is_done &= unless_without_checkpoints(write.await)?.unwrap_or(true);
         }

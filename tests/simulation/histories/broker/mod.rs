@@ -26,6 +26,11 @@ use crate::truth::{Service, Truth};
 /// Small, so that scans take several steps.
 const EXCERPT: u64 = 16;
 
+/// The name of a partition is its number, and one `m` for each mirror.
+pub(crate) fn partition_of(name: &str) -> usize {
+    name.trim_end_matches('m').parse().unwrap()
+}
+
 #[derive(Clone)]
 pub(crate) struct Cluster {
     server: Arc<Mutex<Server>>,
@@ -103,7 +108,7 @@ impl Client {
     }
 
     async fn ask_of_log<T>(&self, partition: &str, request: impl FnOnce(&mut Server, usize, &str) -> T) -> Result<T> {
-        let partition = partition.parse().unwrap();
+        let partition = partition_of(partition);
         if self.cluster.lock().unreadable.contains(&partition) {
             sleep(20 * SECOND).await;
             return Err(unavailable());
@@ -126,7 +131,7 @@ impl Client {
             );
             (fetched.deliveries, fetched.number) = (delivery.count, delivery.number);
             fetched.position = Some(LogPosition {
-                partition: entry.partition.to_string().into(),
+                partition: self.cluster.lock().name_of(entry.partition).into(),
                 position: entry.position,
             });
             fetched

@@ -106,10 +106,10 @@ impl Ownership {
         self.committed.clone()
     }
 
-    pub(super) fn progress(&self, partition: usize, database: Option<&str>) -> LogProgress {
+    pub(super) fn progress(&self, partition: String, database: Option<&str>) -> LogProgress {
         let mut committed = self.committed.clone();
         committed.sign(database, self.acked_until);
-        let mut progress = LogProgress::new(partition.to_string(), self.tenure.to_string(), committed.position);
+        let mut progress = LogProgress::new(partition, self.tenure.to_string(), committed.position);
         (progress.delivered_until, progress.shared_until) = (self.next, self.began_at);
         (progress.since, progress.is_over) = (Some(committed.since), self.is_over);
         progress.own_since = committed.own.as_ref().map(|(_, since)| committed.position.min(*since));

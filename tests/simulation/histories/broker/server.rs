@@ -53,6 +53,10 @@ pub(crate) struct Server {
     pub(crate) unreadable: BTreeSet<usize>,
     /// The same for single positions, by partition.
     pub(crate) damaged: BTreeSet<(usize, u64)>,
+    pub(crate) hides_start: bool,
+    /// Members get no partition before this time.
+    pub(crate) assigns_from: Instant,
+    mirrors: usize,
 }
 
 impl Server {
@@ -67,6 +71,9 @@ impl Server {
             down_until: Instant::now(),
             unreadable: BTreeSet::new(),
             damaged: BTreeSet::new(),
+            hides_start: false,
+            assigns_from: Instant::now(),
+            mirrors: 0,
         };
         (0..partitions).for_each(|_| server.add_partition());
         server
@@ -131,6 +138,35 @@ impl Server {
             self.volume.durables.insert(subscription.into(), durable);
         }
         self.volume.durables.get_mut(subscription).unwrap()
+    }
+
+    pub(crate) fn filter(&mut self, subscription: &str) -> &'static str {
+        if self.kind == Kind::Owned {
+            ""
+        } else {
+            self.durable(subscription).filter
+        }
+    }
+
+    /// Returns the messages that a rewind to the start would deliver.
+    pub(crate) fn deliverable(&mut self, subscription: &str, partition: usize) -> Vec<Entry> {
+        let filter = self.filter(subscription);
+        let entries = self.volume.logs[partition].entries.iter().flatten();
+        entries.filter(|entry| entry.is_selected_by(filter)).copied().collect()
+    }
+
+    /// Gives the logs other names, under which nobody has read them.
+    pub(crate) fn mirror(&mut self) {
+        self.mirrors += 1;
+        self.damaged.clear();
+        for volume in [&mut self.volume, &mut self.spare] {
+            volume.durables.clear();
+            volume.offsets.clear();
+        }
+    }
+
+    pub(super) fn name_of(&self, partition: usize) -> String {
+        format!("{partition}{}", "m".repeat(self.mirrors))
     }
 
     /// Starts with the other volume.
@@ -233,6 +269,9 @@ impl Server {
                 &self.volume.logs[0],
             );
             return std::iter::from_fn(|| durable.deliver(log)).take(limit).collect();
+        }
+        if Instant::now() < self.assigns_from {
+            return Vec::new();
         }
         self.join(client);
         let (mut deliveries, mut had) = (Vec::new(), None);
@@ -356,11 +395,14 @@ impl Server {
         if self.kind == Kind::Owned {
             return ownerships
                 .iter()
-                .map(|(partition, one)| one.progress(*partition, database.as_deref()))
+                .map(|(partition, one)| one.progress(self.name_of(*partition), database.as_deref()))
                 .collect();
         }
         let is_over = *state == State::Closed;
-        vec![self.durable(&subscription.clone()).progress(is_over)]
+        let (subscription, name) = (subscription.clone(), self.name_of(0));
+        let mut progress = self.durable(&subscription).progress(name, is_over);
+        progress.since = progress.since.filter(|_| !self.hides_start);
+        vec![progress]
     }
 
     fn offset(&self, subscription: &str, partition: usize) -> Offset {

@@ -68,10 +68,11 @@ impl Durable {
         })
     }
 
-    pub(super) fn progress(&self, is_over: bool) -> LogProgress {
-        let mut progress = LogProgress::new("0", self.tenure.to_string(), self.floor());
+    pub(super) fn progress(&self, partition: String, is_over: bool) -> LogProgress {
+        let mut progress = LogProgress::new(partition, self.tenure.to_string(), self.floor());
         (progress.delivered_until, progress.shared_until) = (self.next, self.next);
         (progress.since, progress.last_number) = (Some(self.since), Some(self.last_number));
+        progress.first_delivery = (self.last_number == 0).then_some(self.next);
         (progress.filter, progress.is_over) = (self.filter.into(), is_over);
         progress
     }

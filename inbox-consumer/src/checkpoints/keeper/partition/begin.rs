@@ -95,6 +95,7 @@ impl<'s> Partition<'_, 's> {
             return Ok(Outcome::Contended(None));
         }
         self.has_had_checkpoint = true;
+        self.has_failed_over = false;
         self.watch = Some(Watch {
             track,
             recognized_at,

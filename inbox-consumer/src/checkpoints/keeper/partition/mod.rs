@@ -20,7 +20,7 @@ use super::start::FormerLogs;
 use crate::broker::LogProgress;
 use crate::checkpoints::evidence::Ticket;
 use crate::checkpoints::gate::Question;
-use crate::checkpoints::ledger::{Change, Findings, Kind, Ledger, Look, Past, Recognition, Report, Unchecked};
+use crate::checkpoints::ledger::{Findings, Kind, Ledger, Look, Past, Recognition, Report};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::scan::{Step, Survey};
 use crate::checkpoints::servers::{Failure, Reader};
@@ -59,8 +59,10 @@ pub(super) struct Partition<'c, 's> {
     /// What the broker said when another owner took the checkpoint over.
     displaced: Option<(LogProgress, Instant)>,
     has_had_checkpoint: bool,
-    /// The errors since the last write. After a failed write, the same are found again.
-    reported: Vec<(u64, u64)>,
+    /// Whether that has ended the last track, and no other has begun since.
+    has_failed_over: bool,
+    /// The possible losses since the last write. After a failed write, the same are found again.
+    reported: Vec<Report>,
 }
 
 /// When the rest of a gap is checked.
@@ -133,6 +135,7 @@ impl<'c, 's> Partition<'c, 's> {
             sightings: Vec::new(),
             displaced: None,
             has_had_checkpoint: false,
+            has_failed_over: false,
             reported: Vec::new(),
         }
     }
@@ -200,13 +203,20 @@ impl<'c, 's> Partition<'c, 's> {
                 watch.track.observe(&visit.look, row, mem::take(&mut self.sightings));
                 return self.carry_on(&visit, row).await;
             }
+            (_, Some(watch)) if watch.track.has_other_timeline(&visit.look) => {
+                self.look_away();
+                self.has_failed_over = true;
+            }
             _ => self.look_away(),
         }
         // A member that has lost its partition without knowing it gets nothing more, and must not disturb the next owner.
         let is_still = |(last, since): &(LogProgress, Instant)| last == progress && since.elapsed() < DISPLACEMENT;
         let has_work = !visit.questions().is_empty() || stored.is_some_and(|row| row.next < progress.floor);
         self.displaced = self.displaced.take().filter(|one| is_still(one) && !has_work);
+        // Its last commits may be in a database whose checkpoint keeps no purge waiting.
+        let is_unprotected = self.has_failed_over && stored.is_none_or(|row| !row.is_open && row.next < progress.floor);
         match sharding {
+            Some(sharding) if is_unprotected => self.begin(&visit, sharding).await,
             _ if progress.is_over || self.displaced.is_some() => Ok(Outcome::Over),
             Some(sharding) => self.begin(&visit, sharding).await,
             None => {
@@ -306,11 +316,12 @@ impl<'c, 's> Partition<'c, 's> {
         commits: Ticket,
     ) -> Result<bool, Failure> {
         let site = self.crew.site;
-        let mut changes: Vec<Change> = Vec::new();
-        for report in ledger.take_reports() {
-            match report {
-                Report::Change(change) => changes.push(change),
-                Report::Unchecked(unchecked) => self.report(unchecked),
+        let (losses, changes): (Vec<_>, Vec<_>) =
+            ledger.take_reports().into_iter().partition(|one| one.may_be_a_loss());
+        for loss in losses {
+            if !self.reported.contains(&loss) {
+                self.reported.push(loss);
+                site.report(loss, ledger.row());
             }
         }
         if ledger.has_more_commits_than(before) {
@@ -331,7 +342,7 @@ impl<'c, 's> Partition<'c, 's> {
         }
         self.reported.clear();
         for change in changes {
-            site.warn_of(change, ledger.row());
+            site.report(change, ledger.row());
         }
         if let Some(Watch { track, survey, .. }) = &mut self.watch {
             track.written(ledger.row());
@@ -340,14 +351,6 @@ impl<'c, 's> Partition<'c, 's> {
             }
         }
         Ok(true)
-    }
-
-    fn report(&mut self, unchecked: Unchecked) {
-        let key = (unchecked.position, unchecked.positions);
-        if !self.reported.contains(&key) {
-            self.reported.push(key);
-            self.crew.site.report_unchecked(&self.name, unchecked);
-        }
     }
 
     /// Says what follows from a checkpoint that is written.

@@ -1,0 +1,142 @@
+//! Histories that random seeds have found once, or find too rarely. The laws judge them, and a seed only varies their timing.
+
+use inbox_consumer::Checkpointing;
+use inbox_core::Inbox;
+
+use crate::actions::Action::{Crash, FailOver, Publish, Replay, Rest, Start, StartGreen, Stop, SwapVolume};
+use crate::database::GROUP;
+use crate::network::FAST;
+use crate::setting::{Handlers, Kind, RETENTION, Random, SECOND, Setting};
+use crate::simulate;
+use crate::truth::{Service, Tally};
+use crate::world::World;
+
+const PLAIN: Setting = Setting {
+    kind: Kind::Owned,
+    partitions: 1,
+    shards: 1,
+    shard_version: Some(0),
+    retention: Some(RETENTION),
+    handlers: Handlers::Reliable,
+    is_ordered: false,
+    has_outbox: false,
+    hides_start: false,
+};
+
+/// Runs a script and the end of each history, which purges and replays everything.
+fn check(setting: Setting, seeds: u64, script: impl AsyncFn(&mut World)) -> Tally {
+    let mut tally = Tally::default();
+    for seed in 0..seeds {
+        let verdict = simulate(seed, async {
+            World::with(setting, Random::new(seed)).await.follow(&script).await
+        });
+        assert!(verdict.violation.is_none(), "INBOX_TEST_SEED={seed} fails: {verdict}");
+        tally.add(&verdict.tally);
+    }
+    tally
+}
+
+/// This was the seed 7300047 in version 0.1.4.
+#[test]
+fn stop_just_after_a_failover_leaves_a_checkpoint() {
+    let tally = check(PLAIN, 4, async |world| {
+        world.act(Publish).await;
+        world.act(Start).await;
+        world.pass(SECOND / 3).await;
+        world.act(FailOver).await;
+        world.act(Publish).await;
+        world.pass(SECOND / 3).await;
+        world.act(Stop).await;
+        world.pass(2 * RETENTION).await;
+        Inbox::new(world.blue[0].clone(), GROUP)
+            .unwrap()
+            .purge(RETENTION)
+            .await
+            .unwrap();
+        world.act(Replay).await;
+    });
+    assert_eq!(tally.excused_repeats, 0);
+}
+
+/// This was the seed 7300189. One shard lets deliveries of the second log pass, while the other one already surveys that.
+#[test]
+fn shard_does_not_correct_a_checkpoint_of_another_log() {
+    let setting = Setting {
+        shards: 2,
+        retention: None,
+        ..PLAIN
+    };
+    check(setting, 30, async |world| {
+        world.act(Publish).await;
+        world.act(Rest).await;
+        world.act(Crash).await;
+        let end = world.cluster.lock().logs()[0].end();
+        world.act(SwapVolume).await;
+        world.pass(5 * SECOND).await;
+        while world.cluster.lock().logs()[0].end() <= end {
+            world.act(Publish).await;
+        }
+        world.act(StartGreen).await;
+        world.pass(2 * SECOND).await;
+        world.stop_all().await;
+        world.cluster.lock().move_to("billing", 0, end);
+        world.act(Start).await;
+        world.pass(3 * SECOND).await;
+        world.act(Crash).await;
+        world.act(SwapVolume).await;
+    });
+}
+
+/// Returns the position below which the purges no longer wait.
+async fn covered_until(world: &World) -> u64 {
+    let checkpoints = Inbox::new(world.blue[0].clone(), GROUP)
+        .unwrap()
+        .checkpoints()
+        .await
+        .unwrap();
+    checkpoints.first().map_or(0, |row| {
+        row.unsurveyed
+            .as_ref()
+            .map_or(row.next, |left| left.positions.start.min(row.next))
+    })
+}
+
+#[test]
+fn checkpoints_advance_beside_commits_on_a_busy_machine() {
+    for (kind, latency) in [Kind::Owned, Kind::Shared]
+        .into_iter()
+        .flat_map(|kind| [(kind, 100), (kind, 700)])
+    {
+        let tally = check(Setting { kind, ..PLAIN }, 2, async |world| {
+            world.act(Publish).await;
+            world.act(Rest).await;
+            let backup = world.blue[0].backup();
+            world.network.set_latency(latency);
+            for restores in [true, false] {
+                for _ in 0..2 {
+                    world.start(Service::Blue, Checkpointing::On);
+                }
+                for _ in 0..3 {
+                    let before = covered_until(world).await;
+                    for _ in 0..10 {
+                        world.act(Publish).await;
+                        world.pass(RETENTION / 5).await;
+                    }
+                    assert!(
+                        before < covered_until(world).await,
+                        "{kind:?} at {latency} ms stays at {before}"
+                    );
+                }
+                if restores {
+                    world.restore_to(&backup).await;
+                }
+            }
+            world.network.set_latency(FAST);
+        });
+        assert_eq!(
+            (tally.excused_repeats, tally.excused_losses()),
+            (0, 0),
+            "{kind:?} at {latency} ms"
+        );
+    }
+}
