@@ -12,7 +12,7 @@ use inbox_core::{Result, Transactions};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::broker::{Broker, DeliveryOrder};
@@ -113,9 +113,11 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             Ok(())
         };
         let tenth = parts.options.shutdown_timeout / 10;
+        let shutdown_began = OnceLock::new();
         let time_is_up = async {
             parts.shutdown.run_until_cancelled(until).await;
             parts.shutdown.cancel();
+            shutdown_began.get_or_init(Instant::now);
             sleep(9 * tenth).await;
         };
         tokio::select! {
@@ -126,11 +128,15 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         }
 
         // All handlers are dropped now. Return the unfinished messages to the broker and the store.
+        let spent = shutdown_began.get().map_or(Duration::ZERO, Instant::elapsed);
         let close = async {
-            parts.acks.close().await;
-            keepers.close().await;
+            if timeout(tenth, parts.acks.close()).await.is_ok() {
+                // Hundreds of checkpoints may use the time that the handlers have left.
+                keepers.close().await;
+            }
         };
-        let _ = timeout(tenth, join(close, background.release_leases())).await;
+        let close = timeout(tenth.max(parts.options.shutdown_timeout.saturating_sub(spent)), close);
+        let _ = join(close, timeout(tenth, background.release_leases())).await;
         error.into_inner().map_or_else(|| Ok(parts.counts.get()), Err)
     }
 }

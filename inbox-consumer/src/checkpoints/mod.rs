@@ -73,6 +73,7 @@ impl Keepers {
                 post: Post { lanes, news, role },
                 questions,
                 sightings: parts.acks.observe(),
+                patience: parts.options.shutdown_timeout / 10,
             };
             self.tasks.spawn(async move {
                 if closing.run_until_cancelled(started).await.is_some() {

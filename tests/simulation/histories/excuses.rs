@@ -347,11 +347,12 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -
             (Excuse::SubscriptionChanged, Nothing(Twin::LeftOut)),
         ),
         (
-            is_unknown && (was_passed || happened(&[Rename])),
+            (is_unknown && (was_passed || happened(&[Rename])))
+                || (was_passed && happened(&[Cut, SwapVolume]) && happened(&[Move, Damage])),
             (Excuse::NoCheckpoint, Nothing(Twin::LeftOut)),
         ),
         (
-            is_unknown && may_be_purged,
+            is_unknown && (may_be_purged || case.happened(&[Damage])),
             (Excuse::NoCheckpoint, Nothing(Twin::Purged)),
         ),
         (was_passed, (Excuse::SubscriptionChanged, Warning)),

@@ -2,6 +2,7 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::Inbox;
+use tokio::time::Instant;
 
 use crate::actions::Action::{Crash, FailOver, Publish, Replay, Rest, Start, StartGreen, Stop, SwapVolume};
 use crate::database::GROUP;
@@ -117,15 +118,18 @@ fn checkpoints_advance_beside_commits_on_a_busy_machine() {
                     world.start(Service::Blue, Checkpointing::On);
                 }
                 for _ in 0..3 {
+                    // After three retentions, purges would stop waiting.
                     let before = covered_until(world).await;
                     for _ in 0..10 {
                         world.act(Publish).await;
-                        world.pass(RETENTION / 5).await;
+                        world.pass(RETENTION * 3 / 10).await;
                     }
-                    assert!(
-                        before < covered_until(world).await,
-                        "{kind:?} at {latency} ms stays at {before}"
-                    );
+                    if covered_until(world).await <= before {
+                        return world
+                            .truth
+                            .lock()
+                            .violate("the checkpoint does not advance", (latency, before));
+                    }
                 }
                 if restores {
                     world.restore_to(&backup).await;
@@ -139,4 +143,54 @@ fn checkpoints_advance_beside_commits_on_a_busy_machine() {
             "{kind:?} at {latency} ms"
         );
     }
+}
+
+/// With a server that takes this long for each request, the partitions cannot have their turns one after another.
+#[test]
+fn many_distant_partitions_start_soon_and_close() {
+    const PARTITIONS: usize = 100;
+    let setting = Setting {
+        partitions: PARTITIONS,
+        retention: None,
+        ..PLAIN
+    };
+    let publish = async |world: &mut World| {
+        for _ in 0..20 {
+            world.act(Publish).await;
+        }
+    };
+    let history = async {
+        let mut world = World::with(setting, Random::new(0)).await;
+        publish(&mut world).await;
+        world.act(Rest).await;
+        world.stop_all().await;
+        world.cluster.lock().reading_time = SECOND / 4;
+        for ending in [Stop, Crash, Stop] {
+            publish(&mut world).await;
+            let (began, runs) = (Instant::now(), world.truth.lock().runs());
+            world.act(Start).await;
+            while world.truth.lock().runs() == runs {
+                world.pass(SECOND / 100).await;
+            }
+            let first = began.elapsed();
+            while !(0..PARTITIONS).all(|partition| world.cluster.lock().is_drained("billing", partition)) {
+                world.pass(SECOND / 100).await;
+            }
+            world.act(ending).await;
+            let checkpoints = Inbox::new(world.blue[0].clone(), GROUP)
+                .unwrap()
+                .checkpoints()
+                .await
+                .unwrap();
+            let open = checkpoints.iter().filter(|row| row.is_open).count();
+            println!(
+                "the first message after {first:?}, all after {:?}; {open} are open after a {ending:?}",
+                began.elapsed()
+            );
+            assert!(first < 3 * SECOND && (ending == Crash || open == 0));
+            // The session of a crashed member ends.
+            world.pass(5 * SECOND).await;
+        }
+    };
+    simulate(0, history);
 }

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::rounds::Rounds;
+use super::turns::Turns;
 use crate::checkpoints::evidence::Seal;
 use crate::checkpoints::gate::{Lanes, News};
 use crate::checkpoints::servers::{Failure, Site};
@@ -32,8 +33,7 @@ pub(super) struct Crew<'s> {
     /// Random.
     pub(super) process: u64,
     pub(super) rounds: Rounds<'s>,
-    /// The partitions for which no delivery waits take turns at the log, so that the others need not queue behind them.
-    pub(super) log_turn: tokio::sync::Mutex<()>,
+    pub(super) turns: Turns,
     pub(super) has_warned_of_skips: AtomicBool,
     is_ready: AtomicBool,
     warning: Shared<()>,
@@ -68,7 +68,7 @@ impl<'s> Crew<'s> {
             post,
             process: Uuid::new_v4().as_u64_pair().1,
             rounds,
-            log_turn: tokio::sync::Mutex::new(()),
+            turns: Turns::new(),
             has_warned_of_skips: AtomicBool::new(false),
             is_ready: AtomicBool::new(false),
             warning: Shared(Mutex::default()),

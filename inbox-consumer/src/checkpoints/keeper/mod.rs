@@ -7,6 +7,7 @@ mod partition;
 mod rounds;
 mod start;
 mod steward;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -18,7 +19,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use inbox_core::Error;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::crew::Post;
@@ -46,6 +47,8 @@ pub(super) struct Keeper {
     pub(super) post: Post,
     pub(super) questions: mpsc::UnboundedReceiver<Questions>,
     pub(super) sightings: Arc<Sightings>,
+    /// The last writes are given up if none has ended for this long.
+    pub(super) patience: Duration,
 }
 
 /// The stewards of the partitions that a keeper has heard of.
@@ -70,7 +73,7 @@ impl Keeper {
             tasks: FuturesUnordered::new(),
         };
         let Err(failure) = stewards.keep(&mut self.questions).await else {
-            return stewards.close().await;
+            return stewards.close(self.patience).await;
         };
         stewards.tasks.clear();
         match failure {
@@ -122,16 +125,19 @@ impl Stewards<'_, '_> {
         })
     }
 
-    async fn close(mut self) {
+    async fn close(mut self, patience: Duration) {
         let site = self.crew.site;
         if !self.crew.rounds.has_worked() || !site.health.is_available() {
             return;
         }
         let mut results = Vec::new();
-        while let Some(result) = self.tasks.next().await {
+        while let Ok(Some(result)) = timeout(patience, self.tasks.next()).await {
             results.push(result);
         }
-        results.push(async { Ok(notes::leave(site, &mut site.table().await?).await?) }.await);
+        if self.tasks.is_empty() {
+            let leave = async { Ok(notes::leave(site, &mut site.table().await?).await?) };
+            results.extend(timeout(patience, leave).await);
+        }
         if let Some(failure) = results.into_iter().find_map(Result::err) {
             tracing::debug!(
                 ?failure,

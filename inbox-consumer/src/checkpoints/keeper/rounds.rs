@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use inbox_core::for_consumers::DatabaseName;
+use inbox_core::for_consumers::{DatabaseName, GroupNotes};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,6 +18,9 @@ use crate::sightings::{Sighting, Sightings};
 
 /// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
 const NOTE_ATTEMPTS: usize = 5;
+
+/// The pause between two updates of the notes is at least this many times as long as one.
+const PAUSE_PER_UPDATE: u32 = 4;
 
 /// Only the rounds that begin after some moment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -174,7 +177,7 @@ impl<'s> Rounds<'s> {
     }
 
     async fn update_notes(&self, upkeep: &mut Upkeep) -> Result<(), Failure> {
-        let site = self.site;
+        let (site, began) = (self.site, Instant::now());
         // Purges must go on waiting in an outage. A client can report its partitions from memory, so a round shows none.
         if let (Some(log), Some(_)) = (&site.log, upkeep.at_work_since) {
             if !log.answers_for_all(site.table().await?.stalled_partitions()).await {
@@ -183,7 +186,11 @@ impl<'s> Rounds<'s> {
         }
         let at_work_for = upkeep.at_work_since.map_or(Duration::ZERO, |since| since.elapsed());
         for _ in 0..NOTE_ATTEMPTS {
-            if notes::update(site, &mut site.table().await?, at_work_for).await? {
+            let mut table = site.table().await?;
+            let is_first = !self.has_worked() || table.notes()?.canaries.is_empty();
+            let is_written = notes::update(site, &mut table, at_work_for).await?;
+            // Later, it is enough that the other consumer has written them.
+            if is_written || (!is_first && site.log.is_some()) {
                 break;
             }
         }
@@ -193,7 +200,9 @@ impl<'s> Rounds<'s> {
             let named = newest_time(&table.checkpoints()?);
             self.seal.after(self.seal.ticket(), site, table.now(), named).await?;
         }
-        upkeep.notes_due = Instant::now() + notes::interval(site.retention);
+        // Checkpoints wait for this, so it must not take all the time of a slow database.
+        let pause = notes::interval(site.retention).max(PAUSE_PER_UPDATE * began.elapsed());
+        upkeep.notes_due = Instant::now() + pause.min(GroupNotes::INTERVAL);
         Ok(())
     }
 

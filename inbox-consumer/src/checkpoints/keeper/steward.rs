@@ -13,6 +13,7 @@ use super::crew::{Crew, Trouble};
 use super::partition::{Outcome, Partition, Urgency};
 use super::rounds::{After, Care};
 use super::start::FormerLogs;
+use super::turns::Reading;
 use crate::checkpoints::gate::{Answers, News, Question, Replay, Waiting};
 use crate::checkpoints::ledger::{Ledger, Past, is_spared};
 use crate::checkpoints::round::Round;
@@ -289,7 +290,7 @@ impl<'s> Steward<'_, 's> {
         }
         let surveyed = async {
             while survey.has_work() && Instant::now() < end {
-                let Ok(_turn) = timeout_at(end, crew.log_turn.lock()).await else {
+                let Ok(_turn) = timeout_at(end, crew.turns.wait(Reading::Survey)).await else {
                     break;
                 };
                 survey.step(crew.site, self.log, crew.shards, &round).await?;

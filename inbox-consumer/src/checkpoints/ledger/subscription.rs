@@ -101,7 +101,7 @@ impl Ledger {
             self.reports.push(Report::Change(Change::OtherShards));
         }
         // A rewind to where the subscription has begun shows only in its tenure, and its first deliveries may be under way.
-        let rewound_to = progress.since.filter(|_| row.tenure != progress.tenure);
+        let rewound_to = (row.tenure != progress.tenure).then(|| progress.since.unwrap_or(0));
         let end = rewound_to.map_or(frontier, |since| since.max(progress.floor).min(frontier));
         let stopped_at = row.next.min(end);
 

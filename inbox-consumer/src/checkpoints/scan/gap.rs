@@ -4,6 +4,7 @@
 //! nothing else explains that.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use inbox_core::operators::Anchor;
 use tokio::time::Instant;
@@ -15,6 +16,9 @@ use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site, anchors};
 use crate::checkpoints::shards::{Placed, Shards};
 
+/// A broker that has just started again can be read within this time.
+const PATIENCE: Duration = Duration::from_secs(30);
+
 /// What the earlier steps of a track have found.
 #[derive(Default)]
 pub(crate) struct GapMemory {
@@ -22,6 +26,8 @@ pub(crate) struct GapMemory {
     has_counted: bool,
     /// Since when it waits for other processes to account for deleted messages.
     waits_since: Option<Instant>,
+    /// Since when the log cannot be read.
+    fails_since: Option<Instant>,
 }
 
 /// The result of [`Gap::check_next`].
@@ -68,8 +74,18 @@ impl Gap<'_, '_> {
                 self.ledger.gap_left(end, Some((start, Reason::Released)));
                 return Ok(Step::Moved);
             }
+            // None of these would run again, and the move may have been the way past a damaged message.
+            Err(Failure::Log(error)) if was_moved => {
+                let fails_since = self.memory.fails_since.get_or_insert_with(Instant::now);
+                if fails_since.elapsed() < PATIENCE {
+                    return Err(Failure::Log(error));
+                }
+                self.ledger.gap_left(end, Some((start, Reason::Moved)));
+                return Ok(Step::Moved);
+            }
             excerpt => excerpt?,
         };
+        self.memory.fails_since = None;
         if excerpt.deleted > 0 {
             let waits_since = self.memory.waits_since.get_or_insert_with(Instant::now);
             if self.track.is_shared(self.look) && waits_since.elapsed() < LIVE {

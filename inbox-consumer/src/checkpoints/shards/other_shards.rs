@@ -155,9 +155,10 @@ impl OtherShards {
                 return Ok(mem::take(&mut self.contested));
             }
         } else if !own.left_out.is_empty() && began >= self.due {
-            // A replay may be finishing the later ones.
+            // A replay may be finishing the later ones, and may have finished those that wait for a survey.
             let mut passed = own.left_out.clone();
             passed.truncate(own.next);
+            passed.remove(own.unsurveyed.iter().map(|left| left.positions.clone()));
             self.uncover(site, own, &passed).await?;
             self.due = began + (PAUSE_FACTOR * began.elapsed()).min(LONGEST_PAUSE);
         }

@@ -113,6 +113,10 @@ impl Client {
             sleep(20 * SECOND).await;
             return Err(unavailable());
         }
+        let reading_time = self.cluster.lock().reading_time;
+        if !reading_time.is_zero() {
+            sleep(reading_time).await;
+        }
         let filter = self.filter.lock().clone();
         self.ask(|server| request(server, partition, &filter)).await
     }

@@ -57,6 +57,8 @@ pub(crate) struct Server {
     /// Members get no partition before this time.
     pub(crate) assigns_from: Instant,
     mirrors: usize,
+    /// What each read of the log takes, beside the network.
+    pub(crate) reading_time: Duration,
 }
 
 impl Server {
@@ -74,6 +76,7 @@ impl Server {
             hides_start: false,
             assigns_from: Instant::now(),
             mirrors: 0,
+            reading_time: Duration::ZERO,
         };
         (0..partitions).for_each(|_| server.add_partition());
         server

@@ -10,6 +10,7 @@ use super::watch::Watch;
 use super::{LogTurn, Outcome, Partition, Rest, Visit};
 use crate::checkpoints::evidence::recognize;
 use crate::checkpoints::keeper::start::{FormerLogs, first_anchor, first_checkpoint};
+use crate::checkpoints::keeper::turns::Reading;
 use crate::checkpoints::ledger::{Kind, Ledger, Recognition, Start, Track, needs_log_end};
 use crate::checkpoints::scan::GapMemory;
 use crate::checkpoints::servers::Failure;
@@ -18,7 +19,7 @@ impl<'s> Partition<'_, 's> {
     /// Begins a track, and opens the checkpoint, so that purges spare its gap.
     pub(super) async fn begin(&mut self, visit: &Visit<'_, 's>, sharding: Sharding) -> Result<Outcome, Failure> {
         let (Visit { round, look, .. }, log) = (visit, self.log);
-        let turn = LogTurn::wait(self.crew, visit.urgency).await;
+        let turn = LogTurn::wait(self.crew, visit.urgency, Reading::Anchors).await;
         if matches!(turn, LogTurn::None) {
             return Ok(Outcome::Behind);
         }

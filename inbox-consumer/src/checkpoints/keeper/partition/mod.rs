@@ -11,12 +11,13 @@ use std::time::Duration;
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::heartbeat;
 use inbox_core::operators::Sharding;
-use tokio::sync::{MutexGuard, Notify};
+use tokio::sync::{Notify, SemaphorePermit};
 use tokio::time::Instant;
 
 use self::watch::Watch;
 use super::crew::Crew;
 use super::start::FormerLogs;
+use super::turns::Reading;
 use crate::broker::LogProgress;
 use crate::checkpoints::evidence::Ticket;
 use crate::checkpoints::gate::Question;
@@ -74,9 +75,8 @@ enum Rest {
 
 /// Whether an update may read the log.
 enum LogTurn<'c> {
-    /// No other partition without waiting deliveries reads it until this is dropped.
     Own {
-        _guard: MutexGuard<'c, ()>,
+        _guard: SemaphorePermit<'c>,
     },
     /// Deliveries wait, so it needs no turn.
     Urgent,
@@ -106,20 +106,20 @@ impl Visit<'_, '_> {
 
 impl<'c> LogTurn<'c> {
     /// Gives up if deliveries arrive meanwhile.
-    async fn wait(crew: &'c Crew<'_>, urgency: Urgency<'_>) -> Self {
+    async fn wait(crew: &'c Crew<'_>, urgency: Urgency<'_>, reading: Reading) -> Self {
         let Urgency::Until(question) = urgency else {
             return Self::Urgent;
         };
         tokio::select! {
             biased;
-            guard = crew.log_turn.lock() => Self::Own { _guard: guard },
+            Some(guard) = crew.turns.wait(reading) => Self::Own { _guard: guard },
             () = question.notified() => Self::None,
         }
     }
 
     fn if_free(crew: &'c Crew<'_>) -> Self {
-        crew.log_turn
-            .try_lock()
+        crew.turns
+            .if_free(Reading::Anchors)
             .map_or(Self::None, |guard| Self::Own { _guard: guard })
     }
 }
@@ -238,7 +238,8 @@ impl<'c, 's> Partition<'c, 's> {
         // An owner learns late that its log was replaced, and a scan would mix the anchors of both.
         let needs_anchors = has_gap || visit.has_replays(self.log, stored) || watch.needs_anchors(look, stored);
         let turn = if needs_anchors {
-            LogTurn::wait(self.crew, visit.urgency).await
+            let reading = if has_gap { Reading::Gap } else { Reading::Anchors };
+            LogTurn::wait(self.crew, visit.urgency, reading).await
         } else if watch.is_due() {
             LogTurn::if_free(self.crew)
         } else {
