@@ -1,14 +1,15 @@
 //! [`Database`]: a [`MemoryInbox`] behind the network, which can be restored and can fail over. It tells the truth each commit.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::store::Due;
 use inbox_core::{
-    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind,
-    InboxStore, Key, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingCounts, PendingMessage, PendingState,
-    Purge, Purged, Record, RecordAges, Result, Take, Transactions, Upkeep, async_trait,
+    Acquired, Checkpoint, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error,
+    ErrorKind, InboxStore, Key, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingCounts, PendingMessage,
+    PendingState, Purge, Purged, Record, RecordAges, Result, Take, Transactions, Upkeep, async_trait,
 };
 use parking_lot::Mutex;
 
@@ -28,8 +29,40 @@ pub(crate) struct Database {
     pub(crate) place: Place,
     truth: Truth,
     /// `None` for the operator, whose requests always work.
-    network: Option<Network>,
+    pub(crate) network: Option<Network>,
     has_checkpoints: bool,
+    pub(crate) quirks: Arc<Mutex<Quirks>>,
+}
+
+/// What only scripted tests ask of a database. All its connections share this.
+#[derive(Default)]
+pub(crate) struct Quirks {
+    /// The error of each use of the checkpoints.
+    pub(crate) refusal: Option<ErrorKind>,
+    /// The store says that its records expire after this time.
+    pub(crate) expiry: Option<Duration>,
+    /// So many of the next writes that open a checkpoint or move it on fail their comparison.
+    pub(crate) failing_swaps: u32,
+    /// A record that a handler has committed too early.
+    pub(crate) unfinished: Option<MessageId>,
+}
+
+impl Quirks {
+    fn allow_checkpoints(&self) -> Result<()> {
+        let refuse = |kind| Err(Error::new(kind, "simulation: no checkpoints"));
+        self.refusal.map_or(Ok(()), refuse)
+    }
+
+    /// Returns whether this write is one of the failing ones, and counts it.
+    fn take_failure(&mut self, swap: &CheckpointSwap<'_>) -> bool {
+        let state = |text: Option<&str>| {
+            let row: Checkpoint = serde_json::from_str(text?).ok()?;
+            Some((row.next, row.is_open))
+        };
+        let fails = self.failing_swaps > 0 && state(swap.expected) != state(swap.new);
+        self.failing_swaps -= u32::from(fails);
+        fails
+    }
 }
 
 struct Server {
@@ -77,6 +110,7 @@ impl Database {
             truth,
             network: None,
             has_checkpoints: true,
+            quirks: Arc::default(),
         }
     }
 
@@ -110,14 +144,19 @@ impl Database {
         if backup.memory.find(&seal).await.unwrap().is_none() {
             return false;
         }
-        let (group, rows) = (group(), self.read_checkpoints(&group(), "").await.unwrap().rows);
+        let rows = self.read_checkpoints(&group(), "").await.unwrap().rows;
         self.restore(backup, false);
+        self.replace_checkpoints(&rows).await;
+        true
+    }
+
+    pub(crate) async fn replace_checkpoints(&self, rows: &BTreeMap<String, String>) {
+        let group = group();
         let old = self.read_checkpoints(&group, "").await.unwrap();
         for name in old.rows.keys().chain(rows.keys()) {
             let swap = old.swap(name, rows.get(name).map(String::as_str));
             self.swap_checkpoint(&group, swap).await.unwrap();
         }
-        true
     }
 
     /// Deletes old records without a look at the checkpoints, as a user's own job does.
@@ -145,7 +184,7 @@ impl Database {
         }
     }
 
-    fn memory(&self) -> MemoryInbox {
+    pub(crate) fn memory(&self) -> MemoryInbox {
         self.server.lock().memory.clone()
     }
 
@@ -176,8 +215,11 @@ impl InboxStore for Database {
     type Tx = Tx;
 
     async fn try_claim(&self, tx: &mut Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let claim = self.of(tx)?.try_claim(&mut tx.memory, group, delivery).await?;
+        let mut claim = self.of(tx)?.try_claim(&mut tx.memory, group, delivery).await?;
         self.of(tx)?;
+        if let Claim::Duplicate(record) = &mut claim {
+            record.is_unfinished = self.quirks.lock().unfinished == Some(delivery.id());
+        }
         if claim == Claim::New && group.as_str() == GROUP {
             tx.claimed.push(delivery.id());
         }
@@ -203,6 +245,10 @@ impl Transactions for Database {
         })
     }
 
+    fn retention(&self) -> Option<Duration> {
+        self.quirks.lock().expiry
+    }
+
     async fn commit(&self, tx: Tx) -> Result<()> {
         self.carry().await?;
         self.of(&tx)?.commit(tx.memory).await?;
@@ -225,6 +271,7 @@ impl Transactions for Database {
 impl Checkpoints for Database {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
         self.ask(async |memory| {
+            self.quirks.lock().allow_checkpoints()?;
             let mut rows = memory.read_checkpoints(group, prefix).await?;
             rows.timeline = self.server.lock().timeline.to_string();
             Ok(rows)
@@ -234,7 +281,9 @@ impl Checkpoints for Database {
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, mut swap: CheckpointSwap<'_>) -> Result<bool> {
         self.ask(async move |memory| {
-            if swap.timeline != self.server.lock().timeline.to_string() {
+            self.quirks.lock().allow_checkpoints()?;
+            let fails = self.quirks.lock().take_failure(&swap);
+            if fails || swap.timeline != self.server.lock().timeline.to_string() {
                 return Ok(false);
             }
             swap.timeline = "memory";
@@ -248,8 +297,11 @@ impl Checkpoints for Database {
     }
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
-        self.ask(async |memory| memory.redate_record(key, expected, new).await)
-            .await
+        self.ask(async |memory| {
+            self.quirks.lock().allow_checkpoints()?;
+            memory.redate_record(key, expected, new).await
+        })
+        .await
     }
 }
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use futures_util::future::{try_join, try_join_all};
-use inbox_consumer::{Checkpointing, Consumer, Outbox, Publisher};
+use inbox_consumer::{Checkpointing, Consumer, ConsumerCounts, Outbox, Publisher};
 use inbox_core::{BoxError, Error, Inbox, Message, Result, async_trait};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -57,7 +58,7 @@ impl Process {
             service: program.service,
             checkpointing: program.checkpointing,
             broker: program.broker.clone(),
-            task: tokio::spawn(Arc::new(program).run(stop.clone())),
+            task: tokio::spawn(Arc::new(program).run(stop.clone(), |consumer| consumer).map_ok(drop)),
             stop,
         }
     }
@@ -84,7 +85,12 @@ impl Process {
 }
 
 impl Program {
-    async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<()> {
+    /// A scripted test can `adjust` the options of the consumer.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        stop: CancellationToken,
+        adjust: impl FnOnce(Consumer<Client, Database>) -> Consumer<Client, Database>,
+    ) -> Result<ConsumerCounts> {
         let has_checkpoints = self.checkpointing != Checkpointing::Off;
         let inbox = |database: &Database| Inbox::new(database.connect(&self.network, has_checkpoints), GROUP);
         let inboxes = self.databases.iter().map(inbox).collect::<Result<Vec<_>>>()?;
@@ -127,9 +133,12 @@ impl Program {
         let state = Arc::new((Arc::clone(&self), outboxes.clone()));
         let handler = async move |tx: &mut Tx, message: &Message| {
             let (program, outboxes) = &*state;
-            program.handle(tx, message, &outboxes[tx.shard]).await
+            // A shard keeps its number when others are added or removed.
+            let index = program.databases.iter().position(|one| one.place.1 == tx.shard);
+            program.handle(tx, message, &outboxes[index.unwrap()]).await
         };
-        try_join(consumer.run(handler), relays).await.map(drop)
+        let (counts, _) = try_join(adjust(consumer).run(handler), relays).await?;
+        Ok(counts)
     }
 
     async fn handle(&self, tx: &mut Tx, message: &Message, outbox: &Outbox<Database>) -> Result<(), BoxError> {

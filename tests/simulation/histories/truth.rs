@@ -139,6 +139,8 @@ pub(crate) struct Truth(Arc<Mutex<Facts>>);
 
 pub(crate) struct Facts {
     pub(crate) setting: Setting,
+    /// A scripted test judges repetitions itself, because the excuses do not know its steps.
+    pub(crate) judges_effects: bool,
     began_at: Instant,
     pub(crate) steps: Vec<Step>,
     /// By their serials.
@@ -167,6 +169,7 @@ impl Truth {
     pub(crate) fn new(setting: Setting) -> Self {
         Self(Arc::new(Mutex::new(Facts {
             setting,
+            judges_effects: true,
             began_at: Instant::now(),
             steps: Vec::new(),
             entries: Vec::new(),
@@ -374,7 +377,9 @@ impl Facts {
             self.trace(&format!("    {place:?} commits m{} {effect:?}", entry.order));
             self.runs[effect.run].0 = true;
             self.verdict.tally.effects += 1;
-            self.check_effect(place.0, entry, *effect, has_checkpoints);
+            if self.judges_effects {
+                self.check_effect(place.0, entry, *effect, has_checkpoints);
+            }
         }
         let rested_at = self.contents(place).rested_at;
         // Canaries and the seal are no messages.

@@ -14,6 +14,9 @@ pub(crate) struct Entry {
     pub(crate) partition: usize,
     pub(crate) position: u64,
     pub(crate) published_at: SystemTime,
+    /// Whether consumers see that time.
+    pub(crate) shows_time: bool,
+    pub(crate) subject: &'static str,
 }
 
 impl fmt::Debug for Entry {
@@ -27,18 +30,14 @@ impl Entry {
         MessageId::new(format!("m{}", self.order)).unwrap()
     }
 
-    pub(crate) const fn subject(&self) -> &'static str {
-        if self.order % 3 == 0 { "a" } else { "b" }
-    }
-
     pub(crate) fn is_selected_by(&self, filter: &str) -> bool {
-        filter.is_empty() || filter == self.subject()
+        filter.is_empty() || filter == self.subject
     }
 
     pub(crate) fn message(&self) -> Message {
         let mut message = Message::new(self.id(), format!("{} {} {}", self.serial, self.order, self.partition));
-        (message.original_id, message.subject) = (format!("m{}", self.order), self.subject().into());
-        message.published_at = Some(self.published_at);
+        (message.original_id, message.subject) = (format!("m{}", self.order), self.subject.into());
+        message.published_at = self.shows_time.then_some(self.published_at);
         message
     }
 

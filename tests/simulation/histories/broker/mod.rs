@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use inbox_consumer::broker::{Excerpt, Log, LogPosition, LogProgress};
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
-use inbox_core::{Message, Result, async_trait};
+use inbox_core::{Error, Message, Result, async_trait};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -108,6 +108,11 @@ impl Client {
             sleep(20 * SECOND).await;
             return Err(unavailable());
         }
+        let refusal = self.cluster.lock().quirks.read_refusal;
+        if let Some(kind) = refusal {
+            self.reach().await?;
+            return Err(Error::new(kind, "simulation: cannot read the log"));
+        }
         let filter = self.filter.lock().clone();
         self.ask(|server| request(server, partition, &filter)).await
     }
@@ -203,6 +208,11 @@ impl Broker for Client {
                 .is_some()
     }
 
+    fn source(&self) -> Option<String> {
+        let names_sources = self.cluster.lock().quirks.names_sources;
+        names_sources.then(|| format!("the subscription {}", self.subscription))
+    }
+
     fn log(&self) -> Option<Arc<dyn Log>> {
         Some(Arc::new(self.clone()))
     }
@@ -231,13 +241,14 @@ impl Log for Client {
 
     async fn read(&self, partition: &str, positions: Range<u64>, _: FetchLimit) -> Result<Excerpt> {
         let read = |server: &mut Server, partition: usize, filter: &str| {
-            let log = server.logs()[partition].clone();
+            let log = &server.logs()[partition];
             let start = log.start.clamp(positions.start, positions.end);
             let end = if start + EXCERPT < log.end() {
                 positions.end.min(start + EXCERPT)
             } else {
                 positions.end
             };
+            let entries: Vec<_> = (start..end.min(log.end())).map(|position| log.at(position)).collect();
             if server
                 .damaged
                 .range((partition, start)..(partition, end))
@@ -246,7 +257,6 @@ impl Log for Client {
             {
                 return Err(unavailable());
             }
-            let entries: Vec<_> = (start..end.min(log.end())).map(|position| log.at(position)).collect();
             let selected = entries.iter().flatten().filter(|entry| entry.is_selected_by(filter));
             let mut excerpt = Excerpt::new(
                 selected.map(|one| Fetched::new(one.message(), one.position)).collect(),

@@ -5,6 +5,7 @@ use std::mem;
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::broker::LogProgress;
+use inbox_core::ErrorKind;
 use tokio::time::Instant;
 
 use super::log::{Entry, PartitionLog};
@@ -40,8 +41,25 @@ enum State {
     Closed,
 }
 
+/// What only scripted tests ask of a broker.
+#[derive(Default)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(crate) struct Quirks {
+    /// A member has its partitions before its first fetch.
+    pub(crate) assigns_at_once: bool,
+    /// Acks seem to work, but do not count.
+    pub(crate) drops_acks: bool,
+    /// The error with which each request to read a log again fails at once.
+    pub(crate) read_refusal: Option<ErrorKind>,
+    /// It reports the number of deliveries, as a JetStream does whose subscriptions can be reset without a record.
+    pub(crate) counts_deliveries: bool,
+    /// Its clients say what they read.
+    pub(crate) names_sources: bool,
+}
+
 pub(crate) struct Server {
     pub(super) kind: Kind,
+    pub(crate) quirks: Quirks,
     volume: Volume,
     spare: Volume,
     clients: Vec<Client>,
@@ -59,6 +77,7 @@ impl Server {
     pub(super) fn new(kind: Kind, partitions: usize) -> Self {
         let mut server = Self {
             kind,
+            quirks: Quirks::default(),
             volume: Volume::default(),
             spare: Volume::default(),
             clients: Vec::new(),
@@ -90,6 +109,8 @@ impl Server {
             partition,
             position: log.end(),
             published_at,
+            shows_time: true,
+            subject: if order % 3 == 0 { "a" } else { "b" },
         };
         log.entries.push(Some(entry));
         entry
@@ -199,7 +220,11 @@ impl Server {
             ownerships: BTreeMap::new(),
             state: State::Connected,
         });
-        self.clients.len() - 1
+        let client = self.clients.len() - 1;
+        if self.quirks.assigns_at_once && self.kind == Kind::Owned {
+            self.join(client);
+        }
+        client
     }
 
     pub(super) fn work_for(&mut self, client: usize, database: Option<&str>) {
@@ -307,6 +332,9 @@ impl Server {
 
     /// Returns whether the ack counts. An owner's does so with its next commit.
     pub(super) fn ack(&mut self, client: usize, entry: Entry, tenure: u64) -> bool {
+        if self.quirks.drops_acks {
+            return false;
+        }
         let subscription = self.clients[client].subscription.clone();
         if self.kind == Kind::Owned {
             let is_owner = self.owners.get(&(subscription, entry.partition)) == Some(&(client, tenure));
@@ -360,7 +388,9 @@ impl Server {
                 .collect();
         }
         let is_over = *state == State::Closed;
-        vec![self.durable(&subscription.clone()).progress(is_over)]
+        let mut progress = self.durable(&subscription.clone()).progress(is_over);
+        progress.deliveries = progress.last_number.filter(|_| self.quirks.counts_deliveries);
+        vec![progress]
     }
 
     fn offset(&self, subscription: &str, partition: usize) -> Offset {

@@ -13,12 +13,13 @@ pub(super) const ACK_DEADLINE: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(crate) struct Durable {
     pub(super) tenure: u64,
-    since: u64,
+    /// `None` if the server cannot tell where it has begun.
+    pub(crate) since: Option<u64>,
     pub(crate) filter: &'static str,
     next: u64,
-    last_number: u64,
+    pub(crate) last_number: u64,
     /// When each unacknowledged position is due again, and how often it was delivered.
-    pub(super) open: BTreeMap<u64, (Instant, u32)>,
+    pub(crate) open: BTreeMap<u64, (Instant, u32)>,
 }
 
 pub(super) struct Delivery {
@@ -32,7 +33,7 @@ impl Durable {
     pub(super) const fn new(tenure: u64, since: u64, filter: &'static str) -> Self {
         Self {
             tenure,
-            since,
+            since: Some(since),
             filter,
             next: since,
             last_number: 0,
@@ -71,7 +72,7 @@ impl Durable {
     pub(super) fn progress(&self, is_over: bool) -> LogProgress {
         let mut progress = LogProgress::new("0", self.tenure.to_string(), self.floor());
         (progress.delivered_until, progress.shared_until) = (self.next, self.next);
-        (progress.since, progress.last_number) = (Some(self.since), Some(self.last_number));
+        (progress.since, progress.last_number) = (self.since, Some(self.last_number));
         (progress.filter, progress.is_over) = (self.filter.into(), is_over);
         progress
     }
