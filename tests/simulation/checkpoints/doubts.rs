@@ -33,7 +33,7 @@ async fn replay_is_reported_once_if_it_runs_a_handler() {
         .flat_map(|kind| [(kind, (4, vec![4])), (kind, (40, vec![]))])
     {
         let world = upgraded(kind).await;
-        world.broker.lock().move_to(position);
+        world.move_to(position);
         assert_eq!(
             reported(async { assert_eq!(world.run().await.skipped, 20) }).await,
             expected
@@ -48,7 +48,7 @@ async fn short_replay_under_a_running_consumer_is_reported_although_the_broker_h
     let test = async {
         for position in [39, 38] {
             world.settled().await;
-            world.broker.lock().move_without_a_record_to(position);
+            world.move_without_a_record_to(position);
         }
         world.settled().await;
     };
@@ -61,7 +61,7 @@ async fn consumer_can_stop_before_the_handler_until_an_operator_has_decided() {
     for is_wanted in [false, true] {
         let mut world = upgraded(Kind::Owned).await;
         world.checkpointing = Checkpointing::StopAtLoss;
-        world.broker.lock().move_to(4);
+        world.move_to(4);
         let error = timeout(60 * SECOND, world.start().task)
             .await
             .unwrap()
@@ -75,7 +75,7 @@ async fn consumer_can_stop_before_the_handler_until_an_operator_has_decided() {
             assert!(error.to_string().contains("Checkpointing::On"), "{error}");
             world.checkpointing = Checkpointing::On;
         } else {
-            world.broker.lock().move_to(60);
+            world.move_to(60);
         }
         world.run().await;
         assert_eq!(world.tally()[2], if is_wanted { 36 } else { 0 });
@@ -87,8 +87,8 @@ async fn replay_of_what_a_truncation_has_left_is_reported() {
     let mut world = World::new(Kind::Owned);
     world.bill(20).await;
     world.purge().await;
-    world.broker.lock().log.truncate(15);
-    world.broker.lock().move_to(0);
+    world.truncate(15);
+    world.move_to(0);
     // The newest anchor that remains is at position 5.
     assert_eq!(
         reported(async { assert_eq!(world.run().await.processed, 9) }).await,
@@ -103,11 +103,11 @@ async fn replay_whose_log_is_deleted_while_it_waits_is_reported() {
     world.publish(20);
     world.settled().await;
     world.purge().await;
-    world.broker.lock().read_refusal = Some(ErrorKind::Unavailable);
-    world.broker.lock().move_to(0);
+    world.broker.lock().quirks.read_refusal = Some(ErrorKind::Unavailable);
+    world.move_to(0);
     sleep(2 * SECOND).await;
     world.replace_log();
-    world.broker.lock().read_refusal = None;
+    world.broker.lock().quirks.read_refusal = None;
     assert_eq!(reported(world.settled()).await, [0]);
     process.stop().await;
 }
@@ -119,9 +119,8 @@ async fn new_log_that_the_consumer_has_seen_empty_raises_no_doubt() {
         world.checkpointing = Checkpointing::StopAtLoss;
         world.bill(20).await;
         if is_anchor_deleted {
-            world.broker.lock().first = 20;
+            world.expire(20);
             world.run().await;
-            world.broker.lock().first = 0;
         }
         world.replace_log();
         world.run().await;
@@ -132,21 +131,21 @@ async fn new_log_that_the_consumer_has_seen_empty_raises_no_doubt() {
 #[tokio::test(start_paused = true)]
 async fn subscription_that_replaces_two_skips_the_messages_of_one_and_reports_those_of_the_other() {
     let mut world = World::new(Kind::Shared);
-    let subscribe = async |world: &World, name, filter, position| {
-        world.broker.lock().subscription = name;
-        world.broker.lock().filter = filter;
-        world.broker.lock().move_to(position);
+    let subscribe = async |world: &mut World, name, filter, position| {
+        world.subscription = name;
+        world.set_filter(filter);
+        world.move_to(position);
         let positions = reported(async { assert!(world.run().await.processed > 0) }).await;
         world.purge().await;
         positions
     };
     for position in [0, 30] {
         world.publish(30);
-        assert_eq!(subscribe(&world, "threes", "3", position).await, [0; 0]);
-        assert_eq!(subscribe(&world, "sevens", "7", position).await, [0; 0]);
+        assert_eq!(subscribe(&mut world, "threes", "3", position).await, [0; 0]);
+        assert_eq!(subscribe(&mut world, "sevens", "7", position).await, [0; 0]);
     }
     // The sevens know what the threes had finished when they began.
-    assert_eq!(subscribe(&world, "all", "", 0).await, [33]);
+    assert_eq!(subscribe(&mut world, "all", "", 0).await, [33]);
     assert_eq!(world.tally(), [0, 57, 3]);
 }
 
@@ -156,11 +155,11 @@ async fn messages_that_were_finished_again_after_a_reset_are_in_doubt_without_th
     world.bill(20).await;
     world.inbox().reset_checkpoints().await.unwrap();
     world.run().await;
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     world.run().await;
     world.purge().await;
-    world.broker.lock().compacted = 13..20;
-    world.broker.lock().move_to(0);
+    world.compact(13..20);
+    world.move_to(0);
     let mut counts = None;
     let positions = reported(async { counts = Some(world.run().await) }).await;
     let (skipped, processed) = counts.map(|counts| (counts.skipped, counts.processed)).unwrap();
@@ -179,9 +178,9 @@ async fn rewind_over_a_gap_is_reported_if_somebody_else_has_deleted_its_records(
         world.bill_and_crash(5).await;
         sleep(2 * RETENTION).await;
         if is_deleted {
-            world.purge_blindly().await;
+            world.database().delete_old_records();
         }
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         let positions = reported(async { assert_eq!(world.run().await.skipped, before as u64) }).await;
         let expected = if is_deleted {
             (vec![before as u64], 5)
@@ -196,12 +195,13 @@ async fn rewind_over_a_gap_is_reported_if_somebody_else_has_deleted_its_records(
 async fn backlog_after_a_crash_or_a_move_raises_no_doubt() {
     for (kind, is_crash) in KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
         let mut world = World::new(kind);
-        (world.checkpointing, world.retention) = (Checkpointing::StopAtLoss, Some(RETENTION));
+        world.checkpointing = Checkpointing::StopAtLoss;
+        world.retention = Some(RETENTION);
         world.bill(10).await;
         if is_crash {
             world.bill_and_crash(0).await;
         } else {
-            world.broker.lock().move_to(5);
+            world.move_to(5);
         }
         world.purge().await;
         assert_eq!(world.bill(20).await.processed, 20);
@@ -212,16 +212,18 @@ async fn backlog_after_a_crash_or_a_move_raises_no_doubt() {
 async fn filter_of_another_subscription_neither_lifts_a_doubt_nor_raises_one() {
     for (is_work_queue, floor, expected) in [(false, 30, vec![7]), (true, 0, vec![])] {
         let mut world = World::new(Kind::Shared);
-        world.broker.lock().filter = "3";
+        world.set_filter("3");
         world.bill(30).await;
         // Such a stream has deleted the anchor.
-        world.broker.lock().compacted = if is_work_queue { 23..24 } else { 0..0 };
-        world.broker.lock().subscription = "sevens";
-        world.broker.lock().filter = "7";
-        world.broker.lock().move_to(floor);
+        if is_work_queue {
+            world.compact(23..24);
+        }
+        world.subscription = "sevens";
+        world.set_filter("7");
+        world.move_to(floor);
         let test = async {
             world.run().await;
-            world.broker.lock().move_to(0);
+            world.move_to(0);
             world.run().await;
         };
         assert_eq!((reported(test).await, world.tally()), (expected, [24, 6, 0]));
@@ -232,13 +234,15 @@ async fn filter_of_another_subscription_neither_lifts_a_doubt_nor_raises_one() {
 async fn deliveries_after_the_close_of_a_checkpoint_are_in_doubt_after_a_purge() {
     let mut world = World::new(Kind::Shared);
     world.bill(10).await;
-    (world.checkpointing, world.broker.lock().drops_acks) = (Checkpointing::Off, true);
+    world.checkpointing = Checkpointing::Off;
+    world.broker.lock().quirks.drops_acks = true;
     world.publish(5);
     let other = world.start();
     sleep(SECOND).await;
     other.crash().await;
     world.purge().await;
-    (world.checkpointing, world.broker.lock().drops_acks) = (Checkpointing::On, false);
+    world.checkpointing = Checkpointing::On;
+    world.broker.lock().quirks.drops_acks = false;
     assert_eq!(
         reported(async { assert_eq!(world.run().await.processed, 5) }).await,
         [10]

@@ -2,9 +2,10 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::Level;
 
+use crate::by_hand::id;
 use crate::events::{events, warnings};
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
@@ -13,12 +14,13 @@ async fn restore_loses_nothing_even_if_the_backup_is_older_than_the_retention() 
     for (kind, before) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 30)]) {
         for (checkpointing, lost) in [(Checkpointing::On, 0), (Checkpointing::Off, 70)] {
             let mut world = World::new(kind);
-            (world.checkpointing, world.retention) = (checkpointing, Some(RETENTION));
+            world.checkpointing = checkpointing;
+            world.retention = Some(RETENTION);
             world.bill(before).await;
             let backup = world.database().backup();
             world.bill(70).await;
             sleep(100 * RETENTION).await;
-            world.database().restore(&backup);
+            world.database().restore_dump(&backup);
             let counts = world.run().await;
             assert_eq!(
                 (world.tally(), counts.reread),
@@ -34,8 +36,9 @@ async fn only_the_restored_shard_processes_messages_again() {
     world.bill(10).await;
     let backup = world.database().backup();
     world.bill(40).await;
-    let lost = world.database().backup().effects.len() - backup.effects.len();
-    world.database().restore(&backup);
+    let before = world.total_effects();
+    world.database().restore_dump(&backup);
+    let lost = before - world.total_effects();
     assert_eq!((world.run().await.reread, world.tally()), (lost as u64, [0, 50, 0]));
     assert!((1..40).contains(&lost));
 }
@@ -47,9 +50,10 @@ async fn failover_is_noticed_although_nothing_fails_and_the_checkpoint_is_the_sa
         let processes: Vec<_> = (0..consumers).map(|_| world.start()).collect();
         sleep(2 * SECOND + SECOND / 2).await;
         let replica = world.database().backup();
+        let rows = world.database().rows();
         world.publish(20);
         world.drained().await;
-        assert_eq!(world.database().backup().rows, replica.rows);
+        assert_eq!(world.database().rows(), rows);
         world.database().fail_over(&replica);
         world.publish(20);
         world.settled().await;
@@ -66,8 +70,8 @@ async fn what_the_broker_has_deleted_is_reported_with_its_number_and_time() {
     world.bill(10).await;
     let backup = world.database().backup();
     world.bill(40).await;
-    world.broker.lock().first = 35;
-    world.database().restore(&backup);
+    world.expire(35);
+    world.database().restore_dump(&backup);
     let test = async { assert_eq!(world.run().await.unchecked, 25) };
     let reports = events(Level::ERROR, "cannot read up to 25", test).await;
     assert_eq!((reports.len(), world.tally()), (1, [25, 25, 0]));
@@ -83,16 +87,15 @@ async fn gap_is_read_again_even_if_compaction_has_deleted_the_anchor() {
     world.bill(10).await;
     let backup = world.database().backup();
     world.bill(10).await;
-    world.broker.lock().compacted = 9..10;
-    world.database().restore(&backup);
+    world.compact(9..10);
+    world.database().restore_dump(&backup);
     let test = async { assert_eq!(world.run().await.reread, 10) };
     assert_eq!(events(Level::WARN, "compaction", test).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn work_queue_has_no_gap_in_a_long_run_or_a_rolling_restart() {
-    let mut world = World::new(Kind::Shared);
-    world.broker.lock().is_work_queue = true;
+    let mut world = World::new(Kind::WorkQueue);
     let mut processes = vec![world.start()];
     for tick in 0..1_400 {
         world.publish(1);
@@ -114,11 +117,11 @@ async fn unfinished_record_in_a_gap_counts_as_a_loss() {
     let mut world = World::new(Kind::Owned);
     world.checkpointing = Checkpointing::StopAtLoss;
     world.run().await;
-    let rows = world.database().backup().rows;
+    let rows = world.database().rows();
     world.bill(3).await;
-    let mut replica = world.database().backup();
-    (replica.rows, replica.unfinished) = (rows, MessageId::new("m1").ok());
-    world.database().fail_over(&replica);
+    world.database().set_rows(&rows);
+    world.database().quirks.lock().unfinished = Some(id(1));
+    world.database().fail_over(&world.database().backup());
     let ended = tokio::time::timeout(60 * SECOND, world.start().task).await;
     assert_eq!(ended.unwrap().unwrap().unwrap_err().kind(), ErrorKind::Store);
 }
@@ -131,7 +134,7 @@ async fn consumer_can_stop_instead() {
     world.bill(10).await;
     let backup = world.database().backup();
     world.bill(10).await;
-    world.database().restore(&backup);
+    world.database().restore_dump(&backup);
     world.publish(5);
     let error = world.start().task.await.unwrap().unwrap_err();
     assert!(
@@ -154,7 +157,7 @@ async fn purge_after_a_crash_spares_the_gap() {
         let counts = world.run().await;
         assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 0, [0, 20, 0]));
         world.purge().await;
-        assert!(world.database().backup().records.is_empty());
+        assert_eq!(world.database().records(), 0);
     }
 }
 
@@ -164,7 +167,7 @@ async fn gap_whose_records_somebody_else_has_deleted_is_reported_and_left() {
         let mut world = World::new(kind);
         world.bill_and_crash(20).await;
         sleep(2 * RETENTION).await;
-        world.purge_blindly().await;
+        world.database().delete_old_records();
         let counts = world.run().await;
         assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 20, [0, 20, 0]));
     }
@@ -178,16 +181,16 @@ async fn reported_gap_still_covers_its_messages_that_have_a_record() {
         world.run().await;
         let backup = world.database().backup();
         world.bill(700).await;
-        world.database().restore(&backup);
+        world.database().restore_dump(&backup);
         sleep(2 * RETENTION).await;
-        world.purge_blindly().await;
+        world.database().delete_old_records();
         // Like a consumer that has not noticed the restore yet.
         world.bill_without_checkpoints(20).await;
         let test = async { assert_eq!(world.run().await.unchecked, 720) };
         assert_eq!(events(Level::ERROR, "cannot read up to", test).await.len(), 1);
 
         world.purge().await;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         assert_eq!((world.run().await.skipped, world.tally()), (20, [0, 720, 0]));
     }
 }
@@ -199,12 +202,12 @@ async fn second_copy_in_a_gap_does_not_run_after_the_first_record_is_deleted() {
     let process = world.start();
     world.publish(1);
     sleep(RETENTION / 4 + SECOND / 2).await;
-    world.broker.lock().log.push("m0".into());
+    world.append([0]);
     world.drained().await;
     process.crash().await;
     sleep(RETENTION * 3 / 4).await;
-    world.purge_blindly().await;
-    assert!(!world.database().backup().records.is_empty(), "a younger canary lives");
+    world.database().delete_old_records();
+    assert!(world.database().records() > 0, "a younger canary lives");
     assert_eq!((world.run().await.unchecked, world.tally()), (1, [0, 1, 0]));
 }
 
@@ -218,7 +221,7 @@ async fn replayed_duplicate_does_not_run_after_a_crash_and_the_purge_of_its_old_
         let process = world.start();
         sleep(10 * RETENTION).await;
         process.stop().await;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         let process = world.start();
         world.drained().await;
         process.crash().await;
@@ -241,8 +244,8 @@ async fn move_to_an_unknown_position_is_not_overruled() {
     let mut world = World::new(Kind::Shared);
     world.bill_and_crash(10).await;
     world.publish(10);
-    world.broker.lock().move_to(20);
-    world.broker.lock().since = None;
+    world.move_to(20);
+    world.hide_start();
     assert_eq!((world.bill(10).await.unchecked, world.tally()), (10, [10, 20, 0]));
 }
 
@@ -257,17 +260,17 @@ async fn short_job_purges_but_spares_a_record_whose_ack_was_lost_before_a_long_p
         sleep(100 * RETENTION).await;
 
         world.retention = Some(RETENTION);
-        world.broker.lock().drops_acks = false;
-        world.broker.lock().postpone(3 * SECOND);
+        world.broker.lock().quirks.drops_acks = false;
+        world.postpone(3 * SECOND);
         assert_eq!((world.run().await.duplicates, world.tally()), (1, [0, 31, 0]));
-        assert!(world.database().backup().records.len() < 10);
+        assert!(world.database().records() < 10);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn canary_that_has_outlived_expired_records_does_not_let_their_gap_run_again() {
     let mut world = World::new(Kind::Shared);
-    world.database().server.lock().expiry = Some(RETENTION);
+    world.database().quirks.lock().expiry = Some(RETENTION);
     world.bill_and_crash(20).await;
     sleep(RETENTION).await;
     world.database().delete_records(20);
@@ -280,10 +283,10 @@ async fn gap_is_reported_once_although_its_checkpoint_fails_a_comparison() {
     let mut world = World::new(Kind::Owned);
     world.bill_and_crash(20).await;
     sleep(2 * RETENTION).await;
-    world.purge_blindly().await;
-    world.database().server.lock().failing_swaps = 2;
+    world.database().delete_old_records();
+    world.database().quirks.lock().failing_swaps = 2;
     assert_eq!(world.run().await.unchecked, 20);
-    assert_eq!(world.database().server.lock().failing_swaps, 0);
+    assert_eq!(world.database().quirks.lock().failing_swaps, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -291,18 +294,18 @@ async fn deleted_start_of_a_gap_is_reported_even_if_the_rest_cannot_run_either()
     let mut world = World::new(Kind::Owned);
     world.bill_and_crash(20).await;
     sleep(2 * RETENTION).await;
-    world.purge_blindly().await;
-    world.broker.lock().first = 5;
+    world.database().delete_old_records();
+    world.expire(5);
     assert_eq!(world.run().await.unchecked, 20);
 }
 
 /// Finishes 10 messages, moves past 40 without a record of that, and lets a program without checkpoints finish 10 more.
 async fn moved_behind_the_back(filter: &'static str) -> World {
     let mut world = World::new(Kind::Shared);
-    world.broker.lock().filter = filter;
+    world.set_filter(filter);
     world.bill(10).await;
     world.publish(40);
-    world.broker.lock().move_without_a_record_to(50);
+    world.move_without_a_record_to(50);
     world.bill_without_checkpoints(10).await;
     world
 }
@@ -318,10 +321,10 @@ async fn move_that_only_a_program_without_checkpoints_has_seen_is_neither_overru
 
         let backup = world.database().backup();
         world.bill(20).await;
-        world.database().restore(&backup);
+        world.database().restore_dump(&backup);
         assert_eq!(world.run().await.reread, 2 * share as u64, "a later loss is repaired");
 
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         world.run().await;
         assert_eq!(world.tally()[1..], [9 * share, 0]);
     }
@@ -330,7 +333,7 @@ async fn move_that_only_a_program_without_checkpoints_has_seen_is_neither_overru
 #[tokio::test(start_paused = true)]
 async fn move_that_redeliveries_hide_is_named_as_a_possibility() {
     let world = moved_behind_the_back("").await;
-    world.broker.lock().deliveries += 40;
+    world.broker.lock().durable(world.subscription).last_number += 40;
     let test = async { assert_eq!(world.run().await.reread, 40) };
     let warnings = warnings("moved it past them on purpose, run `inbox checkpoints reset`", test).await;
     assert_eq!(warnings.len(), 1);
@@ -345,7 +348,7 @@ async fn messages_with_a_record_on_both_sides_of_a_move_are_covered() {
         world.leave_out(5_000);
         world.bill_without_checkpoints(700).await;
         if !is_known {
-            world.broker.lock().since = None;
+            world.hide_start();
         }
         let counts = world.run().await;
         assert_eq!((counts.reread, counts.unchecked > 0), (0, !is_known));
@@ -353,7 +356,7 @@ async fn messages_with_a_record_on_both_sides_of_a_move_are_covered() {
         assert_eq!(finished.iter().collect::<Vec<_>>(), [0..10, 5_010..5_710]);
 
         world.purge().await;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         assert_eq!((world.run().await.skipped, world.tally()), (710, [0, 5_710, 0]));
     }
 }
@@ -362,18 +365,15 @@ async fn messages_with_a_record_on_both_sides_of_a_move_are_covered() {
 async fn reported_gap_in_which_every_other_message_has_a_record_repeats_none_of_these() {
     let mut world = World::new(Kind::Owned);
     world.run().await;
-    let mut backup = world.database().backup();
+    let backup = world.database().backup();
     world.bill(600).await;
     sleep(2 * RETENTION).await;
-    backup.records.clear();
-    for id in (0..600).step_by(2).map(|number| format!("m{number}")) {
-        backup.records.insert(MessageId::new(&id).unwrap(), Instant::now());
-        backup.effects.push(id);
-    }
-    world.database().restore(&backup);
+    world.database().restore_dump(&backup);
+    world.database().delete_all_records();
+    (0..600).step_by(2).for_each(|number| world.commit_by_hand(number));
     assert_eq!(world.run().await.unchecked, 599);
 
     world.purge().await;
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     assert_eq!((world.run().await.skipped, world.tally()), (300, [0, 600, 0]));
 }

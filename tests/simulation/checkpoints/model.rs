@@ -7,12 +7,13 @@ use std::ops::Range;
 use tokio::time::sleep;
 use tracing::Level;
 
-use crate::database::Data;
+use crate::database::Backup;
 use crate::doubts::UNACCOUNTED;
 use crate::events::{Fields, all_events, warnings};
 use crate::random::Random;
+use crate::script::Process;
 use crate::seal::IN_DOUBT;
-use crate::{KINDS, Kind, Process, RETENTION, SECOND, World, seeds};
+use crate::{KINDS, Kind, RETENTION, SECOND, World, seeds};
 
 const STEPS: usize = 50;
 
@@ -22,7 +23,7 @@ struct Model {
     processes: Vec<Process>,
     most_processes: usize,
     /// Oldest first. A restore ends the history of the later ones.
-    backups: Vec<Data>,
+    backups: Vec<Backup>,
     /// Whether records are deleted behind the consumers' backs, and logs are replaced.
     is_hostile: bool,
     /// Since the last purge.
@@ -69,9 +70,8 @@ impl Model {
                 "purge"
             }
             20 => {
-                let mut broker = self.world.broker.lock();
                 // A later position could be a move past messages that a restore has lost.
-                broker.move_to(0);
+                self.world.move_to(0);
                 "rewind"
             }
             22 => {
@@ -84,7 +84,7 @@ impl Model {
                 self.world.drained().await;
                 self.crash_all().await;
                 sleep(2 * RETENTION).await;
-                self.world.purge_blindly().await;
+                self.world.database().delete_old_records();
                 "foreign purge"
             }
             _ => "wait",
@@ -96,16 +96,15 @@ impl Model {
     async fn restore(&mut self) -> &'static str {
         self.backups
             .truncate(1 + self.random.below(u32::try_from(self.backups.len()).unwrap() + 3) as usize);
-        let backup = self.backups.last().unwrap().clone();
         self.is_restored = true;
-        self.has_lost |= backup.effects.len() < self.world.database().backup().effects.len();
-        if self.random.below(2) == 0 {
-            self.world.database().fail_over(&backup);
-            return "fail over";
+        let effects = self.world.total_effects();
+        let is_failover = self.random.below(2) == 0;
+        if !is_failover {
+            self.crash_all().await;
         }
-        self.crash_all().await;
-        self.world.database().restore(&backup);
-        "restore"
+        self.world.database().restore(self.backups.last().unwrap(), is_failover);
+        self.has_lost |= self.world.total_effects() < effects;
+        if is_failover { "fail over" } else { "restore" }
     }
 
     /// Loses the effects of new messages but not their checkpoints, and rewinds to them. Returns the first one's number.
@@ -118,7 +117,7 @@ impl Model {
             sleep(60 * SECOND).await;
         }
         let (backup, first) = (self.world.database().backup(), self.world.published);
-        let position = self.world.broker.lock().floor();
+        let position = self.world.floor();
         for _ in 0..STEPS / 4 {
             // Publishes, starts, crashes, stops or purges.
             let number = self.random.below(16);
@@ -129,7 +128,7 @@ impl Model {
         if self.random.below(2) == 0 {
             self.crash_all().await;
         }
-        self.world.database().restore_records(&backup);
+        self.world.database().restore_without_checkpoints(&backup);
         self.story.push("restore without checkpoints");
         // The purge of a running consumer can delete all that was restored, before the consumer has looked at it.
         let may_doubt = !has_canaries || (self.world.retention.is_some() && !self.processes.is_empty());
@@ -142,7 +141,7 @@ impl Model {
     }
 
     async fn replay_from(&mut self, position: u64) {
-        self.world.broker.lock().move_to(position);
+        self.world.move_to(position);
         self.ensure_process();
         self.world.settled().await;
         self.crash_all().await;
@@ -200,7 +199,11 @@ async fn run(mut world: World, kind: Kind, seed: u64) -> bool {
         "{kind:?}, seed {seed}: {}; {reports:?}; {doubts:?}",
         model.story.join(", ")
     );
-    let log = model.world.broker.lock().log.clone();
+    let entries = model.world.with_log(|log| log.entries.clone());
+    let log: Vec<String> = entries
+        .iter()
+        .map(|entry| format!("m{}", entry.unwrap().order))
+        .collect();
     let number = |report: &Fields, field| report[field].parse::<usize>().unwrap();
     let gap = |report: &&Fields| {
         assert!(report["message"].contains("cannot read up to"), "{context}");

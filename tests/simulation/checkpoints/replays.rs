@@ -18,8 +18,8 @@ async fn replay_after_a_purge_is_skipped_in_each_shard() {
             world.checkpointing = checkpointing;
             world.bill(50).await;
             world.purge().await;
-            assert!(world.database().backup().records.is_empty());
-            world.broker.lock().move_to(0);
+            assert_eq!(world.database().records(), 0);
+            world.move_to(0);
             let counts = world.bill(10).await;
             assert_eq!(
                 (world.tally(), counts.skipped, counts.duplicates),
@@ -48,8 +48,8 @@ async fn subscription_with_a_new_name_skips_too_and_names_the_reset() {
     let mut world = World::new(Kind::Owned);
     world.bill(20).await;
     world.purge().await;
-    world.broker.lock().subscription = "billing-2";
-    world.broker.lock().move_to(0);
+    world.subscription = "billing-2";
+    world.move_to(0);
     let test = async { assert_eq!(world.run().await.skipped, 20) };
     let warnings = warnings("replays finished messages", test).await;
     assert!(matches!(&warnings[..], [one] if one.contains("inbox checkpoints reset")));
@@ -63,8 +63,8 @@ async fn new_or_truncated_log_is_not_skipped_even_by_a_running_consumer() {
             let process = world.start();
             world.publish(30);
             world.settled().await;
-            world.broker.lock().log.truncate(kept);
-            world.broker.lock().move_to(kept as u64);
+            world.truncate(kept);
+            world.move_to(kept as u64);
             world.publish(new);
             world.settled().await;
             assert_eq!((process.stop().await.skipped, world.tally()), (0, [0, 30 + new, 0]));
@@ -78,11 +78,11 @@ async fn log_that_was_replaced_without_a_sign_is_not_skipped_after_a_rewind() {
     let process = world.start();
     world.publish(10);
     world.settled().await;
-    world.broker.lock().log.clear();
+    world.truncate(0);
     world.publish(30);
     world.settled().await;
     assert_eq!(world.tally(), [10, 30, 0]);
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     world.settled().await;
     assert_eq!((process.stop().await.skipped, world.tally()), (0, [0, 40, 0]));
 }
@@ -90,10 +90,11 @@ async fn log_that_was_replaced_without_a_sign_is_not_skipped_after_a_rewind() {
 #[tokio::test(start_paused = true)]
 async fn new_message_at_the_position_of_a_truncated_marker_is_not_skipped() {
     let mut world = World::new(Kind::Owned);
-    world.broker.lock().filter = "0";
-    world.bill(10).await;
-    world.broker.lock().log.truncate(1);
-    world.broker.lock().move_to(1);
+    world.publish(1);
+    world.append_markers(9);
+    world.run().await;
+    world.truncate(1);
+    world.move_to(1);
     world.lose_acks_and_crash(1, 2 * SECOND).await;
     let [checkpoint] = &world.inbox().checkpoints().await.unwrap()[..] else {
         panic!("one partition")
@@ -106,10 +107,10 @@ async fn positions_that_the_group_has_never_read_are_processed_after_a_rewind() 
     for kind in KINDS {
         let mut world = World::new(kind);
         world.publish(10);
-        world.broker.lock().move_to(10);
+        world.move_to(10);
         world.bill(10).await;
         world.publish(10);
-        world.broker.lock().move_to(30);
+        world.move_to(30);
         let counts = world.bill(10).await;
         assert_eq!(
             (counts.reread, counts.unchecked, world.tally()),
@@ -118,7 +119,7 @@ async fn positions_that_the_group_has_never_read_are_processed_after_a_rewind() 
         );
 
         world.purge().await;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         assert_eq!((world.run().await.skipped, world.tally()), (20, [0, 40, 0]));
     }
 }
@@ -127,13 +128,13 @@ async fn positions_that_the_group_has_never_read_are_processed_after_a_rewind() 
 async fn messages_that_arrive_behind_a_move_past_the_end_are_processed_after_a_rewind() {
     let mut world = World::new(Kind::Shared);
     world.bill(10).await;
-    world.broker.lock().move_to(20);
+    world.move_to(20);
     let process = world.start();
     sleep(5 * SECOND).await;
     world.publish(20);
     world.settled().await;
     assert_eq!(world.tally(), [10, 20, 0]);
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     world.settled().await;
     assert_eq!((process.stop().await.skipped, world.tally()), (20, [0, 30, 0]));
 }
@@ -143,12 +144,12 @@ async fn messages_that_a_filter_has_left_out_are_processed_after_a_rewind() {
     let mut world = World::new(Kind::Shared);
     let process = world.start();
     for filter in ["", "7", ""] {
-        world.broker.lock().filter = filter;
+        world.set_filter(filter);
         world.publish(20);
         world.settled().await;
     }
     assert_eq!(world.tally(), [18, 42, 0]);
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     world.settled().await;
     assert_eq!((process.stop().await.reread, world.tally()), (0, [0, 60, 0]));
 }
@@ -161,12 +162,12 @@ async fn messages_that_were_finished_under_another_filter_are_skipped() {
     {
         let mut world = World::new(Kind::Shared);
         world.checkpointing = Checkpointing::StopAtLoss;
-        world.broker.lock().filter = filters[0];
+        world.set_filter(filters[0]);
         world.bill(100).await;
         world.purge().await;
-        world.broker.lock().filter = filters[1];
-        world.broker.lock().subscription = name;
-        world.broker.lock().move_to(0);
+        world.subscription = name;
+        world.set_filter(filters[1]);
+        world.move_to(0);
         assert_eq!((world.run().await.skipped, world.tally()), (10, [0, 100, 0]));
     }
 }
@@ -174,11 +175,11 @@ async fn messages_that_were_finished_under_another_filter_are_skipped() {
 #[tokio::test(start_paused = true)]
 async fn crash_in_a_replay_under_another_filter_reads_no_skipped_message_again() {
     let mut world = World::new(Kind::Shared);
-    world.broker.lock().filter = "7";
+    world.set_filter("7");
     world.bill(100).await;
     world.purge().await;
-    world.broker.lock().filter = "";
-    world.broker.lock().move_to(0);
+    world.set_filter("");
+    world.move_to(0);
     world.bill_and_crash(0).await;
     let counts = world.run().await;
     assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 0, [0, 100, 0]));
@@ -191,7 +192,7 @@ async fn forgotten_message_runs_in_one_replay_even_if_its_record_was_purged() {
     world.purge().await;
     assert!(!world.inbox().forget(MessageId::new("m7").unwrap()).await.unwrap());
     for skipped in [19, 20] {
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         assert_eq!((world.run().await.skipped, world.effects()["m7"]), (skipped, 2));
         world.purge().await;
     }
@@ -210,7 +211,7 @@ async fn reset_under_a_running_consumer_repeats_only_what_is_replayed() {
         world.settled().await;
         assert_eq!(world.tally(), [0, 40, 0]);
 
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         world.settled().await;
         let counts = process.stop().await;
         assert_eq!((counts.skipped, counts.reread, world.tally()), (0, 0, [0, 0, 40]));
@@ -226,13 +227,13 @@ async fn replay_waits_while_a_server_cannot_tell() {
         world.settled().await;
         world.purge().await;
         let refuse = |kind: Option<ErrorKind>| {
-            world.database().server.lock().refusal = kind.filter(|_| !is_log);
-            world.broker.lock().read_refusal = kind.filter(|_| is_log);
+            world.database().quirks.lock().refusal = kind.filter(|_| !is_log);
+            world.broker.lock().quirks.read_refusal = kind.filter(|_| is_log);
         };
         refuse(Some(ErrorKind::Unavailable));
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         sleep(20 * SECOND).await;
-        assert_eq!(world.broker.lock().floor(), 0);
+        assert_eq!(world.floor(), 0);
         refuse(None);
         world.settled().await;
         assert_eq!((process.stop().await.skipped, world.tally()), (20, [0, 20, 0]));
@@ -248,8 +249,8 @@ async fn consumer_without_the_table_or_a_permission_warns_once_and_works() {
     ] {
         let mut world = World::new(Kind::Shared);
         world.bill_and_crash(5).await;
-        world.database().server.lock().refusal = store;
-        world.broker.lock().read_refusal = log;
+        world.database().quirks.lock().refusal = store;
+        world.broker.lock().quirks.read_refusal = log;
         let test = async { assert_eq!(world.bill(20).await.processed, 20) };
         assert_eq!(warnings("", test).await.len(), 1);
         assert!(world.inbox().purge_delay().await.unwrap().is_zero());
@@ -258,10 +259,10 @@ async fn consumer_without_the_table_or_a_permission_warns_once_and_works() {
 
 #[tokio::test(start_paused = true)]
 async fn check_reports_different_sources_while_both_are_read() {
-    let world = World::new(Kind::Shared);
+    let mut world = World::new(Kind::Shared);
     let first = world.start();
     sleep(SECOND).await;
-    world.broker.lock().subscription = "refunds";
+    world.subscription = "refunds";
     let second = world.start();
     sleep(SECOND).await;
     let health = world.inbox().check().await.unwrap();

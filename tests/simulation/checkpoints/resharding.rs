@@ -1,16 +1,14 @@
 //! Messages move to other shards, although these have not caught up.
 
-use std::collections::HashMap;
-
 use inbox_consumer::Checkpointing;
-use inbox_core::ErrorKind;
+use inbox_core::{ErrorKind, Inbox};
 use tokio::time::sleep;
 use tracing::Level;
 
-use crate::database::Data;
+use crate::by_hand::id;
 use crate::events::{events, warnings};
 use crate::random::Random;
-use crate::shards::{act, lose_for_good, new_shard};
+use crate::shards::{act, lose_for_good};
 use crate::{KINDS, Kind, SECOND, World, seeds};
 
 const MISSED_MOVE: &str = "has missed the last move";
@@ -37,30 +35,28 @@ fn cases() -> impl Iterator<Item = (Kind, Change)> {
 
 /// Changes the shards, and copies the records of messages, as the guide asks.
 pub(super) fn reshard(world: &mut World, change: Change) {
-    let records: HashMap<_, _> = world
-        .inboxes
-        .iter()
-        .flat_map(|inbox| inbox.store().backup().records)
-        .collect();
     match change {
         Change::Function => {
             world.shard_shift += 1;
             world.shard_version = u32::try_from(world.shard_shift).ok();
         }
-        Change::UnversionedFunction => (world.shard_shift, world.shard_version) = (world.shard_shift + 1, None),
-        Change::NewLastShard => world.inboxes.push(new_shard()),
-        Change::NewFirstShard => world.inboxes.insert(0, new_shard()),
+        Change::UnversionedFunction => {
+            world.shard_shift += 1;
+            world.shard_version = None;
+        }
+        Change::NewLastShard => world.add_shard(),
+        Change::NewFirstShard => world.insert_shard(0),
     }
-    for name in world.effects().keys() {
-        let record = records.get_key_value(&inbox_core::MessageId::new(name).unwrap());
-        for inbox in &world.inboxes {
-            inbox.store().server.lock().data.records.extend(record);
+    let databases = || world.inboxes.iter().map(Inbox::store);
+    for id in (0..world.published).map(id) {
+        if let Some(time) = databases().rev().find_map(|database| database.record_time(id)) {
+            databases().for_each(|database| database.put_record(id, time));
         }
     }
 }
 
 pub(super) async fn replay(world: &World) {
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     world.run().await;
 }
 
@@ -72,7 +68,7 @@ pub(super) async fn just_restored(kind: Kind) -> World {
     world.run().await;
     let backup = world.database().backup();
     world.bill(40).await;
-    world.database().restore(&backup);
+    world.database().restore_dump(&backup);
     assert!(world.tally()[0] > 10);
     world
 }
@@ -103,7 +99,7 @@ async fn loss_before_the_move_is_reported_and_a_replay_after_the_next_purge_repa
 #[tokio::test(start_paused = true)]
 async fn crash_at_any_time_of_the_first_start_changes_nothing() {
     for (kind, change) in cases() {
-        for milliseconds in seeds().map(|seed| 3 * Random::new(seed).below(60)) {
+        for milliseconds in seeds().map(|seed| 5 * Random::new(seed).below(60)) {
             let mut world = just_restored(kind).await;
             reshard(&mut world, change);
             let process = world.start();
@@ -123,9 +119,9 @@ async fn shard_without_its_checkpoints_or_with_newer_ones_confirms_nothing() {
         let backup = world.database().backup();
         world.bill(30).await;
         if keeps_checkpoints {
-            world.database().restore_records(&backup);
+            world.database().restore_without_checkpoints(&backup);
         } else {
-            world.database().restore(&Data::default());
+            world.database().restore_dump(&world.empty_backup());
         }
         reshard(&mut world, change);
         replay(&world).await;
@@ -141,7 +137,7 @@ async fn replay_at_the_first_start_is_skipped_without_a_doubt() {
         world.bill(30).await;
         world.purge().await;
         reshard(&mut world, change);
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         assert_eq!((world.bill(10).await.skipped, world.tally()), (30, [0, 40, 0]));
     }
 }
@@ -153,17 +149,17 @@ async fn new_shard_waits_until_it_knows_what_the_others_have_finished() {
         world.bill(30).await;
         world.purge().await;
         reshard(&mut world, Change::NewLastShard);
-        world.broker.lock().move_to(0);
-        world.broker.lock().read_refusal = is_log.then_some(ErrorKind::Unavailable);
-        world.database().server.lock().refusal = (!is_log).then_some(ErrorKind::Unavailable);
+        world.move_to(0);
+        world.broker.lock().quirks.read_refusal = is_log.then_some(ErrorKind::Unavailable);
+        world.database().quirks.lock().refusal = (!is_log).then_some(ErrorKind::Unavailable);
         let process = world.start();
         assert!(
             !warnings("cannot update the checkpoints", sleep(10 * SECOND))
                 .await
                 .is_empty()
         );
-        world.broker.lock().read_refusal = None;
-        world.database().server.lock().refusal = None;
+        world.broker.lock().quirks.read_refusal = None;
+        world.database().quirks.lock().refusal = None;
         world.settled().await;
         assert_eq!((process.stop().await.skipped, world.tally()), (30, [0, 30, 0]));
     }
@@ -179,7 +175,7 @@ async fn without_records_neither_a_skip_nor_a_rerun_is_guessed() {
         reshard(&mut world, change);
         assert!(world.run().await.unchecked > 0);
         world.checkpointing = Checkpointing::StopAtLoss;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         let error = world.start().task.await.unwrap().unwrap_err();
         assert!(error.to_string().contains("may have processed"), "{error}");
         assert_eq!(world.tally(), before);
@@ -221,7 +217,7 @@ async fn each_message_has_one_effect_after_any_history_a_restore_and_a_move() {
             story.push(format!("{change:?}"));
             world.bill_and_crash(random.below(5) as usize).await;
             world.bill(random.below(10) as usize).await;
-            world.database().restore(&backup);
+            world.database().restore_dump(&backup);
             reshard(&mut world, change);
         }
         replay(&world).await;
@@ -266,7 +262,7 @@ async fn restore_that_undoes_a_move_is_an_error_that_names_the_shard() {
         let mut world = World::with_shards(kind, 2);
         world.bill(20).await;
         let backup = if is_empty {
-            new_shard().store().backup()
+            world.empty_backup()
         } else {
             world.inboxes[shard].store().backup()
         };
@@ -274,7 +270,7 @@ async fn restore_that_undoes_a_move_is_an_error_that_names_the_shard() {
         let run = async || _ = world.run().await;
         assert_eq!(events(Level::ERROR, MISSED_MOVE, run()).await.len(), 0);
 
-        world.inboxes[shard].store().restore(&backup);
+        world.inboxes[shard].store().restore_dump(&backup);
         let errors = events(Level::ERROR, MISSED_MOVE, run()).await;
         let names_it = matches!(&errors[..], [one] if one["shard"] == shard.to_string());
         assert!(names_it, "{kind:?}, {change:?}, {is_empty}: {errors:?}");
@@ -290,7 +286,7 @@ async fn restore_without_a_move_is_not_called_one() {
         let empty = world.database().backup();
         let history = async {
             world.bill(20).await;
-            world.database().restore(&empty);
+            world.database().restore_dump(&empty);
             world.run().await;
         };
         assert_eq!(events(Level::ERROR, MISSED_MOVE, history).await.len(), 0);
@@ -314,7 +310,7 @@ async fn consumer_says_why_it_waits_if_a_shard_takes_no_checkpoint() {
     let mut world = World::new(Kind::Owned);
     world.bill(10).await;
     reshard(&mut world, Change::NewLastShard);
-    world.inboxes[1].store().server.lock().failing_swaps = u32::MAX;
+    world.inboxes[1].store().quirks.lock().failing_swaps = u32::MAX;
     world.publish(10);
     let process = world.start();
     assert!(
@@ -322,7 +318,7 @@ async fn consumer_says_why_it_waits_if_a_shard_takes_no_checkpoint() {
             .await
             .is_empty()
     );
-    world.inboxes[1].store().server.lock().failing_swaps = 0;
+    world.inboxes[1].store().quirks.lock().failing_swaps = 0;
     world.settled().await;
     assert_eq!((process.stop().await.processed, world.tally()), (10, [0, 20, 0]));
 }
@@ -338,7 +334,7 @@ async fn backup_from_before_the_move_does_not_cover_what_a_replay_has_repaired_s
             world.surveyed().await;
         }
         replay(&world).await;
-        other.restore(&backup);
+        other.restore_dump(&backup);
         assert!(world.tally()[0] > 0);
         if is_reported {
             assert!(world.run().await.unchecked > 0, "{kind:?}, {change:?}");
@@ -355,7 +351,7 @@ async fn shard_that_is_removed_together_with_a_move_confirms_nothing() {
         world.run().await;
         let backup = world.database().backup();
         world.bill(40).await;
-        world.database().restore(&backup);
+        world.database().restore_dump(&backup);
         reshard(&mut world, change);
         world.inboxes.remove(0);
         assert_eq!(warnings("a shard is gone", replay(&world)).await.len(), 1);
@@ -372,7 +368,7 @@ async fn messages_whose_acks_were_lost_in_a_crash_before_the_move_are_not_repeat
         assert_eq!(world.tally(), [0, 18, 0]);
         world.purge().await;
         reshard(&mut world, change);
-        world.broker.lock().drops_acks = false;
+        world.broker.lock().quirks.drops_acks = false;
         world.bill(10).await;
         assert_eq!(world.tally(), [0, 28, 0], "{kind:?}, {change:?}");
     }

@@ -8,7 +8,7 @@ use inbox_core::for_consumers::CheckpointTable;
 use tokio::time::sleep;
 use tracing::Level;
 
-use crate::database::Data;
+use crate::database::Backup;
 use crate::events::{events, warnings};
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
@@ -16,9 +16,9 @@ const RESTORED: &str = "restored without its checkpoints";
 pub(super) const IN_DOUBT: &str = "records are gone, up to its newest";
 
 /// Restores the records, and rewinds to the position of the backup. Each message must then have one effect.
-async fn assert_repaired(world: &World, backup: &Data, position: u64) {
-    world.database().restore_records(backup);
-    world.broker.lock().move_to(position);
+async fn assert_repaired(world: &World, backup: &Backup, position: u64) {
+    world.database().restore_without_checkpoints(backup);
+    world.move_to(position);
     let test = async { assert_eq!(world.run().await.skipped, 0) };
     assert_eq!(events(Level::ERROR, RESTORED, test).await.len(), 1);
     assert_eq!(world.tally(), [0, world.published, 0]);
@@ -53,7 +53,7 @@ async fn restore_is_noticed_after_a_crash_and_although_the_last_messages_were_se
         sleep(SECOND).await;
         let backup = world.database().backup();
         world.publish(20);
-        world.broker.lock().log.extend(["m0", "m1"].map(Into::into));
+        world.append([0, 1]);
         world.settled().await;
         process.crash().await;
         assert_repaired(&world, &backup, 10).await;
@@ -65,7 +65,7 @@ async fn restore_is_noticed_after_a_crash_and_although_the_last_messages_were_se
 async fn restore_that_loses_only_the_last_commits_before_a_crash_skips_nothing() {
     for (kind, millis) in KINDS
         .into_iter()
-        .flat_map(|kind| (0..40).map(move |step| (kind, 2 * step)))
+        .flat_map(|kind| (0..60).map(move |step| (kind, 2 * step)))
     {
         let mut world = World::new(kind);
         let process = world.start();
@@ -73,7 +73,7 @@ async fn restore_that_loses_only_the_last_commits_before_a_crash_skips_nothing()
         world.settled().await;
         let backup = world.database().backup();
         world.publish(1);
-        world.broker.lock().log.extend((0..20).map(|_| "m0".to_owned()));
+        world.append([0; 20]);
         let covered = async { while !world.inbox().checkpoints().await.unwrap()[0].covers(10) {} };
         tokio::time::timeout(60 * SECOND, covered).await.unwrap();
         sleep(Duration::from_millis(millis)).await;
@@ -90,8 +90,8 @@ async fn restore_that_loses_no_commit_keeps_the_checkpoints() {
     world.settled().await;
     let backup = world.database().backup();
     sleep(10 * RETENTION).await;
-    world.database().restore_records(&backup);
-    world.broker.lock().move_to(0);
+    world.database().restore_without_checkpoints(&backup);
+    world.move_to(0);
     world.settled().await;
     let mut skipped = 0;
     for process in processes {
@@ -112,13 +112,13 @@ async fn running_consumer_notices_a_restore_before_it_skips_or_changes_the_seal(
         let backup = world.database().backup();
         world.publish(20);
         world.settled().await;
-        world.database().restore_records(&backup);
+        world.database().restore_without_checkpoints(&backup);
         world.publish(meanwhile);
         world.drained().await;
         if meanwhile > 0 {
             world.settled().await;
         }
-        world.broker.lock().move_to(10);
+        world.move_to(10);
         world.settled().await;
         let counts = process.stop().await;
         assert_eq!((counts.unchecked, world.tally()), (1, [0, 30 + meanwhile, 0]));
@@ -133,13 +133,14 @@ async fn restore_in_the_middle_of_a_replay_skips_no_lost_message() {
         world.bill(15_000).await;
         let backup = world.database().backup();
         world.bill(20).await;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         let process = world.start();
-        while world.broker.lock().floor() == 0 {
+        while world.floor() == 0 {
             sleep(Duration::from_millis(1)).await;
         }
-        world.database().restore_records(&backup);
-        assert!(world.broker.lock().deliveries < 15_000);
+        world.database().restore_without_checkpoints(&backup);
+        // A consumer holds far fewer than 5,000 unacknowledged deliveries.
+        assert!(world.floor() < 10_000);
         world.settled().await;
         assert_eq!((process.stop().await.unchecked, world.tally()), (1, [0, 15_020, 0]));
     }
@@ -155,7 +156,7 @@ async fn restore_stays_noticed_if_the_backup_is_purged_meanwhile() {
     world.bill(20).await;
     let purge = async {
         sleep(SECOND / 2).await;
-        world.purge_blindly().await;
+        world.database().delete_old_records();
     };
     tokio::join!(assert_repaired(&world, &backup, 10), purge);
 }
@@ -168,7 +169,7 @@ async fn seal_that_was_purged_does_not_hide_a_later_restore() {
     world.publish(20);
     let process = world.start();
     world.settled().await;
-    world.database().server.lock().data.records.clear();
+    world.database().delete_all_records();
     sleep(20 * SECOND).await;
     process.crash().await;
     assert_repaired(&world, &backup, 10).await;
@@ -177,7 +178,8 @@ async fn seal_that_was_purged_does_not_hide_a_later_restore() {
 #[tokio::test(start_paused = true)]
 async fn backup_from_before_the_first_checkpoint_is_noticed_by_a_consumer_with_a_retention() {
     let mut world = World::new(Kind::Owned);
-    (world.checkpointing, world.retention) = (Checkpointing::Off, Some(100 * RETENTION));
+    world.checkpointing = Checkpointing::Off;
+    world.retention = Some(100 * RETENTION);
     world.bill(10).await;
     let backup = world.database().backup();
     world.checkpointing = Checkpointing::On;
@@ -189,12 +191,12 @@ async fn backup_from_before_the_first_checkpoint_is_noticed_by_a_consumer_with_a
 async fn backup_without_records_looks_like_a_purge_and_the_warning_says_what_repairs_it() {
     let mut world = World::new(Kind::Owned);
     world.bill(20).await;
-    world.database().restore_records(&Data::default());
+    world.database().restore_without_checkpoints(&world.empty_backup());
     let said = warnings(IN_DOUBT, async { assert_eq!(world.run().await.unchecked, 0) }).await;
     assert!(matches!(&said[..], [one] if one.contains("`inbox checkpoints reset`")));
 
     world.inbox().reset_checkpoints().await.unwrap();
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     assert_eq!((world.run().await.skipped, world.tally()), (0, [0, 20, 0]));
 }
 
@@ -205,13 +207,13 @@ async fn consumer_can_stop_until_the_checkpoints_are_reset() {
     world.bill(10).await;
     let backup = world.database().backup();
     world.bill(20).await;
-    world.database().restore_records(&backup);
+    world.database().restore_without_checkpoints(&backup);
     let ended = tokio::time::timeout(60 * SECOND, world.start().task).await;
     let error = ended.unwrap().unwrap().unwrap_err();
     assert!(error.to_string().contains("inbox checkpoints reset"), "{error}");
 
     world.inbox().reset_checkpoints().await.unwrap();
-    world.broker.lock().move_to(10);
+    world.move_to(10);
     assert_eq!((world.run().await.unchecked, world.tally()), (0, [0, 30, 0]));
 }
 
@@ -223,7 +225,7 @@ async fn purges_under_an_idle_consumer_raise_no_doubt() {
     let test = async {
         let process = world.start();
         sleep(20 * RETENTION).await;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         world.settled().await;
         let counts = process.stop().await;
         assert_eq!((counts.skipped, counts.unchecked), (20, 0));
@@ -237,7 +239,7 @@ async fn forgotten_newest_record_is_no_sign_of_a_restore() {
     world.bill(10).await;
     world.bill(1).await;
     assert!(world.inbox().forget(MessageId::new("m10").unwrap()).await.unwrap());
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     let counts = world.run().await;
     assert_eq!((counts.skipped, counts.unchecked, world.tally()), (10, 0, [0, 10, 1]));
 }
@@ -252,18 +254,12 @@ async fn canary_that_has_outlived_expired_records_is_no_sign_of_a_restore() {
     world.publish(20);
     world.settled().await;
     process.stop().await;
-    world.database().server.lock().expiry = Some(RETENTION);
+    world.database().quirks.lock().expiry = Some(RETENTION);
     world.retention = Some(RETENTION);
     sleep(RETENTION).await;
     world.database().delete_records(20);
-    world
-        .database()
-        .server
-        .lock()
-        .data
-        .records
-        .remove(&CheckpointTable::seal_id());
-    world.broker.lock().move_to(0);
+    world.database().delete_record(CheckpointTable::seal_id());
+    world.move_to(0);
     let test = async { assert_eq!(world.run().await.skipped, 20) };
     assert_eq!(warnings(IN_DOUBT, test).await.len(), 1);
 }

@@ -1,34 +1,30 @@
 //! A checkpoint also speaks of the messages of other shards, which matters once these move to its own.
 
+use inbox_core::ErrorKind;
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::{ErrorKind, Inbox};
 use tokio::time::sleep;
 
-use crate::database::{Data, Database};
 use crate::events::warnings;
 use crate::random::Random;
+use crate::script::STARTUP;
 use crate::{KINDS, Kind, SECOND, World, seeds};
 
 /// Purges all records, moves each message to the next shard, and replays the log. Returns how many were skipped.
 async fn replay_in_other_shards(world: &mut World) -> u64 {
     world.purge().await;
     world.shard_shift += 1;
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     world.run().await.skipped
 }
 
 /// Processes messages, purges all records, and restores a shard so that it cannot read its gap again.
 pub(super) async fn lose_for_good(world: &mut World, shard: usize, count: usize) {
     world.run().await;
-    let mut backup = world.inboxes[shard].store().backup();
+    let backup = world.inboxes[shard].store().backup();
     world.bill(count).await;
     world.purge().await;
-    backup.records.clear();
-    world.inboxes[shard].store().restore(&backup);
-}
-
-pub(super) fn new_shard() -> Inbox<Database> {
-    Inbox::new(Database::new(), "billing").unwrap()
+    world.inboxes[shard].store().restore_dump(&backup);
+    world.inboxes[shard].store().delete_all_records();
 }
 
 /// Each message that has no effect must get one, and each other one must be skipped.
@@ -86,7 +82,7 @@ pub(super) async fn act(world: &mut World, action: u32, count: usize, shard: usi
             world.run().await;
             let backup = world.inboxes[shard].store().backup();
             world.bill(count).await;
-            world.inboxes[shard].store().restore(&backup);
+            world.inboxes[shard].store().restore_dump(&backup);
         }
         _ => {
             // The records of messages that move would have to be copied.
@@ -94,8 +90,8 @@ pub(super) async fn act(world: &mut World, action: u32, count: usize, shard: usi
             world.purge().await;
             match action {
                 6 => world.shard_shift += 1,
-                7 => world.inboxes.push(new_shard()),
-                _ => world.broker.lock().move_to(0),
+                7 => world.add_shard(),
+                _ => world.move_to(0),
             }
         }
     }
@@ -131,7 +127,7 @@ async fn messages_that_a_restore_without_checkpoints_has_lost_run_in_another_sha
         world.bill(10).await;
         let backup = world.database().backup();
         world.bill(40).await;
-        world.database().restore_records(&backup);
+        world.database().restore_without_checkpoints(&backup);
         assert_eq!(world.run().await.unchecked, 1);
         assert_repaired_in_other_shards(&mut world).await;
     }
@@ -148,7 +144,7 @@ async fn later_restore_of_another_shard_does_not_hide_the_lost_messages() {
         lose_for_good(&mut world, 0, 40).await;
         let backup = if is_earlier { earlier } else { other.backup() };
         world.run().await;
-        other.restore(&backup);
+        other.restore_dump(&backup);
         world.run().await;
         assert_repaired_in_other_shards(&mut world).await;
     }
@@ -158,13 +154,13 @@ async fn later_restore_of_another_shard_does_not_hide_the_lost_messages() {
 async fn survey_waits_for_a_shard_that_is_down() {
     let mut world = World::with_shards(Kind::Owned, 2);
     lose_for_good(&mut world, 0, 40).await;
-    world.inboxes[1].store().server.lock().refusal = Some(ErrorKind::Unavailable);
+    world.inboxes[1].store().quirks.lock().refusal = Some(ErrorKind::Unavailable);
     let process = world.start();
     assert!(!warnings("cannot survey", sleep(10 * SECOND)).await.is_empty());
     assert!(world.inbox().checkpoints().await.unwrap()[0].unsurveyed.is_some());
     process.crash().await;
 
-    world.inboxes[1].store().server.lock().refusal = None;
+    world.inboxes[1].store().quirks.lock().refusal = None;
     world.surveyed().await;
     assert_repaired_in_other_shards(&mut world).await;
 }
@@ -173,7 +169,7 @@ async fn survey_waits_for_a_shard_that_is_down() {
 async fn survey_does_not_wait_for_a_shard_without_checkpoints() {
     let mut world = World::with_shards(Kind::Owned, 2);
     lose_for_good(&mut world, 0, 40).await;
-    world.inboxes[1].store().server.lock().refusal = Some(ErrorKind::Denied);
+    world.inboxes[1].store().quirks.lock().refusal = Some(ErrorKind::Denied);
     world.run().await;
     assert_eq!(world.inbox().checkpoints().await.unwrap()[0].unsurveyed, None);
 }
@@ -183,12 +179,14 @@ async fn survey_ends_although_another_process_has_its_own_name_for_the_run() {
     let mut world = World::with_shards(Kind::Shared, 2);
     lose_for_good(&mut world, 0, 1_000).await;
     let rename = async {
-        sleep(SECOND / 10).await;
+        sleep(STARTUP).await;
         let other = &world.inboxes[1];
         let mut table = CheckpointTable::read(other.store(), other.group()).await.unwrap();
         let mut checkpoint = table.checkpoints().unwrap().remove(0);
         checkpoint.tenure = "after a reset".into();
-        assert!(checkpoint.is_open && table.write(&checkpoint).await.unwrap());
+        assert!(checkpoint.is_open);
+        let is_written = table.write(&checkpoint).await.unwrap();
+        assert!(is_written);
         sleep(10 * SECOND).await;
         assert!(world.inbox().checkpoints().await.unwrap()[0].unsurveyed.is_some());
     };
@@ -205,7 +203,7 @@ async fn new_shard_skips_what_the_others_have_finished_before_it() {
         world.bill(30).await;
         world.purge().await;
         sleep(3_600 * SECOND).await;
-        world.inboxes.push(new_shard());
+        world.add_shard();
         world.bill(10).await;
         assert_repaired_in_other_shards(&mut world).await;
     }
@@ -216,12 +214,12 @@ async fn shard_that_has_lost_everything_does_not_pass_for_a_new_one() {
     let mut world = World::new(Kind::Owned);
     world.bill(30).await;
     world.purge().await;
-    world.inboxes.push(new_shard());
+    world.add_shard();
     world.bill(30).await;
-    world.inboxes[1].store().restore(&Data::default());
+    world.inboxes[1].store().restore_dump(&world.empty_backup());
     assert!(world.tally()[0] > 0);
     world.run().await;
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     world.run().await;
     assert_eq!(world.tally(), [0, 60, 0]);
 }
@@ -230,7 +228,7 @@ async fn shard_that_has_lost_everything_does_not_pass_for_a_new_one() {
 async fn restored_shard_at_the_place_of_a_new_one_does_not_pass_for_that() {
     let mut world = World::with_shards(Kind::Owned, 2);
     lose_for_good(&mut world, 1, 40).await;
-    world.inboxes.insert(0, new_shard());
+    world.insert_shard(0);
     world.run().await;
     let covered = world.inboxes[2].checkpoints().await.unwrap().remove(0).finished;
     assert!(covered.iter().flatten().count() < 40, "{covered:?}");
@@ -238,8 +236,17 @@ async fn restored_shard_at_the_place_of_a_new_one_does_not_pass_for_that() {
 
 #[tokio::test(start_paused = true)]
 async fn last_message_of_another_shard_is_recognized_far_before_the_end_of_the_log() {
-    let mut world = World::with_shards(Kind::Owned, 2);
-    world.broker.lock().filter = "m0";
-    world.bill(12_000).await;
-    assert_eq!((replay_in_other_shards(&mut world).await, world.tally()[2]), (1, 0));
+    for kind in KINDS {
+        let mut world = World::with_shards(kind, 2);
+        world.publish(1);
+        // The subscription gets nothing of the rest.
+        if kind == Kind::Owned {
+            world.append_markers(11_999);
+        } else {
+            world.set_filter("0");
+            world.append((1..12_000).map(|number| 10 * number + 1));
+        }
+        world.run().await;
+        assert_eq!((replay_in_other_shards(&mut world).await, world.tally()[2]), (1, 0));
+    }
 }

@@ -8,13 +8,14 @@ use inbox_core::{Checkpoint, ErrorKind};
 use tokio::time::sleep;
 
 use crate::events::warnings;
+use crate::script::STARTUP;
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 /// Purges all records, and replays the log. Returns how many messages were skipped.
 async fn replay_after_purge(world: &World) -> u64 {
     world.purge().await;
-    assert!(world.database().backup().records.is_empty());
-    world.broker.lock().move_to(0);
+    assert_eq!(world.database().records(), 0);
+    world.move_to(0);
     world.run().await.skipped
 }
 
@@ -65,10 +66,10 @@ async fn single_record_in_a_long_history_is_found() {
 
 #[tokio::test(start_paused = true)]
 async fn thousands_of_separate_messages_are_all_skipped() {
-    let mut world = World::new(Kind::Owned);
-    world.broker.lock().filter = "7";
+    let mut world = World::new(Kind::Shared);
+    world.set_filter("7");
     world.bill_without_checkpoints(12_000).await;
-    world.broker.lock().filter = "";
+    world.set_filter("");
     world.surveyed().await;
     assert_eq!(finished(&world).await.len(), 1_200);
     assert_eq!(
@@ -82,12 +83,12 @@ async fn thousands_of_separate_messages_are_all_skipped() {
 async fn purges_wait_for_a_survey_that_has_failed_or_was_stopped() {
     let mut world = World::new(Kind::Owned);
     world.bill_without_checkpoints(20).await;
-    world.broker.lock().read_refusal = Some(ErrorKind::Unavailable);
+    world.broker.lock().quirks.read_refusal = Some(ErrorKind::Unavailable);
     let test = async { assert_eq!(world.bill(5).await.processed, 5) };
     assert_eq!(warnings("cannot survey", test).await.len(), 1);
     world.purge().await;
 
-    world.broker.lock().read_refusal = None;
+    world.broker.lock().quirks.read_refusal = None;
     world.run().await;
     assert_eq!((replay_after_purge(&world).await, world.tally()), (25, [0, 25, 0]));
 }
@@ -96,7 +97,7 @@ async fn purges_wait_for_a_survey_that_has_failed_or_was_stopped() {
 async fn messages_with_a_record_are_covered_again_after_compaction_has_deleted_the_anchor() {
     let mut world = World::new(Kind::Owned);
     world.bill(20).await;
-    world.broker.lock().compacted = 19..20;
+    world.compact(19..20);
     world.run().await;
     assert_eq!((replay_after_purge(&world).await, world.tally()), (19, [0, 20, 0]));
 }
@@ -114,12 +115,14 @@ async fn survey_does_not_undo_a_reset_but_covers_later_messages() {
 #[tokio::test(start_paused = true)]
 async fn messages_that_were_in_flight_at_the_first_checkpoint_are_covered() {
     let mut world = World::new(Kind::Shared);
-    (world.checkpointing, world.broker.lock().drops_acks) = (Checkpointing::Off, true);
+    world.checkpointing = Checkpointing::Off;
+    world.broker.lock().quirks.drops_acks = true;
     world.publish(20);
     let older = world.start();
     sleep(SECOND).await;
     older.crash().await;
-    (world.checkpointing, world.broker.lock().drops_acks) = (Checkpointing::On, false);
+    world.checkpointing = Checkpointing::On;
+    world.broker.lock().quirks.drops_acks = false;
     world.run().await;
     assert_eq!((replay_after_purge(&world).await, world.tally()), (20, [0, 20, 0]));
 }
@@ -128,16 +131,16 @@ async fn messages_that_were_in_flight_at_the_first_checkpoint_are_covered() {
 async fn purges_spare_records_whose_acks_a_crash_has_lost_while_the_group_is_paused() {
     let mut world = World::new(Kind::Owned);
     let process = world.start();
-    sleep(SECOND / 10).await;
+    sleep(STARTUP).await;
     world.publish(10);
     world.drained().await;
-    world.broker.lock().drops_acks = true;
+    world.broker.lock().quirks.drops_acks = true;
     world.publish(5);
     sleep(SECOND / 2).await;
     process.crash().await;
     assert_eq!(world.tally(), [0, 15, 0]);
 
-    world.broker.lock().drops_acks = false;
+    world.broker.lock().quirks.drops_acks = false;
     world.inbox().pause().await.unwrap();
     let process = world.start();
     world.purge().await;
@@ -150,15 +153,15 @@ async fn purges_spare_records_whose_acks_a_crash_has_lost_while_the_group_is_pau
 async fn purges_spare_a_record_that_is_over_a_million_positions_ahead_of_the_acks() {
     const FAR: usize = 1_200_000;
     let mut world = World::new(Kind::Owned);
-    (world.broker.lock().filter, world.broker.lock().drops_acks) = ("m0", true);
+    world.broker.lock().quirks.drops_acks = true;
     let process = world.start();
-    sleep(SECOND / 10).await;
+    sleep(STARTUP).await;
     world.publish(1);
-    world.broker.lock().log.resize(FAR, String::from("other"));
-    world.broker.lock().log.push("far m0".into());
+    world.append_markers(FAR - 1);
+    world.publish(1);
     sleep(SECOND / 2).await;
     process.crash().await;
-    assert_eq!(world.database().backup().effects.len(), 2);
+    assert_eq!(world.total_effects(), 2);
 
     world.inbox().pause().await.unwrap();
     let process = world.start();
@@ -173,7 +176,7 @@ async fn purges_spare_a_gap_that_a_rewind_has_hidden_through_a_pause_and_a_clean
     for kind in KINDS {
         let mut world = World::new(kind);
         world.bill_and_crash(20).await;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         world.inbox().pause().await.unwrap();
         let process = world.start();
         sleep(5 * RETENTION).await;
@@ -195,14 +198,14 @@ async fn purges_spare_first_deliveries_although_the_checkpoint_could_not_be_open
     for is_log in [false, true] {
         let mut world = World::new(Kind::Owned);
         world.bill(10).await;
-        world.database().server.lock().failing_swaps = u32::from(!is_log);
-        world.broker.lock().read_refusal = is_log.then_some(ErrorKind::Unavailable);
+        world.database().quirks.lock().failing_swaps = u32::from(!is_log);
+        world.broker.lock().quirks.read_refusal = is_log.then_some(ErrorKind::Unavailable);
         world.lose_acks_and_crash(5, SECOND / 2).await;
         assert_eq!(world.tally(), [0, 15, 0]);
 
         world.purge().await;
-        world.broker.lock().read_refusal = None;
-        world.broker.lock().drops_acks = false;
+        world.broker.lock().quirks.read_refusal = None;
+        world.broker.lock().quirks.drops_acks = false;
         assert_eq!((world.run().await.duplicates, world.tally()), (5, [0, 15, 0]));
     }
 }
@@ -254,11 +257,11 @@ async fn deliveries_wait_for_a_checkpoint_that_keeps_failing_its_comparison() {
     for kind in KINDS {
         let mut world = World::new(kind);
         world.bill(10).await;
-        world.database().server.lock().failing_swaps = 30;
+        world.database().quirks.lock().failing_swaps = 30;
         world.lose_acks_and_crash(5, 5 * SECOND).await;
 
         world.purge().await;
-        world.broker.lock().drops_acks = false;
+        world.broker.lock().quirks.drops_acks = false;
         world.run().await;
         assert_eq!(world.tally(), [0, 15, 0]);
     }
@@ -267,7 +270,7 @@ async fn deliveries_wait_for_a_checkpoint_that_keeps_failing_its_comparison() {
 #[tokio::test(start_paused = true)]
 async fn consumer_waits_and_says_why_while_the_database_takes_no_checkpoint() {
     let mut world = World::new(Kind::Owned);
-    world.database().server.lock().failing_swaps = u32::MAX;
+    world.database().quirks.lock().failing_swaps = u32::MAX;
     world.publish(5);
     let process = world.start();
     let said = warnings("cannot update the checkpoints", sleep(600 * SECOND)).await;
@@ -277,7 +280,7 @@ async fn consumer_waits_and_says_why_while_the_database_takes_no_checkpoint() {
     );
     assert_eq!(world.tally(), [5, 0, 0]);
 
-    world.database().server.lock().failing_swaps = 0;
+    world.database().quirks.lock().failing_swaps = 0;
     world.drained().await;
     assert_eq!(process.stop().await.processed, 5);
 }
@@ -291,7 +294,7 @@ async fn purges_spare_the_records_of_lost_acks_however_long_the_group_rests() {
         world.purge().await;
 
         // Another purge comes between the consumer's first record and its first checkpoint.
-        world.broker.lock().drops_acks = false;
+        world.broker.lock().quirks.drops_acks = false;
         let process = world.start();
         for _ in 0..100 {
             world.inbox().purge(RETENTION).await.unwrap();

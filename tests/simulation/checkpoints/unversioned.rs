@@ -3,11 +3,12 @@
 use std::collections::HashSet;
 
 use inbox_consumer::Checkpointing;
-use inbox_core::{ErrorKind, MessageId};
+use inbox_core::ErrorKind;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 
+use crate::by_hand::id;
 use crate::doubts::UNACCOUNTED;
 use crate::events::events;
 use crate::random::Random;
@@ -15,10 +16,9 @@ use crate::resharding::{Change, just_restored, replay, reshard};
 use crate::{KINDS, Kind, SECOND, World, seeds};
 
 fn unversioned(kind: Kind, shards: usize) -> World {
-    World {
-        shard_version: None,
-        ..World::with_shards(kind, shards)
-    }
+    let mut world = World::with_shards(kind, shards);
+    world.shard_version = None;
+    world
 }
 
 /// The first shard has lost its part of 40 messages, and the other one has purged the records of the rest.
@@ -28,7 +28,7 @@ async fn restored_after_a_purge(kind: Kind) -> World {
     let backup = world.database().backup();
     world.bill(40).await;
     world.purge().await;
-    world.database().restore(&backup);
+    world.database().restore_dump(&backup);
     world
 }
 
@@ -67,7 +67,7 @@ async fn message_that_its_former_shard_has_purged_does_not_pass_for_a_lost_or_ne
         reshard(&mut world, Change::UnversionedFunction);
         if is_replay {
             world.checkpointing = Checkpointing::StopAtLoss;
-            world.broker.lock().move_to(0);
+            world.move_to(0);
             let ended = tokio::time::timeout(60 * SECOND, world.start().task).await;
             assert!(ended.unwrap().unwrap().is_err());
         } else {
@@ -82,12 +82,12 @@ async fn shard_that_is_down_after_a_crash_does_not_hold_the_others_up() {
     let mut world = unversioned(Kind::Owned, 2);
     world.bill(10).await;
     world.bill_and_crash(10).await;
-    world.inboxes[1].store().server.lock().refusal = Some(ErrorKind::Unavailable);
+    world.inboxes[1].store().quirks.lock().refusal = Some(ErrorKind::Unavailable);
     world.publish(8);
     let process = world.start();
     sleep(10 * SECOND).await;
     assert!(world.tally()[1] > 20);
-    world.inboxes[1].store().server.lock().refusal = None;
+    world.inboxes[1].store().quirks.lock().refusal = None;
     world.settled().await;
     assert_eq!((process.stop().await.unchecked, world.tally()), (0, [0, 28, 0]));
 }
@@ -95,13 +95,12 @@ async fn shard_that_is_down_after_a_crash_does_not_hold_the_others_up() {
 #[tokio::test(start_paused = true)]
 async fn shard_without_messages_can_confirm_those_of_a_busy_one() {
     let world = unversioned(Kind::Owned, 2);
-    let is_for_second = |name: &String| MessageId::new(name).unwrap().as_bytes()[0] % 2 == 1;
-    let names = (0..100_000).map(|number| format!("m{number}"));
-    world.broker.lock().log.extend(names.filter(is_for_second));
+    let is_for_second = |number: &usize| id(*number).as_bytes()[0] % 2 == 1;
+    world.append((0..100_000).filter(is_for_second));
     let process = world.start();
     sleep(4 * SECOND).await;
     process.crash().await;
-    assert!(!world.broker.lock().is_drained());
+    assert!(!world.is_drained());
     assert!(world.inbox().checkpoints().await.unwrap()[0].covers(10));
 }
 
@@ -109,7 +108,7 @@ async fn shard_without_messages_can_confirm_those_of_a_busy_one() {
 async fn replay_stops_where_the_shards_disagree_and_continues_with_a_version() {
     for kind in KINDS {
         let mut world = restored_after_a_purge(kind).await;
-        world.broker.lock().move_to(0);
+        world.move_to(0);
         let error = world.consume(&CancellationToken::new()).await.unwrap_err();
         assert!(error.to_string().contains("shard_version(0)"), "{error}");
         world.shard_version = Some(0);
@@ -123,15 +122,15 @@ async fn backup_does_not_cover_what_another_shard_has_left_out_and_a_replay_has_
     for kind in KINDS {
         let mut world = unversioned(kind, 2);
         world.run().await;
-        let mut first = world.database().backup();
+        let first = world.database().backup();
         world.bill(40).await;
-        first.records.clear();
-        world.database().restore(&first);
+        world.database().restore_dump(&first);
+        world.database().delete_all_records();
         let second = world.inboxes[1].store().backup();
         world.surveyed().await;
         reshard(&mut world, Change::UnversionedFunction);
         replay(&world).await;
-        world.inboxes[1].store().restore(&second);
+        world.inboxes[1].store().restore_dump(&second);
         assert!(world.tally()[0] > 0);
         replay(&world).await;
         assert_eq!(world.tally(), [0, 40, 0], "{kind:?}");
@@ -143,7 +142,7 @@ async fn covered_message_that_only_its_record_confirms_is_skipped_before_a_purge
     let mut world = just_restored(Kind::Owned).await;
     world.shard_version = None;
     let finished = world.tally()[1] as u64;
-    world.broker.lock().move_to(0);
+    world.move_to(0);
     assert_eq!((world.run().await.skipped, world.tally()), (finished, [0, 60, 0]));
 }
 
@@ -154,9 +153,9 @@ async fn careful_consumer_runs_nothing_before_it_has_heard_all_shards() {
         let before = world.tally();
         reshard(&mut world, Change::UnversionedFunction);
         world.checkpointing = Checkpointing::StopAtLoss;
-        world.broker.lock().move_to(0);
-        world.broker.lock().read_refusal = is_log.then_some(ErrorKind::Unavailable);
-        world.inboxes[1].store().server.lock().refusal = (!is_log).then_some(ErrorKind::Unavailable);
+        world.move_to(0);
+        world.broker.lock().quirks.read_refusal = is_log.then_some(ErrorKind::Unavailable);
+        world.inboxes[1].store().quirks.lock().refusal = (!is_log).then_some(ErrorKind::Unavailable);
         let _ = tokio::time::timeout(30 * SECOND, world.consume(&CancellationToken::new())).await;
         assert_eq!(world.tally(), before, "{kind:?}, {is_log}");
     }
@@ -183,7 +182,7 @@ async fn nothing_is_skipped_wrongly_after_any_crashes_purges_restores_and_moves(
                     world.purge().await;
                 }
                 if restores {
-                    database.restore(&backup);
+                    database.restore_dump(&backup);
                     excused.extend((first..world.published).filter(|_| purges));
                 }
                 if moves {
