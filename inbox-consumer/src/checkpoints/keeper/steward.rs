@@ -22,6 +22,9 @@ use crate::checkpoints::servers::{Failure, Reader};
 /// How long surveys may run after a round.
 const SURVEY_TIME: Duration = Duration::from_millis(500);
 
+/// A survey usually gives way to deliveries and gaps. If it has had no turn for this long, it gets one, or purges would give up.
+const SURVEY_STARVATION: Duration = Duration::from_secs(5);
+
 /// The pause after a survey has failed, because a failure can take long.
 const SURVEY_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -77,6 +80,8 @@ struct Steward<'c, 's> {
     /// Whether another log has had the partition's name, and may return.
     has_former_logs: bool,
     survey_due: Instant,
+    /// When the survey has last had a whole turn, or no work.
+    surveyed_at: Instant,
     trouble: Trouble,
 }
 
@@ -98,6 +103,7 @@ pub(super) fn run<'c>(
         contention: 0,
         has_former_logs: false,
         survey_due: Instant::now(),
+        surveyed_at: Instant::now(),
         trouble: Trouble::default(),
     });
     async move {
@@ -116,10 +122,12 @@ impl<'s> Steward<'_, 's> {
     async fn keep(&mut self) -> Result<(), Failure> {
         let (mailbox, mut next) = (Arc::clone(&self.mailbox), Next::AfterPause);
         loop {
+            let began = Instant::now();
             next = match self.step(next).await {
                 Ok(next) => next,
                 Err(failure) => self.fail(failure).await?,
             };
+            self.feed_survey(began.elapsed()).await?;
             if next == Next::AtOnce {
                 tokio::task::yield_now().await;
                 continue;
@@ -130,6 +138,7 @@ impl<'s> Steward<'_, 's> {
             let rest = async {
                 if !mailbox.is_asked() {
                     self.survey().await?;
+                    self.surveyed_at = Instant::now();
                 }
                 mailbox.tick.notified().await;
                 Ok::<_, Failure>(())
@@ -276,6 +285,19 @@ impl<'s> Steward<'_, 's> {
         let mut ledger = Ledger::new(own);
         ledger.passed_unseen(questions.iter().map(Question::position), table.now());
         table.write(ledger.row()).await
+    }
+
+    /// Gives a starving survey about as much time as the last update `took`, because its requests are as slow.
+    async fn feed_survey(&mut self, took: Duration) -> Result<(), Failure> {
+        let has_work = self.partition.survey().is_some_and(|survey| survey.has_work());
+        if has_work && self.surveyed_at.elapsed() < SURVEY_STARVATION {
+            return Ok(());
+        }
+        if has_work {
+            timeout(SURVEY_TIME + took, self.survey()).await.unwrap_or(Ok(()))?;
+        }
+        self.surveyed_at = Instant::now();
+        Ok(())
     }
 
     /// Runs the survey for a while, in turns with those of the other partitions. Cancel safe.

@@ -209,7 +209,7 @@ impl Gap<'_, '_> {
         tracing::warn!(
             group = %self.site.store.group(), partition, position = first,
             "acknowledged messages have no record, and nothing shows that the subscription was moved, so they count as lost. \
-             After a restore or a failover, let the consumer go on. Only if you have moved the subscription past them on purpose, \
+             After a restore or a failover, that is right. Only if you have moved it past them on purpose, \
              run `inbox checkpoints reset` for this group to leave the rest out"
         );
         Ok(false)

@@ -359,16 +359,16 @@ impl<'c, 's> Partition<'c, 's> {
         let Some(watch) = &mut self.watch else {
             return Outcome::Behind;
         };
+        if watch.recognized_at.is_some() {
+            let end = watch.track.undecided_from(look);
+            watch.survey = Survey::plan(watch.survey.take(), ledger.row(), end, self.crew.shards);
+        }
         if rest == Rest::AtOnce && ledger.gap(look, &watch.track).is_some() {
             return Outcome::Behind;
         }
         if look.progress.is_over {
             self.look_away();
             return Outcome::Over;
-        }
-        if watch.recognized_at.is_some() {
-            let end = watch.track.undecided_from(look);
-            watch.survey = Survey::plan(watch.survey.take(), ledger.row(), end, self.crew.shards);
         }
         Outcome::Settled(Box::new(ledger.into_row()))
     }
