@@ -46,7 +46,7 @@ pub(crate) enum Twin {
     NeverRead,
     Purged,
     LeftOut,
-    /// The history breaks an assumption of the guide. The consumer logs an error without a position.
+    /// The history breaks an assumption of the guide. The consumer usually logs an error without a position.
     Assumed,
 }
 
