@@ -16,7 +16,7 @@ use crate::log::one;
 use crate::logs::Logs;
 use crate::{Server, Store, assert_orders, inbox, write};
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Server {
     /// Publishes even orders to `orders.even`, and the others to `orders.odd`.
@@ -118,7 +118,7 @@ pub(crate) async fn durable(context: &Context) -> PullConsumer {
     panic!("the durable consumer is gone");
 }
 
-async fn without_context(context: &Context) -> JetStream {
+pub(crate) async fn without_context(context: &Context) -> JetStream {
     JetStream::new(durable(context).await).unwrap()
 }
 

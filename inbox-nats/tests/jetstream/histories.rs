@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use inbox_consumer::{Checkpointing, Consumer, ConsumerCounts, LiveCounts};
 use inbox_core::{Checkpoint, Inbox, Result};
 use inbox_nats::JetStream;
@@ -19,7 +20,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::checkpoints::{durable, purge};
+use crate::checkpoints::{DAY, durable, purge, without_context};
 use crate::logs::Logs;
 use crate::{Server, Store, assert_orders, inbox, until, write};
 
@@ -85,6 +86,24 @@ impl Server {
         let process = Process::start(self.process(inbox).await);
         process.until_caught_up(self, inbox).await;
         process.stop().await
+    }
+
+    /// Processes so many messages with `invoices`, the earlier name of the durable consumer.
+    async fn process_before_the_rename(&self, inbox: &Inbox<Store>, messages: u64) {
+        let process = Process::start(self.process_of("invoices", "ORDERS", inbox).await);
+        until("the orders", || process.counts.get().processed == messages).await;
+        process.stop().await;
+    }
+
+    async fn process_of(&self, durable: &str, stream: &str, inbox: &Inbox<Store>) -> Consumer<JetStream, Store> {
+        let config = Config {
+            durable_name: Some(durable.into()),
+            ..Config::default()
+        };
+        let stream = self.context.get_stream(stream).await.unwrap();
+        let durable = stream.get_or_create_consumer(durable, config).await.unwrap();
+        let broker = JetStream::new(durable).unwrap().context(self.context.clone());
+        Consumer::new(broker, inbox.clone())
     }
 
     fn volume(&self) -> PathBuf {
@@ -153,15 +172,7 @@ async fn replays_of_two_streams_with_one_name_are_both_skipped() {
 async fn commits_that_are_lost_with_the_checkpoint_of_a_renamed_durable_are_reported() {
     let (server, backup, logs) = (Server::start().await, inbox(), Logs::collect());
     server.publish_both(0..100).await;
-    let earlier = Config {
-        durable_name: Some("invoices".into()),
-        ..Config::default()
-    };
-    let earlier = server.context.create_consumer_on_stream(earlier, "ORDERS").await;
-    let broker = JetStream::new(earlier.unwrap()).unwrap();
-    let process = Process::start(Consumer::new(broker.context(server.context.clone()), backup.clone()));
-    until("the first orders", || process.counts.get().processed == 100).await;
-    process.stop().await;
+    server.process_before_the_rename(&backup, 100).await;
 
     server.configure(json!({})).await;
     server.publish_both(100..200).await;
@@ -174,6 +185,117 @@ async fn commits_that_are_lost_with_the_checkpoint_of_a_renamed_durable_are_repo
     server.create_again(json!({})).await;
     server.catch_up(&backup).await;
     assert_orders(&backup, 0..200);
+}
+
+#[tokio::test]
+async fn commits_that_are_lost_before_a_renamed_durable_continues_are_reported_from_the_first() {
+    for renamed_after in [100, 200, 299, 300] {
+        let (server, inbox, logs) = (Server::start().await, inbox(), Logs::collect());
+        server.publish_both(0..100).await;
+        server.process_before_the_rename(&inbox, 100).await;
+        let backup = inbox.store().backup();
+
+        server.publish_both(100..renamed_after).await;
+        server
+            .process_before_the_rename(&inbox, u64::from(renamed_after) - 100)
+            .await;
+        let from = |position| json!({"deliver_policy": "by_start_sequence", "opt_start_seq": position});
+        server.configure(from(renamed_after + 1)).await;
+        server.publish_both(renamed_after..300).await;
+        server.catch_up(&inbox).await;
+        assert_eq!(logs.count(&["ERROR"]), 0, "{renamed_after}");
+
+        inbox.store().restore(&backup);
+        let counts = server.catch_up(&inbox).await;
+        assert_eq!((counts.processed, counts.unchecked), (0, 200), "{renamed_after}");
+        assert_eq!(logs.count(&["ERROR", "position=101 "]), 1, "{renamed_after}");
+
+        server.create_again(from(101)).await;
+        server.catch_up(&inbox).await;
+        assert_orders(&inbox, 0..300);
+    }
+}
+
+#[tokio::test]
+async fn old_messages_of_a_mirror_cause_a_warning_with_and_without_checkpoints() {
+    const RETENTION: Duration = Duration::from_secs(1);
+    for checkpointing in [Checkpointing::Off, Checkpointing::On] {
+        let (server, inbox, logs) = (Server::with_durable(json!({})).await, inbox(), Logs::collect());
+        let mirror = json!({"name": "MIRROR", "mirror": {"name": "ORDERS"}});
+        server.ask("STREAM.CREATE.MIRROR", mirror).await;
+        server.publish_both(0..20).await;
+        server.catch_up(&inbox).await;
+        purge(&inbox).await;
+        // The age of a message goes by the real clock.
+        sleep(2 * RETENTION).await;
+
+        let consumer = server.process_of("billing", "MIRROR", &inbox).await;
+        let process = Process::start(consumer.retention(RETENTION).checkpoints(checkpointing));
+        until("the repeated orders", || process.counts.get().processed == 20).await;
+        process.stop().await;
+        let warnings = logs.count(&["WARN", "older than the retention"]);
+        assert_eq!(warnings, 1, "{checkpointing:?}");
+    }
+}
+
+/// Starts a service at the end of a stream, and returns how many messages it has counted as unchecked.
+async fn start_at_the_end(processes: usize, has_context: bool, has_backlog: bool, has_retention: bool) -> u64 {
+    let (server, inbox) = (Server::start().await, inbox());
+    server.publish_both(0..200).await;
+    server.configure(json!({"deliver_policy": "new"})).await;
+    let backlog_end = if has_backlog { 230 } else { 200 };
+    server.publish_both(200..backlog_end).await;
+
+    let mut consumers = Vec::new();
+    for _ in 0..processes {
+        let mut broker = without_context(&server.context).await;
+        if has_context {
+            broker = broker.context(server.context.clone());
+        }
+        let mut consumer = Consumer::new(broker, inbox.clone()).batch(5);
+        if has_retention {
+            consumer = consumer.retention(DAY);
+        }
+        consumers.push(consumer);
+    }
+    let processes: Vec<_> = consumers.into_iter().map(Process::start).collect();
+    // Without a context, the first checkpoint needs a message.
+    if has_context || has_backlog {
+        processes[0].until_caught_up(&server, &inbox).await;
+    }
+    server.publish_both(backlog_end..260).await;
+    processes[0].until_caught_up(&server, &inbox).await;
+
+    let mut unchecked = 0;
+    for process in processes {
+        unchecked += process.stop().await.unchecked;
+    }
+    unchecked += server.catch_up(&inbox).await.unchecked;
+    assert_orders(&inbox, 200..260);
+    unchecked
+}
+
+async fn starts_at_the_end_report_no_loss(processes: usize) {
+    let logs = Logs::collect();
+    let starts = (0..8).map(async |bits| {
+        let [has_context, has_backlog, has_retention] = [1, 2, 4].map(|bit| bits & bit != 0);
+        let unchecked = start_at_the_end(processes, has_context, has_backlog, has_retention).await;
+        (unchecked > 0)
+            .then(|| format!("{unchecked}: context {has_context}, backlog {has_backlog}, retention {has_retention}"))
+    });
+    let alerts: Vec<_> = join_all(starts).await.into_iter().flatten().collect();
+    assert!(alerts.is_empty(), "{alerts:#?}");
+    assert_eq!(logs.count(&["ERROR"]), 0);
+}
+
+#[tokio::test]
+async fn new_service_that_begins_at_the_end_reports_no_loss() {
+    starts_at_the_end_report_no_loss(1).await;
+}
+
+#[tokio::test]
+async fn two_new_processes_that_begin_at_the_end_report_no_loss() {
+    starts_at_the_end_report_no_loss(2).await;
 }
 
 #[tokio::test]
