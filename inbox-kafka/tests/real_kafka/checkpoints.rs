@@ -14,6 +14,8 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::oneshot;
 
+use crate::histories::start;
+use crate::monitoring::has_logged;
 use crate::protocols::{Protocol, with_both_protocols};
 use crate::server::SERVER;
 use crate::support::{PATIENCE, Topic, eventually, numbers, progress, receive};
@@ -280,6 +282,39 @@ fn lost_commits_are_read_again_across_transactions() {
             assert_eq!(database.consume(&topic).await, (0, reread));
             database.assert_effects(0..15);
         }
+    });
+}
+
+#[test]
+fn commits_that_are_lost_before_another_group_id_takes_over_are_reported() {
+    with_both_protocols(async |protocol| {
+        let (mut topic, database) = (protocol.topic(1, &[]), Database::new(Vec::new()));
+        topic.fill(0..100, 1).await;
+        let (stop, run) = start(&database, topic.broker(), DAY, None);
+        eventually("an open checkpoint", async || {
+            let checkpoints = database.0.checkpoints().await.unwrap();
+            checkpoints.iter().any(|one| one.is_open && one.next == 100)
+        })
+        .await;
+        let backup = database.0.store().backup();
+        topic.fill(100..200, 1).await;
+        eventually("the old group's last commit", async || topic.offsets(0).0 == 200).await;
+        drop(stop);
+        run.await.unwrap().unwrap();
+
+        topic.config.set("group.id", format!("{}_renamed", topic.name));
+        topic.move_to(200, "").await;
+        topic.fill(200..300, 1).await;
+        database.catch_up(&topic, 1).await;
+        assert!(!has_logged(&["ERROR", &topic.name]));
+
+        database.0.store().restore(&backup);
+        database.catch_up(&topic, 1).await;
+        assert!(has_logged(&["ERROR", &topic.name, "position=100 "]));
+
+        topic.move_to(100, "").await;
+        database.catch_up(&topic, 1).await;
+        database.assert_effects(0..300);
     });
 }
 

@@ -4,16 +4,19 @@ use std::ops::Range;
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer, ConsumerCounts};
+use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{Error, MessageId, Result};
 use inbox_kafka::Kafka;
+use inbox_test_servers::Proxy;
 use rdkafka::admin::{AdminOptions, NewPartitions};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::checkpoints::{Database, admin, delete, lose_offsets, read};
+use crate::monitoring::has_logged;
 use crate::protocols::{Protocol, concurrently, with_both_protocols};
 use crate::server::SERVER;
 use crate::support::{PATIENCE, Topic, eventually, publish};
@@ -127,14 +130,15 @@ enum Obstacle {
 }
 
 /// Starts a consumer that never finishes the message `stuck`. It stops when the sender is dropped.
-fn start(
+pub(crate) fn start(
     database: &Database,
     broker: Kafka,
+    retention: Duration,
     stuck: Option<usize>,
 ) -> (oneshot::Sender<()>, JoinHandle<Result<ConsumerCounts>>) {
     let (stop, stopped) = oneshot::channel();
     let consumer = Consumer::new(broker, database.0.clone())
-        .retention(RETENTION)
+        .retention(retention)
         .shutdown_timeout(Duration::from_secs(5))
         .until(async { stopped.await.unwrap_or_default() });
     let run = consumer.run(async move |tx, message| {
@@ -159,7 +163,7 @@ fn purge_does_not_wait_for_ever_for_a_checkpoint_that_cannot_advance() {
                 let dropped = Protocol::Classic.topic(1, &[]);
                 dropped.fill(100..200, 1).await;
                 let both = Kafka::new(&topic.config, &[&topic.name, &dropped.name]).unwrap();
-                let (stop, run) = start(&database, both, Some(150));
+                let (stop, run) = start(&database, both, RETENTION, Some(150));
                 eventually("work in both topics", async || database.effects().contains(&149)).await;
                 drop(stop);
                 run.await.unwrap().unwrap();
@@ -175,7 +179,7 @@ fn purge_does_not_wait_for_ever_for_a_checkpoint_that_cannot_advance() {
             }
         }
 
-        let (stop, run) = start(&database, topic.broker(), None);
+        let (stop, run) = start(&database, topic.broker(), RETENTION, None);
         topic.fill(10..20, 1).await;
         eventually("the new messages", async || database.effects().contains(&19)).await;
         eventually("the purge of their records", async || {
@@ -188,4 +192,60 @@ fn purge_does_not_wait_for_ever_for_a_checkpoint_that_cannot_advance() {
         drop(stop);
         run.await.unwrap().unwrap();
     });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_replica_does_not_purge_what_the_repair_of_a_closed_checkpoint_needs() {
+    const RETENTION: Duration = Duration::from_secs(8);
+    const STAGGER: Duration = Duration::from_millis(1_500);
+    let (topic, database) = (Protocol::Classic.topic(1, &[]), Database::new(Vec::new()));
+    let notes = async || {
+        let table = CheckpointTable::read(database.0.store(), database.0.group()).await;
+        table.unwrap().notes().unwrap()
+    };
+    topic.fill(0..50, 1).await;
+    let (stop, run) = start(&database, topic.broker(), RETENTION, None);
+    eventually("the purge of a canary", async || {
+        sleep(RETENTION / 16).await;
+        database.0.purge(RETENTION).await.unwrap();
+        notes().await.canary_died_at.is_some()
+    })
+    .await;
+    drop(stop);
+    run.await.unwrap().unwrap();
+    topic.fill(50..100, 1).await;
+    database.consume(&topic).await;
+    assert!(!database.0.checkpoints().await.unwrap()[0].is_open);
+    let backup = database.0.store().backup();
+    let restore_at = Instant::now() + RETENTION.mul_f64(0.7);
+
+    topic.fill(100..200, 1).await;
+    database.consume(&topic).await;
+    sleep_until(restore_at).await;
+    database.0.store().restore(&backup);
+
+    // A group takes seconds to form in production, so the second replica purges before the first has a partition.
+    let address = SERVER.address();
+    let (host, port) = address.split_once(':').unwrap();
+    let proxy = Proxy::before(host, port.parse().unwrap());
+    proxy.silence(true);
+    let mut config = topic.config.clone();
+    config.set("bootstrap.servers", format!("127.0.0.1:{}", proxy.port()));
+    let replica = || start(&database, Kafka::new(&config, &[&topic.name]).unwrap(), RETENTION, None);
+    let last_canary = notes().await.canaries.pop();
+    let first = replica();
+    sleep(STAGGER).await;
+    eventually("a new canary", async || notes().await.canaries.pop() != last_canary).await;
+    let second = replica();
+    sleep(STAGGER).await;
+    proxy.silence(false);
+
+    let has_error = || has_logged(&["ERROR", &topic.name]);
+    eventually("the repair", async || database.effects().len() >= 200 || has_error()).await;
+    for (stop, run) in [first, second] {
+        drop(stop);
+        assert_eq!(run.await.unwrap().unwrap().unchecked, 0);
+    }
+    assert!(!has_error());
+    database.assert_effects(0..200);
 }
