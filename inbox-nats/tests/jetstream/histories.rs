@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use inbox_consumer::{Checkpointing, Consumer, ConsumerCounts, LiveCounts};
+use inbox_consumer::{Broker, Checkpointing, Consumer, ConsumerCounts, LiveCounts};
 use inbox_core::{Checkpoint, Inbox, Result};
 use inbox_nats::JetStream;
 use inbox_nats::async_nats;
@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::checkpoints::{DAY, durable, purge, without_context};
+use crate::log::one;
 use crate::logs::Logs;
 use crate::{Server, Store, assert_orders, inbox, until, write};
 
@@ -296,6 +297,33 @@ async fn new_service_that_begins_at_the_end_reports_no_loss() {
 #[tokio::test]
 async fn two_new_processes_that_begin_at_the_end_report_no_loss() {
     starts_at_the_end_report_no_loss(2).await;
+}
+
+/// Only the process with the very first delivery knows where the durable consumer has begun.
+#[tokio::test]
+async fn new_process_reports_no_loss_if_a_slower_one_has_had_the_first_delivery() {
+    for has_context in [true, false] {
+        let (server, inbox, logs) = (Server::start().await, inbox(), Logs::collect());
+        server.publish_both(0..200).await;
+        server.configure(json!({"deliver_policy": "new"})).await;
+        server.publish_both(200..230).await;
+        let slower = server.broker().await;
+        let first = one(&slower).await;
+
+        let mut broker = without_context(&server.context).await;
+        if has_context {
+            broker = broker.context(server.context.clone());
+        }
+        let process = Process::start(Consumer::new(broker, inbox.clone()).retention(DAY));
+        until("the other orders", || process.counts.get().processed == 29).await;
+        // Time for a survey while that message has no record.
+        sleep(Duration::from_secs(3)).await;
+        slower.nack(&first.receipt, Duration::ZERO).await.unwrap();
+        process.until_caught_up(&server, &inbox).await;
+        let unchecked = process.stop().await.unchecked;
+        assert_eq!((unchecked, logs.count(&["ERROR"])), (0, 0), "{has_context}");
+        assert_orders(&inbox, 200..230);
+    }
 }
 
 #[tokio::test]
