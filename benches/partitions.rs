@@ -48,20 +48,31 @@ async fn main() {
 
     let mut many = Topic::create(partitions);
     println!("seconds with {partitions} partitions; checkpoints may add 3 until the first message");
-    println!("      restart: first    all    rebalance: first");
+    println!(
+        "      restart: first    all    rebalance: first    busy stop   then first    slowest first    most left open"
+    );
     for checkpointing in [Checkpointing::Off, Checkpointing::On] {
         let group = Group::new(&pool, checkpointing);
         group.catch_up(&mut many).await.stop().await;
         let mut times = Vec::new();
+        let mut open = group.open_checkpoints().await;
+        let mut slowest = Duration::ZERO;
         for _ in 0..rounds {
-            times.push(group.restart_and_rebalance(&mut many).await);
+            let [first, all, rebalance] = group.restart_and_rebalance(&mut many).await;
+            open = open.max(group.open_checkpoints().await);
+            let stop = group.stop_after_work(&mut many).await;
+            open = open.max(group.open_checkpoints().await);
+            let then_first = group.restart(&mut many).await;
+            slowest = slowest.max(first).max(then_first);
+            times.push([first, all, rebalance, stop, then_first]);
         }
-        let [first, all, rebalance] = [0, 1, 2].map(|column| {
+        let slowest = slowest.as_secs_f64();
+        let [first, all, rebalance, stop, then_first] = [0, 1, 2, 3, 4].map(|column| {
             times.sort_by_key(|row| row[column]);
             times[times.len() / 2][column].as_secs_f64()
         });
         println!(
-            "{:<4} {first:>15.2} {all:>6.2} {rebalance:>19.2}",
+            "{:<4} {first:>15.2} {all:>6.2} {rebalance:>19.2} {stop:>12.2} {then_first:>12.2} {slowest:>16.2} {open:>17}",
             format!("{checkpointing:?}")
         );
     }
@@ -211,6 +222,31 @@ impl Group {
         self.settle(topic).await;
         tokio::join!(first.stop(), second.stop());
         [first_message, all, has_message - began]
+    }
+
+    /// Stops a process while the checkpoints of all its partitions are behind, and returns how long that takes.
+    async fn stop_after_work(&self, topic: &mut Topic) -> Duration {
+        topic.publish().await;
+        let process = self.start(topic);
+        let began = process.until(topic.partitions.into()).await;
+        process.stop().await;
+        began.elapsed()
+    }
+
+    /// Returns the time from a start to the first message.
+    async fn restart(&self, topic: &mut Topic) -> Duration {
+        topic.publish().await;
+        let (began, process) = (Instant::now(), self.start(topic));
+        let first_message = process.until(1).await - began;
+        self.settle(topic).await;
+        process.stop().await;
+        first_message
+    }
+
+    /// After a clean stop, there should be none.
+    async fn open_checkpoints(&self) -> usize {
+        let checkpoints = self.inbox.checkpoints().await.unwrap();
+        checkpoints.iter().filter(|one| one.is_open).count()
     }
 }
 
