@@ -419,7 +419,9 @@ impl World {
             Action::ChangeFilter => {
                 let filter = random.pick(&["", "a", "b"]);
                 server.durable(&self.subscription).filter = filter;
-                format!("to {filter:?}")
+                let mut left_out = self.truth.lock().entries.clone();
+                left_out.retain(|entry| !entry.is_selected_by(filter));
+                return self.truth.lock().acted(action, left_out, &format!("to {filter:?}"));
             }
             Action::Rename => {
                 let (name, continues) = (format!("{}+", self.subscription), random.one_in(2));

@@ -138,7 +138,7 @@ impl<'f> Case<'f> {
         self.happened_since(self.start(), actions)
     }
 
-    /// Returns whether one of these actions has taken the entry from the log.
+    /// Returns whether one of these actions has taken the entry from the log, or from what the subscription selects.
     fn was_taken_since(self, time: Instant, actions: &[Action]) -> bool {
         self.steps_since(time, actions)
             .any(|step| step.entries.contains(&self.entry))
@@ -148,6 +148,21 @@ impl<'f> Case<'f> {
     fn was_passed_since(self, time: Instant, actions: &[Action]) -> bool {
         self.steps_since(time, actions)
             .any(|step| Some(self.entry.position) < step.position)
+    }
+
+    /// Returns whether the log has lost the place of an owner's offset, so that this has begun again behind the entry.
+    fn was_reset_since(self, time: Instant) -> bool {
+        let was_unread = |step: &Step, one: &Entry| {
+            self.facts
+                .acks
+                .get(&(Service::Blue, one.serial))
+                .is_none_or(|(first, _)| step.at < *first)
+        };
+        let mut expiries = self
+            .steps_since(time, &[Action::Expire])
+            .filter(|step| Some(self.entry.position) < step.position);
+        self.was_passed_since(time, &[Action::Cut])
+            || expiries.any(|step| step.entries.iter().any(|one| was_unread(step, one)))
     }
 
     fn is_owned(self) -> bool {
@@ -310,11 +325,15 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -
     let is_deleted = case.was_taken_since(since, &[Expire]) || facts.setting.kind == Kind::WorkQueue;
     // Without its acks, a log that begins later is all that the broker shows.
     let has_lost_acks = happened(&[SwapVolume, Replay, Move, Damage, Rename, ChangeFilter]);
-    let was_passed =
-        case.was_passed_since(since, &[Move, Damage]) || (case.is_owned() && case.was_passed_since(since, &[Cut]));
+    let was_moved = case.was_passed_since(since, &[Move, Damage]) || happened(&[Rename]);
+    let was_passed = case.was_passed_since(since, &[Move, Damage]) || (case.is_owned() && case.was_reset_since(since));
     let was_passed_by_green = case.is_owned() && case.was_passed_by_green();
     // The backup had left it out, and a rewind has been undone with its effect.
     let was_left_out = facts.acks[&(Service::Blue, entry.serial)].0 < loss.done_at
+        || loss.is_repeated
+        || loss
+            .rested_at
+            .is_some_and(|rest| facts.published_at[entry.serial] < rest)
         || case
             .steps_since(case.start(), &[Begin, Move, Damage])
             .any(|step| step.at < loss.done_at && Some(entry.position) < step.position);
@@ -341,14 +360,16 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -
             is_deleted && (has_lost_acks || is_unknown),
             (Excuse::MessagesDeleted, Nothing(Twin::NeverPublished)),
         ),
-        (!is_read, (Excuse::SubscriptionChanged, Nothing(Twin::NeverRead))),
+        (
+            !is_read || case.was_taken_since(since, &[ChangeFilter]),
+            (Excuse::SubscriptionChanged, Nothing(Twin::NeverRead)),
+        ),
         (
             was_left_out && happened(&[Replay, Move]),
             (Excuse::SubscriptionChanged, Nothing(Twin::LeftOut)),
         ),
         (
-            (is_unknown && (was_passed || happened(&[Rename])))
-                || (was_passed && happened(&[Cut, SwapVolume]) && happened(&[Move, Damage])),
+            (is_unknown && (was_passed || was_moved)) || (was_moved && happened(&[Cut, SwapVolume])),
             (Excuse::NoCheckpoint, Nothing(Twin::LeftOut)),
         ),
         (

@@ -82,6 +82,8 @@ pub(crate) struct Loss {
     pub(crate) backup_at: Instant,
     pub(crate) own_backup_at: Instant,
     place: Place,
+    /// Whether an earlier restore has lost it too.
+    pub(crate) is_repeated: bool,
     pub(crate) rested_at: Option<Instant>,
     pub(crate) known_partitions: usize,
 }
@@ -300,6 +302,7 @@ impl Facts {
                 backup_at: backup.taken_at.unwrap(),
                 own_backup_at: backup.taken_at.unwrap(),
                 place,
+                is_repeated: self.losses.contains_key(&(place.0, *id)),
                 rested_at: backup.rested_at,
                 known_partitions: backup.known_partitions,
             };
@@ -528,6 +531,7 @@ impl Facts {
         let is_rewound = last.is_some_and(|step| step.action == Action::Rewind);
         let has_logged = |kind| self.alarms.iter().any(|alarm| alarm.kind == kind);
         match excuse {
+            Excuse::Operator => true,
             Excuse::OtherName => self.setting.retention.is_none() || has_logged(Kind::OldMessage),
             // The error that has asked for the rewind says that it repeats messages whose records were purged.
             _ if is_rewound => has_logged(Kind::Missing) || self.was_logged(Kind::InDoubt, self.began_at, entry),

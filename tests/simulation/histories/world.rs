@@ -222,6 +222,10 @@ impl World {
             self.ended(ended);
         }
         self.ensure_process();
+        // A gap that a move has left behind is given up only after a while, unless the broker says where the move has ended.
+        if self.setting.hides_start && !self.cluster.lock().damaged.is_empty() {
+            self.calm_from = Instant::now() + REST_AFTER_OUTAGE;
+        }
         loop {
             self.drain().await;
             let commits = self.truth.lock().runs();

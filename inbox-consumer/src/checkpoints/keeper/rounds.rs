@@ -19,7 +19,7 @@ use crate::sightings::{Sighting, Sightings};
 /// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
 const NOTE_ATTEMPTS: usize = 5;
 
-/// The pause between two updates of the notes is at least this many times as long as one.
+/// The pause between two updates of the notes is this many times as long as one, within limits.
 const PAUSE_PER_UPDATE: u32 = 4;
 
 /// Only the rounds that begin after some moment.
@@ -201,7 +201,9 @@ impl<'s> Rounds<'s> {
             self.seal.after(self.seal.ticket(), site, table.now(), named).await?;
         }
         // Checkpoints wait for this, so it must not take all the time of a slow database.
-        let pause = notes::interval(site.retention).max(PAUSE_PER_UPDATE * began.elapsed());
+        // But with too few canaries, a gap could only be reported.
+        let usual = notes::interval(site.retention);
+        let pause = (PAUSE_PER_UPDATE * began.elapsed()).clamp(usual, 2 * usual);
         upkeep.notes_due = Instant::now() + pause.min(GroupNotes::INTERVAL);
         Ok(())
     }

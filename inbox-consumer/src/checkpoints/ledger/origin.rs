@@ -90,7 +90,9 @@ impl Ledger {
             let from = predecessor.map_or(own_from, |earlier| own_from.min(explained_until(earlier)));
             row.add_unsurveyed(start.min(from)..row.next, look.now);
             let end = row.next.min(look.frontier());
-            this.leave_unexplained(from..end, others.is_empty());
+            // Acks with an unknown name are from consumers with checkpoints, so they are not those of an older version here.
+            let may_be_purged = others.is_empty() && progress.foreign_until == 0;
+            this.leave_unexplained(from..end, may_be_purged);
             if let Some(predecessor) = predecessor {
                 this.inherit(predecessor);
             }

@@ -105,8 +105,11 @@ impl Gap<'_, '_> {
             Some(first) => self.excuse(first).await?.map(|reason| (first.receipt, reason)),
             None => None,
         };
-        if verdict.is_some() {
-            self.ledger.gap_left(end, verdict);
+        if let Some((first, reason)) = verdict {
+            // Without a version, a message that belongs to another shard now may have been lost here.
+            let earlier = foreign.first().filter(|_| self.shards.lack_a_version());
+            let first = earlier.map_or(first, |one| first.min(one.position()));
+            self.ledger.gap_left(end, Some((first, reason)));
         } else if was_moved {
             // Messages of other shards may be left out too, and only a survey looks at their records.
             self.ledger.gap_left(excerpt.end, None);

@@ -133,6 +133,10 @@ impl Shards {
         self.several.sort_by_records(messages).await
     }
 
+    pub(super) fn lack_a_version(&self) -> bool {
+        self.kind == Kind::Unversioned
+    }
+
     /// Returns what a survey knows of the other shards, or `None` if there are none.
     pub(super) fn others(&self) -> Option<OtherShards> {
         (self.kind != Kind::Alone).then(|| OtherShards::new(Arc::clone(&self.several), self.kind == Kind::Versioned))
