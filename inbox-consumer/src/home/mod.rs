@@ -132,8 +132,8 @@ impl<S: Transactions> Home<S> {
             tracing::warn!(
                 group = %self.shards[0].group(),
                 shard = position,
-                "another shard keeps schedules and rate limits now, because the former one is not in this list; check \
-                 whether a run was due before this moment and has not happened"
+                "another shard keeps schedules and rate limits now, because the former one is not in this list, or was \
+                 restored to before it was chosen; check whether a run was due before this moment and has not happened"
             );
         }
         Ok(is_written)

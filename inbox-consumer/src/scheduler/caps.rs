@@ -4,11 +4,12 @@
 //! that second has passed, it joins the route's [line](crate::line) in the store.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::job::{Job, Task};
+use crate::job::{Company, Job, Task};
 use crate::policy::Cap;
 
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
@@ -29,7 +30,8 @@ pub(crate) struct Caps {
 struct Route {
     most: usize,
     reason: String,
-    running: usize,
+    /// Each [`Permit`] has a copy.
+    places: Arc<()>,
     /// When each seat ends, by the arrival of its job. That job may have left.
     seats: BTreeMap<u64, Instant>,
     /// The recent time per run, or zero if that is unknown.
@@ -38,6 +40,11 @@ struct Route {
     has_line: bool,
     /// How many messages were called and have not come yet, and until when they are expected.
     expected: Option<(usize, Instant)>,
+}
+
+/// Counts towards a cap until it is dropped.
+pub(crate) struct Permit {
+    _copy: Arc<()>,
 }
 
 /// What a route can do with messages from its line.
@@ -51,7 +58,7 @@ impl Caps {
         let route = |cap: &Cap| Route {
             most: cap.most,
             reason: cap.reason.clone(),
-            running: 0,
+            places: Arc::default(),
             seats: BTreeMap::new(),
             per_run: Duration::ZERO,
             has_line: false,
@@ -72,9 +79,10 @@ impl Caps {
         }
     }
 
+    /// A job that runs alone waits for all others anyway, and would lose that mark in the line.
     pub(super) fn is_full<T>(&self, job: &Job<T>) -> bool {
-        job.cap()
-            .is_some_and(|cap| self.routes[cap].running >= self.routes[cap].most)
+        let cap = job.cap().filter(|_| job.company != Company::Alone);
+        cap.is_some_and(|cap| self.routes[cap].running() >= self.routes[cap].most)
     }
 
     /// Decides for a job whose route is full. Returns the end of its seat, or else gives it the task to join the line.
@@ -94,18 +102,18 @@ impl Caps {
         None
     }
 
-    /// Gives a job a place, if it needs one. Returns its cap.
-    pub(super) fn start<T>(&mut self, job: &mut Job<T>) -> Option<usize> {
+    /// Gives a job a place, if it needs one.
+    pub(super) fn start<T>(&mut self, job: &mut Job<T>) -> Option<Permit> {
         let cap = job.cap()?;
         job.is_seated = false;
         self.routes[cap].seats.remove(&job.arrival);
-        self.routes[cap].running += 1;
-        Some(cap)
+        Some(Permit {
+            _copy: Arc::clone(&self.routes[cap].places),
+        })
     }
 
     pub(super) fn finish(&mut self, cap: usize, took: Duration) {
         let route = &mut self.routes[cap];
-        route.running -= 1;
         route.per_run = took.max((7 * route.per_run + took) / 8);
     }
 
@@ -119,7 +127,7 @@ impl Caps {
         let route = &mut self.routes[cap];
         route.seats.retain(|_, end| now < *end);
         route.expected.take_if(|(_, until)| *until <= now);
-        let present = route.running + route.seats.len() + route.expected.map_or(0, |(count, _)| count);
+        let present = route.running() + route.seats.len() + route.expected.map_or(0, |(count, _)| count);
         let page = route.runs_in(SUPPLY).min(MOST_SEATS / 2);
         let messages = route.most.saturating_add(page).saturating_sub(present);
         Room {
@@ -144,6 +152,10 @@ impl Caps {
 }
 
 impl Route {
+    fn running(&self) -> usize {
+        Arc::strong_count(&self.places) - 1
+    }
+
     const fn expect_fewer(&mut self, messages: usize) {
         if let Some((expected, _)) = &mut self.expected {
             *expected = expected.saturating_sub(messages);

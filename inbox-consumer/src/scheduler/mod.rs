@@ -28,7 +28,7 @@ use std::time::Duration;
 use inbox_core::MessageId;
 use tokio::time::Instant;
 
-pub(crate) use self::caps::{Caps, Room};
+pub(crate) use self::caps::{Caps, Permit, Room};
 use self::copies::Copies;
 use self::key_queue::KeyQueue;
 use self::load::BySource;
@@ -103,6 +103,8 @@ pub(crate) struct Turn {
     company: Company,
     /// The cap under which its only job has a place.
     cap: Option<usize>,
+    /// The worker drops it before it waits for a shard, so that the route goes on in the others.
+    pub(crate) permit: Option<Permit>,
 }
 
 /// The result of a batch. Jobs that are in neither list have left the consumer.
@@ -309,7 +311,9 @@ impl<T> Scheduler<T> {
             company,
             shard,
             cap,
+            permit,
         } = finished.turn;
+        drop(permit);
         self.running.finish(source, shard);
         self.held[source] -= load;
         self.aside_until = self.aside_until.max(finished.aside_until);
@@ -505,7 +509,8 @@ impl<T> Scheduler<T> {
         if batch.jobs.is_empty() {
             return self.collect(self.next_source()?, now);
         }
-        batch.turn.cap = self.caps.start(&mut batch.jobs[0]);
+        batch.turn.cap = batch.jobs[0].cap();
+        batch.turn.permit = self.caps.start(&mut batch.jobs[0]);
         batch.turn.ids = self.copies.start(&batch.jobs);
         Some(batch)
     }
@@ -521,6 +526,7 @@ impl<T> Batch<T> {
             load: Load::default(),
             company: Company::AtMost(usize::MAX),
             cap: None,
+            permit: None,
         };
         Self { jobs: Vec::new(), turn }
     }

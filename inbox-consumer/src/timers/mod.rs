@@ -26,7 +26,7 @@ use self::clock::Clock;
 use self::firing::since;
 use self::lateness::Lateness;
 pub(crate) use self::requests::Request;
-use self::round::PAUSE_AFTER_REFUSAL;
+use self::round::{PAUSE_AFTER_REFUSAL, Visits};
 pub(crate) use self::slots::Slots;
 use self::turn::Turn;
 pub(crate) use self::visit::Moment;
@@ -177,9 +177,15 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
 
     /// Fires some due timers, and returns the pause until the next round.
     async fn fire(&self, position: usize, slots: &Slots<'_, S>) -> Result<Duration> {
-        let Parts { options, home, .. } = &*self.parts;
-        let is_home = home.known().is_none_or(|home| home == position);
-        let round = slots.fire_due(is_home).await?;
+        let Parts {
+            options, home, shards, ..
+        } = &*self.parts;
+        let visits = match home.known() {
+            _ if shards.iter().any(|shard| !shard.health.is_available()) => Visits::Nowhere,
+            Some(home) if home != position => Visits::InAnotherShard,
+            Some(_) | None => Visits::Here,
+        };
+        let round = slots.fire_due(visits).await?;
         self.lateness.note(round.lateness);
         if round.calls_for_a_visit {
             self.visit_is_wanted.notify_one();

@@ -37,9 +37,17 @@ pub(super) struct Round {
     pub(super) calls_for_a_visit: bool,
 }
 
+/// Where the schedules are visited.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Visits {
+    Here,
+    InAnotherShard,
+    /// A shard is down, so a slot without visits may still be declared.
+    Nowhere,
+}
+
 impl<S: Transactions> Slots<'_, S> {
-    /// `is_home` says whether this shard keeps the schedules.
-    pub(super) async fn fire_due(&self, is_home: bool) -> Result<Round> {
+    pub(super) async fn fire_due(&self, visits: Visits) -> Result<Round> {
         let take = Take::new(BATCH, LEASE).bytes(4 << 20).isolates_interrupted(false);
         let taken = answer(self.inbox, self.store.take_batch(&self.group, take)).await?;
         let mut round = Round {
@@ -53,8 +61,9 @@ impl<S: Transactions> Slots<'_, S> {
         for (row, plan) in rows.iter().zip(plans) {
             match plan {
                 Ok(Some(firing)) => firings.push(firing),
+                Ok(None) if visits == Visits::Nowhere => self.keep_without_a_pass(row).await?,
                 Ok(None) if !self.declares(row) => self.pass_on_undeclared(row).await?,
-                Ok(None) if !is_home => self.pass_on_moved(row).await?,
+                Ok(None) if visits == Visits::InAnotherShard => self.pass_on_moved(row).await?,
                 Ok(None) => {
                     round.calls_for_a_visit = true;
                     self.give_back(row, "", PASS_PAUSE.pause_after(1)).await?;
@@ -104,6 +113,14 @@ impl<S: Transactions> Slots<'_, S> {
     fn declares(&self, row: &PendingMessage) -> bool {
         let name = &row.message.original_id;
         self.schedules.iter().any(|schedule| schedule.name() == name)
+    }
+
+    async fn keep_without_a_pass(&self, row: &PendingMessage) -> Result<()> {
+        let (lease, why) = ([row.message.lease()], "it waits until all shards answer");
+        let postpone = self
+            .store
+            .postpone_batch(&self.group, &lease, why, PASS_PAUSE.pause_after(1));
+        answer(self.inbox, postpone).await.map(drop)
     }
 
     /// Operators would otherwise see a schedule here that is always late.

@@ -13,6 +13,10 @@ use crate::limits::Limits;
 /// A message in the line of a cap is due after this time if nobody calls it, as after a deployment has removed the cap.
 const HINT: Duration = Duration::from_secs(10 * 60);
 
+/// The hints for what the default of `Pending::bring_forward` cannot call: a retry, and any message without checkpoints.
+const HINT_OF_A_RETRY: Duration = Duration::from_secs(60);
+const HINT_WITHOUT_CALLS: Duration = Duration::from_secs(5);
+
 /// Removes the jobs of a shard's batch that have to wait, and returns what happens to them.
 pub(super) async fn admit<S: Transactions, T>(
     limits: Option<&Limits<S>>,
@@ -25,7 +29,7 @@ pub(super) async fn admit<S: Transactions, T>(
     for job in std::mem::take(jobs) {
         let decision = match (&job.task, limits) {
             _ if job.key().is_some_and(|key| waiting_keys.contains(key)) => Some(Decision::Again(Again::Unchanged)),
-            (Task::JoinLine(reason), _) => Some(Decision::Defer(reason.clone(), HINT)),
+            (Task::JoinLine(reason), _) => Some(Decision::Defer(reason.clone(), hint(shard, &job))),
             (Task::Handle, _) if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::Queue),
             (Task::Handle, Some(limits)) => limits.decide(job.applicant()).await,
             _ => None,
@@ -38,6 +42,16 @@ pub(super) async fn admit<S: Transactions, T>(
         }
     }
     waiting
+}
+
+fn hint<S: Transactions, T>(shard: &Inbox<S>, job: &Job<T>) -> Duration {
+    if shard.store().checkpoints().is_none() {
+        HINT_WITHOUT_CALLS
+    } else if job.message().attempt > 1 {
+        HINT_OF_A_RETRY
+    } else {
+        HINT
+    }
 }
 
 /// Returns the keys of deliveries whose route has a line. One that has to wait for its key must use no run, and no step.

@@ -37,7 +37,7 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     batch: Batch<T>,
 ) -> Result<Worked<T>> {
     let started = Instant::now();
-    let Batch { mut jobs, turn } = batch;
+    let Batch { mut jobs, mut turn } = batch;
     let shard = &parts.shards[turn.shard];
     let waiting = if parts.limits.is_some() || !parts.options.policies.caps.is_empty() {
         Box::pin(admission::admit(parts.limits.as_deref(), &shard.inbox, &mut jobs)).await
@@ -67,7 +67,10 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
             shard.health.answered();
             Ending::Committed
         }
-        Err(abort) => ending::diagnose(shard, &mut jobs, abort).await?,
+        Err(abort) => {
+            turn.permit = None;
+            ending::diagnose(shard, &mut jobs, abort).await?
+        }
     };
 
     let last_handled = jobs.iter().rposition(|job| matches!(job.progress, Progress::Handled));

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Route, Routes, Status, TestKit};
+use inbox_core::store::internal::Hooked;
 use inbox_core::{BoxError, Error, ErrorKind, Inbox, Message, NewMessage, PendingState, Transactions};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::random::Random;
+use crate::schedules::Unreachable;
 use crate::store::{Store, Tx, handle};
 use crate::timers::{Billing, MINUTE, SECOND, assert_nothing_is_left, billing, effects, process};
 
@@ -193,6 +195,42 @@ async fn cap_works_on_a_store_without_pending_messages() {
     let routes = Routes::new(Arc::clone(&calls)).on_step(Route::subject("slow").concurrency(2), call);
     let run = consumer.concurrency(4).until(sleep(21 * SECOND)).run_parallel(routes);
     assert_eq!((run.await.unwrap().processed, calls.lock().most), (20, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn line_of_a_cap_moves_on_a_store_that_cannot_call_it() {
+    let (broker, calls) = (MemoryBroker::new(), lasting(2 * SECOND));
+    for number in 0..10 {
+        broker.publish("slow", &number.to_string(), "");
+    }
+    let consumer = Consumer::new(broker, Inbox::new(Store::new(), "billing").unwrap());
+    let routes = Routes::new(Arc::clone(&calls)).on_step(Route::subject("slow").concurrency(2), call);
+    let run = consumer.concurrency(4).until(sleep(40 * SECOND)).run_parallel(routes);
+    assert_eq!((run.await.unwrap().processed, calls.lock().most), (10, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_that_is_down_keeps_no_place_under_a_cap() {
+    let (broker, calls, now) = (MemoryBroker::new(), lasting(2 * SECOND), Instant::now());
+    let shard = |time| {
+        let (store, hook) = (billing().store().clone(), Unreachable(time));
+        Inbox::new(Hooked { store, hook }, "billing").unwrap()
+    };
+    let shards = vec![shard(now..now), shard(now + SECOND..now + 9 * MINUTE)];
+    let consumer = Consumer::new(broker.clone(), shards[0].clone());
+    let consumer = consumer.sharded(shards, |message| usize::from(message.payload == b"down"));
+    let routes = Routes::new(Arc::clone(&calls)).on_step(Route::subject("slow").concurrency(1), call);
+    let publish = async {
+        sleep(SECOND / 2).await;
+        for (id, text) in [("1", "down"), ("2", "up"), ("3", "up")] {
+            broker.publish("slow", id, text);
+        }
+    };
+    let run = consumer.concurrency(4).until(sleep(20 * SECOND)).run_parallel(routes);
+    assert_eq!(
+        (tokio::join!(run, publish).0.unwrap().processed, calls.lock().most),
+        (2, 1)
+    );
 }
 
 /// Caps meet keys, batches, limits, other routes and several durations. No message waits for its hint.

@@ -267,7 +267,7 @@ async fn former_home_that_comes_back_repeats_no_run() {
 
 /// Refuses all requests during this time.
 #[derive(Clone)]
-struct Unreachable(Range<Instant>);
+pub(crate) struct Unreachable(pub(crate) Range<Instant>);
 
 impl<S: Sync> Hook<S> for Unreachable {
     async fn around<T: Send>(&self, _: &S, _: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
@@ -299,6 +299,29 @@ async fn schedule_waits_for_a_shard_that_is_down_and_says_so() {
     let logged = warnings("schedules wait until all shards", with_unreachable_shard(&shards)).await;
     assert_eq!(logged.len(), 1);
     assert_eq!(minutes_of_all(&shards, hour), [11, 12, 13, 14, 15]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_outage_of_another_shard_removes_no_schedule() {
+    let ((shards, hour), now) = (three_shards().await, Instant::now());
+    let connect = |(shard, time): (&Billing, Range<Instant>)| {
+        let (store, hook) = (shard.store().clone(), Unreachable(time));
+        Inbox::new(Hooked { store, hook }, "billing").unwrap()
+    };
+    let outages = [now..now, now + MINUTE..now + 80 * MINUTE];
+    let listed: Vec<_> = shards.iter().zip(outages).map(connect).collect();
+    let start = |routes, minutes| {
+        let consumer = Consumer::from_store(listed[0].clone()).sharded(listed.clone(), |_| 0);
+        consumer
+            .poll_interval(10 * SECOND)
+            .until(sleep(minutes * MINUTE))
+            .run_parallel(routes)
+    };
+    let declaring = || Routes::new(()).schedule(Schedule::every("report", 20 * MINUTE).unwrap(), note);
+    start(declaring(), 1).await.unwrap();
+    start(Routes::new(()).on("report", note), 80).await.unwrap();
+    start(declaring(), 1).await.unwrap();
+    assert_eq!(minutes_of_all(&shards, hour), [20, 40, 60, 80]);
 }
 
 #[tokio::test(start_paused = true)]

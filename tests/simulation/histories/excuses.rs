@@ -325,12 +325,19 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -
     let is_deleted = case.was_taken_since(since, &[Expire]) || facts.setting.kind == Kind::WorkQueue;
     // Without its acks, a log that begins later is all that the broker shows.
     let has_lost_acks = happened(&[SwapVolume, Replay, Move, Damage, Rename, ChangeFilter]);
+    let is_of_a_new_log = happened(&[SwapVolume])
+        || case
+            .steps_since(since, &[Cut])
+            .any(|step| step.at <= facts.published_at[entry.serial]);
     let was_moved = case.was_passed_since(since, &[Move, Damage]) || happened(&[Rename]);
     let was_passed = case.was_passed_since(since, &[Move, Damage]) || (case.is_owned() && case.was_reset_since(since));
     let was_passed_by_green = case.is_owned() && case.was_passed_by_green();
     // The backup had left it out, and a rewind has been undone with its effect.
     let was_left_out = facts.acks[&(Service::Blue, entry.serial)].0 < loss.done_at
         || loss.is_repeated
+        || case
+            .steps_since(case.start(), &[ChangeFilter])
+            .any(|step| step.at < loss.own_backup_at)
         || loss
             .rested_at
             .is_some_and(|rest| facts.published_at[entry.serial] < rest)
@@ -369,7 +376,8 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -
             (Excuse::SubscriptionChanged, Nothing(Twin::LeftOut)),
         ),
         (
-            (is_unknown && (was_passed || was_moved)) || (was_moved && happened(&[Cut, SwapVolume])),
+            (is_unknown && (was_passed || was_moved || facts.setting.hides_start))
+                || (is_of_a_new_log && (was_passed || was_moved)),
             (Excuse::NoCheckpoint, Nothing(Twin::LeftOut)),
         ),
         (

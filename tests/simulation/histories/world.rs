@@ -222,8 +222,8 @@ impl World {
             self.ended(ended);
         }
         self.ensure_process();
-        // A gap that a move has left behind is given up only after a while, unless the broker says where the move has ended.
-        if self.setting.hides_start && !self.cluster.lock().damaged.is_empty() {
+        // A damaged message is told from an outage only after a while.
+        if !self.cluster.lock().damaged.is_empty() {
             self.calm_from = Instant::now() + REST_AFTER_OUTAGE;
         }
         loop {

@@ -45,16 +45,13 @@ pub(crate) async fn recognize(
     };
 
     let mut confirmed = None;
-    let newest_first = checkpoint
-        .evidence
-        .earlier_anchors
-        .iter()
-        .chain(&checkpoint.anchor)
-        .rev();
-    for anchor in newest_first.filter(|anchor| anchor.position < first_fault) {
-        if probes.find(*anchor).await? == Found::Same {
-            confirmed = Some(*anchor);
-            break;
+    // An owner that had not noticed a change of the log can have added an anchor of the former one. So one is not enough.
+    let oldest_first = checkpoint.evidence.earlier_anchors.iter().chain(&checkpoint.anchor);
+    for anchor in oldest_first.filter(|anchor| anchor.position < first_fault) {
+        match probes.find(*anchor).await? {
+            Found::Same => confirmed = Some(*anchor),
+            Found::Another => break,
+            Found::Nothing => {}
         }
     }
     let is_contradicted = probes.found.values().any(|(_, found)| *found == Found::Another);

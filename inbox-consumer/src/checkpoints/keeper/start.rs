@@ -1,13 +1,14 @@
 //! Finds the checkpoint with which a track begins.
 
 use inbox_core::Checkpoint;
+use inbox_core::for_consumers::{Canary, GroupNotes};
 use inbox_core::operators::{Anchor, Sharding};
 
 use super::crew::Crew;
 use crate::checkpoints::evidence::recognize;
 use crate::checkpoints::ledger::{Absence, Ledger, Look, Recognition, is_former_of};
 use crate::checkpoints::round::Round;
-use crate::checkpoints::servers::{Failure, Reader};
+use crate::checkpoints::servers::{Failure, Reader, Site};
 
 /// Creates the checkpoint of a partition that has none. If this process `has_had` one, somebody has just reset or restored it.
 pub(super) async fn first_checkpoint(
@@ -42,13 +43,24 @@ pub(super) async fn first_checkpoint(
             Absence::Unknown
         }
     };
-    Ok(Ledger::first(
-        &log.subscription,
-        look,
-        sharding,
-        absence,
-        round.stored(partition),
-    ))
+    let others = round.stored(partition);
+    let mut ledger = Ledger::first(&log.subscription, look, sharding, absence, others);
+    if others.is_empty() && has_old_records(site, round) {
+        // Its deliveries must not wait for a log that cannot be read.
+        let end = match log.end(partition).await {
+            Err(Failure::Log(_)) => u64::MAX,
+            end => end?,
+        };
+        ledger.may_be_a_mirror(end);
+    }
+    Ok(ledger)
+}
+
+/// Returns whether the group has worked for so long that purges may soon delete records.
+fn has_old_records(site: &Site, round: &Round<'_>) -> bool {
+    let old = site.retention.map_or(GroupNotes::INTERVAL, |retention| retention / 2);
+    let is_old = |canary: &Canary| round.now.duration_since(canary.at).is_ok_and(|age| age > old);
+    round.notes.canary_died_at.is_some() || round.notes.canaries.iter().any(is_old)
 }
 
 /// The checkpoints of the logs that have had a partition's name before.

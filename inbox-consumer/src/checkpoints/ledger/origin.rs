@@ -125,6 +125,11 @@ impl Ledger {
         }
     }
 
+    /// The messages below `end` may be copies from another log, so their acks may rest on records of any age.
+    pub(crate) fn may_be_a_mirror(&mut self, end: u64) {
+        self.event("may be a mirror", |this| this.row.evidence.replayed_until = end);
+    }
+
     /// Returns the copy that waits for the return of this checkpoint's log. It replaces the oldest of the `former` ones if
     /// necessary, but not the one that is `in_use`.
     pub(crate) fn shelved(&self, former: &[&Checkpoint], in_use: Option<&Checkpoint>, now: SystemTime) -> Checkpoint {

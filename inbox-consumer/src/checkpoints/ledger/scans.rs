@@ -25,9 +25,9 @@ pub(crate) struct Findings {
     /// Messages that recognize these.
     pub(crate) anchors: Vec<Anchor>,
     pub(crate) left_out: Ranges,
-    /// The messages of this shard, in their order. Of a run with the same fate, the first and the last are enough.
+    /// The messages of this shard, in their order.
     pub(crate) fates: Vec<(u64, Fate)>,
-    /// Whether the broker has failed to return the next messages.
+    /// Whether the broker keeps failing to return the next messages.
     pub(crate) is_blocked: bool,
 }
 

@@ -47,7 +47,8 @@ impl Ledger {
             this.follow_moves(look, has_other_filter);
             this.leave_others_acks_out(look);
             if look.progress.floor < this.row.passed.end {
-                this.row.evidence.replayed_until = this.row.passed.end;
+                let evidence = &mut this.row.evidence;
+                evidence.replayed_until = evidence.replayed_until.max(this.row.passed.end);
             }
             let track = Track::new(look, &this.row);
             this.adopt_tenure(look);

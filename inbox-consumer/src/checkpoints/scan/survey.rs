@@ -23,6 +23,8 @@ pub(crate) struct Survey {
     found: Findings,
     /// `None` for a database that is alone.
     others: Option<OtherShards>,
+    /// Whether its last read of the log has failed.
+    has_failed: bool,
 }
 
 impl Survey {
@@ -38,12 +40,14 @@ impl Survey {
             left: all.start..all.end.min(checkpoint.next).min(end),
             found: Findings::default(),
             others: shards.others(),
+            has_failed: false,
         };
         let continues = |one: &Self| (one.found.positions.start..=one.left.start).contains(&all.start);
         if let Some(earlier) = earlier.filter(continues) {
             survey.left.start = earlier.left.start;
             survey.found = earlier.found;
             survey.others = earlier.others;
+            survey.has_failed = earlier.has_failed;
             if let Some(others) = &mut survey.others {
                 others.expire();
             }
@@ -80,7 +84,9 @@ impl Survey {
             }
         }
         let excerpt = log.read(&checkpoint.partition, self.left.clone()).await;
-        self.found.is_blocked = excerpt.is_err();
+        // Reads are half a minute apart after a failure, and a single one can be a short outage.
+        self.found.is_blocked = self.has_failed && excerpt.is_err();
+        self.has_failed = excerpt.is_err();
         let mut excerpt = excerpt?;
         let seen = anchors(&excerpt);
         // A move can pass the end of the log, so only a message shows that the positions before it will get none.
@@ -171,8 +177,7 @@ async fn fates(site: &Site, round: &Round<'_>, finished: &[Placed], missing: &[P
         fates.extend(missing.map(|one| (one.position(), fate(site, &one.fetched.message, round.now, kept_since))));
     }
     fates.sort_by_key(|(position, _)| *position);
-    let runs = fates.chunk_by(|a, b| a.1 == b.1);
-    Ok(runs.flat_map(|run| [run[0], run[run.len() - 1]]).collect())
+    Ok(fates)
 }
 
 /// Judges a message without a record by its age, which its record cannot have exceeded.
