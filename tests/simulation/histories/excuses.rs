@@ -229,6 +229,12 @@ pub(crate) fn for_repeat(
     let last_swap = case.steps_since(done.at, &[SwapVolume]).last();
     let is_gone = case.was_taken_since(done.at, &[Compact, Expire])
         || last_swap.is_some_and(|step| step.entries.contains(&entry));
+    // The log between two swaps had no message at any anchor, so nothing showed that it was another one.
+    let has_hidden_swap = case.steps_since(done.at, &[Expire]).any(|expiry| {
+        let mut earlier_swaps = case.steps_since(done.at, &[SwapVolume]);
+        let was_away = earlier_swaps.any(|swap| swap.at <= expiry.at) && case.happened_since(expiry.at, &[SwapVolume]);
+        was_away && Some(entry.position) < expiry.position
+    });
     // One process was still reading a gap again when the next had to report it.
     let was_reread_late = done.effects.iter().any(|effect| effect.is_reread)
         && case.steps_since(since, &[PurgeBlindly]).any(|step| step.at <= done.at);
@@ -255,7 +261,10 @@ pub(crate) fn for_repeat(
             Excuse::RecordsDeleted,
         ),
         (unsettled(&[ChangeFilter, Move]), Excuse::SubscriptionChanged),
-        (case.lost_from_here() > 1 || is_gone, Excuse::MessagesDeleted),
+        (
+            case.lost_from_here() > 1 || is_gone || has_hidden_swap,
+            Excuse::MessagesDeleted,
+        ),
         (
             case.happened_since(since, &[Rename]) && case.happened(&[ChangeFilter, SwapVolume]),
             Excuse::SubscriptionChanged,
@@ -332,6 +341,11 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -
     let was_moved = case.was_passed_since(since, &[Move, Damage]) || happened(&[Rename]);
     let was_passed = case.was_passed_since(since, &[Move, Damage]) || (case.is_owned() && case.was_reset_since(since));
     let was_passed_by_green = case.is_owned() && case.was_passed_by_green();
+    // After a rewind, the broker has given it to the other database.
+    let went_to_green = (facts.acks.get(&(Service::Green, entry.serial))).is_some_and(|(_, last)| loss.at <= *last);
+    let is_before_start = case
+        .steps_since(case.start(), &[Begin, Move, Damage])
+        .any(|step| step.at < loss.done_at && Some(entry.position) < step.position);
     // The backup had left it out, and a rewind has been undone with its effect.
     let was_left_out = facts.acks[&(Service::Blue, entry.serial)].0 < loss.done_at
         || loss.is_repeated
@@ -341,9 +355,7 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -
         || loss
             .rested_at
             .is_some_and(|rest| facts.published_at[entry.serial] < rest)
-        || case
-            .steps_since(case.start(), &[Begin, Move, Damage])
-            .any(|step| step.at < loss.done_at && Some(entry.position) < step.position);
+        || is_before_start;
     let may_be_purged = facts.setting.retention.is_none() || facts.published_at[entry.serial].elapsed() >= RETENTION;
     let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
     first([
@@ -372,8 +384,12 @@ pub(crate) fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -
             (Excuse::SubscriptionChanged, Nothing(Twin::NeverRead)),
         ),
         (
-            was_left_out && happened(&[Replay, Move]),
+            (was_left_out && happened(&[Replay, Move])) || (is_before_start && happened(&[Rename])),
             (Excuse::SubscriptionChanged, Nothing(Twin::LeftOut)),
+        ),
+        (
+            went_to_green && !case.is_owned() && happened(&[Replay]),
+            (Excuse::OtherDatabase, Nothing(Twin::NeverRead)),
         ),
         (
             (is_unknown && (was_passed || was_moved || facts.setting.hides_start))

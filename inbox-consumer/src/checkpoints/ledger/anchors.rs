@@ -139,7 +139,8 @@ impl Ledger {
         }
         row.add_unsurveyed(row.next.min(cut)..log_end.max(frontier), row.complete_at);
         let unexplained = row.next.min(cut).max(look.progress.since.unwrap_or(0));
-        row.next = frontier;
+        // Other processes may still commit the messages from the floor on, and a restore may lose those.
+        row.next = look.progress.floor;
         row.reread_from = frontier;
         row.since = look.progress.since;
         row.reached = row.reached.max(frontier);

@@ -83,6 +83,7 @@ impl Ledger {
                 row.next = position;
                 row.reread_from = position;
                 row.complete_at = delivered_after;
+                row.evidence.is_named = true;
             }
             let began_at = progress.since.max(progress.first_delivery).unwrap_or(0);
             let own_from = start.max(began_at);

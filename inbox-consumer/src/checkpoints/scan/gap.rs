@@ -184,10 +184,15 @@ impl Gap<'_, '_> {
         let row = self.ledger.row();
         // A member that has not noticed a change of the log can take the checkpoint back to before its first anchor.
         let is_older = (row.evidence.unexplained.iter()).any(|left| left.positions.contains(&first.receipt));
+        let stored = self.round.stored(&row.partition);
+        let former = stored.iter().filter(|other| is_former_of(&row.subscription, other));
+        let changed_at = former.map(|former| former.written_at).max();
+        // A log that is older than its checkpoint has returned, whether or not the checkpoint from that time is still there.
+        let has_returned = (first.message.published_at.zip(changed_at)).is_some_and(|(time, changed)| time < changed);
         Ok(match first.message.published_at {
-            _ if row.anchor.is_some() && !is_older => false,
+            _ if row.anchor.is_some() && !is_older && !has_returned => false,
             Some(time) => self.round.kept_since().await?.is_none_or(|kept| time < kept),
-            None => (self.round.stored(&row.partition).iter()).any(|other| is_former_of(&row.subscription, other)),
+            None => changed_at.is_some(),
         })
     }
 
