@@ -70,8 +70,13 @@ struct Course {
 }
 
 impl Course {
-    fn is_due(&self) -> bool {
-        self.version.next <= self.version.until
+    /// If the clock has gone back, the times that a pause has held up wait until they come again.
+    fn is_due(&self, now: SystemTime) -> bool {
+        self.version.next <= self.version.until.min(now)
+    }
+
+    fn extend_to(&mut self, time: SystemTime) {
+        self.version.until = self.version.until.max(time);
     }
 
     fn pass(&mut self, time: SystemTime) {
@@ -101,7 +106,8 @@ impl Plan {
             }
         }
 
-        let is_unknown = |course: &&Course| matches!(course.times, Times::Unknown) && course.is_due() && !at.is_paused;
+        let is_unknown =
+            |course: &&Course| matches!(course.times, Times::Unknown) && course.is_due(at.now) && !at.is_paused;
         let unknown = courses
             .iter()
             .filter(is_unknown)
@@ -116,15 +122,15 @@ impl Plan {
             let (spared, skip) = apply_policy(&mut courses, schedule, last_visit, at);
             runs.extend(spared);
             skipped.extend(skip);
-            while let Some(time) = first_due(&courses).filter(|_| runs.len() < MOST_RUNS) {
+            while let Some(time) = first_due(&courses, at.now).filter(|_| runs.len() < MOST_RUNS) {
                 pass_all(&mut courses, time);
                 runs.push(time);
             }
         }
 
         let own = courses[own].version.clone();
-        let due = first_due(&courses).unwrap_or(own.next);
-        courses.retain(|course| course.is_due() || at.now <= course.version.until + SILENCE);
+        let due = first_due(&courses, at.now).unwrap_or(own.next);
+        courses.retain(|course| course.is_due(at.now) || at.now <= course.version.until + SILENCE);
         let mut versions: Vec<Version> = courses.into_iter().map(|course| course.version).collect();
         let is_same = |(old, new): (&Version, &Version)| {
             let is_recent = before.len() == 1 || new.until < old.until + SIGN_OF_LIFE;
@@ -161,9 +167,7 @@ fn courses(schedule: &Schedule, stored: &Recurrence, now: SystemTime) -> Vec<Cou
         versions.push(Version { rule, next, until: now });
     }
     let own_rule = schedule.times.to_string();
-    let course = |mut version: Version| {
-        // The clock may have gone back.
-        version.until = version.until.min(now);
+    let course = |version: Version| {
         let times = if version.rule == own_rule {
             schedule.times.clone()
         } else {
@@ -183,15 +187,16 @@ fn arrive(
     now: SystemTime,
 ) -> usize {
     let rule = schedule.times.to_string();
-    let last_sign = courses.iter().map(|course| course.version.until).max().unwrap_or(now);
+    let last_sign = courses.iter().map(|course| course.version.until).max();
+    let last_sign = last_sign.map_or(now, |time| time.min(now));
     let is_own = |course: &Course| course.version.rule == rule && last_sign <= course.version.until + SILENCE;
     let own = courses.iter().position(is_own);
     let has_visited_last = |course: &&mut Course| last_visitor == Some(&course.version.rule);
     if let Some(last) = courses.iter_mut().rfind(has_visited_last) {
-        last.version.until = now;
+        last.extend_to(now);
     }
     if let Some(own) = own {
-        courses[own].version.until = now;
+        courses[own].extend_to(now);
         return own;
     }
     let times = schedule.times.clone();
@@ -220,7 +225,7 @@ fn apply_policy(
     let (mut latest, mut count) = (None, 0);
     for course in courses
         .iter_mut()
-        .filter(|course| course.is_due() && course.version.next <= end)
+        .filter(|course| course.is_due(at.now) && course.version.next <= end)
     {
         let (last, times) = course.times.span(course.version.next, end.min(course.version.until));
         course.pass(last);
@@ -239,8 +244,8 @@ fn apply_policy(
     (spared, (count > 0).then_some((why, count)))
 }
 
-fn first_due(courses: &[Course]) -> Option<SystemTime> {
-    let due = courses.iter().filter(|course| course.is_due());
+fn first_due(courses: &[Course], now: SystemTime) -> Option<SystemTime> {
+    let due = courses.iter().filter(|course| course.is_due(now));
     due.map(|course| course.version.next).min()
 }
 

@@ -139,7 +139,7 @@ async fn full_route_holds_no_other_up() {
             enqueue(&inbox, all).await;
         } else {
             all.for_each(|NewMessage { message, .. }| {
-                broker.publish(&message.subject, &message.original_id, message.payload)
+                broker.publish(&message.subject, &message.original_id, message.payload);
             });
         }
         let routes = Routes::new(Arc::clone(&calls)).on_step(Route::subject("slow").concurrency(3), call);
@@ -177,7 +177,7 @@ async fn line_of_a_cap_outlasts_its_process_and_the_cap() {
     let mut processed = Vec::new();
     for (route, time) in [(capped.clone(), 5), (capped, 5), (Route::subject("slow"), 11 * 60)] {
         let consumer = Consumer::from_store(inbox.clone()).attempts(1).concurrency(4);
-        let run = consumer.until(sleep(time * SECOND - SECOND / 2));
+        let run = consumer.until(sleep((2 * time - 1) * SECOND / 2));
         let routes = Routes::new(Arc::clone(&calls)).on_step(route, call);
         processed.push(run.run_parallel(routes).await.unwrap().processed);
     }

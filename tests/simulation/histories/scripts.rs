@@ -25,11 +25,11 @@ const PLAIN: Setting = Setting {
 };
 
 /// Runs a script and the end of each history, which purges and replays everything.
-fn check(setting: Setting, seeds: u64, script: impl AsyncFn(&mut World)) -> Tally {
+fn check(setting: Setting, seeds: u64, script: impl AsyncFn(&mut World) + Copy) -> Tally {
     let mut tally = Tally::default();
     for seed in 0..seeds {
         let verdict = simulate(seed, async {
-            World::with(setting, Random::new(seed)).await.follow(&script).await
+            World::with(setting, Random::new(seed)).await.follow(script).await
         });
         assert!(verdict.violation.is_none(), "INBOX_TEST_SEED={seed} fails: {verdict}");
         tally.add(&verdict.tally);

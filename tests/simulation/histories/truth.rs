@@ -514,7 +514,7 @@ impl Facts {
         };
         match excuse {
             Some(excuse) if earlier.is_some() && !self.has_warned_of_repeat(entry, excuse) => {
-                self.violate("a repetition without a warning", (entry, excuse))
+                self.violate("a repetition without a warning", (entry, excuse));
             }
             Some(excuse) => {
                 self.lost_repeats.insert((service, entry.serial));
