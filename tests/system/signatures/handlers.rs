@@ -66,7 +66,7 @@ fn plain(_: &mut Tx, _: &Message) -> Done {
 }
 
 fn compiles() {
-    let _ = routes().on("a", right);
+    let _ = routes().on("a", right).on_step("b", no_tx);
 }
 
 #[cfg(mistakes)]

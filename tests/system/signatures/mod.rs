@@ -36,7 +36,10 @@ fn library() -> PathBuf {
     let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("libinbox-"));
     let mut builds: Vec<_> = files.map(|file| file.path()).collect();
     builds.retain(|build| build.extension() == Some("rlib".as_ref()));
-    builds.sort_by_cached_key(|build| Reverse(build.metadata().and_then(|file| file.modified()).ok()));
+    let built_at = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
+    // The programs of released commits are built in the same folder.
+    builds.retain(|build| built_at(build) <= built_at(&test));
+    builds.sort_by_cached_key(|build| Reverse(built_at(build)));
     let found = builds.iter().find(|build| compile(build, &[]).status.success());
     let found = found.unwrap_or_else(|| panic!("{:?}", compile(&builds[0], &[])));
     found.clone()
