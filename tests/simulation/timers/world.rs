@@ -371,6 +371,8 @@ impl World {
     async fn watch(&mut self) {
         tokio::time::sleep_until(self.calm_from).await;
         let (is_held, first) = (self.is_held().await, self.around.history.lock().calls.len());
+        // Duplicates of one key pass one at a time, so the messages behind them may still be in the broker.
+        let has_arrived = !self.has_keys || !self.backlog().await.is_empty();
         self.tell("Watch");
         sleep(WATCH).await;
         let calls = self.around.history.lock().calls[first..].to_vec();
@@ -389,7 +391,7 @@ impl World {
         );
         if is_held && rates.iter().any(Option::is_some) {
             self.demand("a pause under a hold", limited.is_empty(), &details);
-        } else if backlog >= if self.has_keys { 60 } else { 5 } {
+        } else if has_arrived && backlog >= if self.has_keys { 60 } else { 5 } {
             let lowest = rates.iter().map(|rate| rate.unwrap_or(600)).min().unwrap();
             let least = u64::from(lowest) * WATCH.as_secs() * 9 / 600;
             self.demand("the rate", calls.len() as u64 >= least, &details);
