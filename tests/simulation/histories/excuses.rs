@@ -442,9 +442,12 @@ fn has_purged(case: Case<'_>, loss: Loss, is_unknown: bool) -> bool {
         .map(|step| step.at)
         .chain(facts.lone_starts.iter().skip(1).copied());
     let was_away = returns.any(|at| recently.contains(&at));
-    // A purge may be under way in a failover.
+    // A purge may be under way in a failover. And a closed checkpoint spares no record until the next round has opened it.
+    let was_closed = (facts.lone_starts.iter()).any(|at| (loss.own_backup_at..loss.at).contains(at));
     let latency = if case.happened_since(since, &[Action::Storm]) {
         4 * SECOND
+    } else if was_closed && case.happened_since(loss.at, &[Action::FailOver]) {
+        SECOND + SECOND / 5
     } else {
         SECOND / 50
     };

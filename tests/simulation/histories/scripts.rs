@@ -1,16 +1,16 @@
 //! Histories that random seeds have found once, or find too rarely. The laws judge them, and a seed only varies their timing.
 
 use inbox_consumer::Checkpointing;
-use inbox_core::Inbox;
+use inbox_core::{Checkpoint, Inbox};
 use tokio::time::Instant;
 
 use crate::actions::Action::{Crash, FailOver, Publish, Replay, Rest, Start, StartGreen, Stop, SwapVolume};
 use crate::database::GROUP;
 use crate::network::FAST;
 use crate::setting::{Handlers, Kind, RETENTION, Random, SECOND, Setting};
-use crate::simulate;
 use crate::truth::{Service, Tally};
 use crate::world::World;
+use crate::{number, simulate};
 
 const PLAIN: Setting = Setting {
     kind: Kind::Owned,
@@ -88,14 +88,18 @@ fn shard_does_not_correct_a_checkpoint_of_another_log() {
     });
 }
 
+async fn checkpoints(world: &World) -> Vec<Checkpoint> {
+    let inbox = Inbox::new(world.blue[0].clone(), GROUP).unwrap();
+    inbox.checkpoints().await.unwrap()
+}
+
+async fn count_open(world: &World) -> usize {
+    checkpoints(world).await.iter().filter(|row| row.is_open).count()
+}
+
 /// Returns the position below which the purges no longer wait.
 async fn covered_until(world: &World) -> u64 {
-    let checkpoints = Inbox::new(world.blue[0].clone(), GROUP)
-        .unwrap()
-        .checkpoints()
-        .await
-        .unwrap();
-    checkpoints.first().map_or(0, |row| {
+    checkpoints(world).await.first().map_or(0, |row| {
         row.unsurveyed
             .as_ref()
             .map_or(row.next, |left| left.positions.start.min(row.next))
@@ -145,6 +149,22 @@ fn checkpoints_advance_beside_commits_on_a_busy_machine() {
     }
 }
 
+#[test]
+fn short_run_closes_what_a_crash_has_left_open() {
+    check(PLAIN, 2, async |world| {
+        world.act(Publish).await;
+        world.act(Rest).await;
+        world.act(Crash).await;
+        world.pass(5 * SECOND).await;
+        // The second round finds the partition, and the stop comes while the consumer still looks for its anchors.
+        world.cluster.lock().reading_time = SECOND / 4;
+        world.act(Start).await;
+        world.pass(SECOND + SECOND / 5).await;
+        world.act(Stop).await;
+        assert_eq!(count_open(world).await, 0);
+    });
+}
+
 /// With a server that takes this long for each request, the partitions cannot have their turns one after another.
 #[test]
 fn many_distant_partitions_start_soon_and_close() {
@@ -159,8 +179,8 @@ fn many_distant_partitions_start_soon_and_close() {
             world.act(Publish).await;
         }
     };
-    let history = async {
-        let mut world = World::with(setting, Random::new(0)).await;
+    let history = async |seed| {
+        let mut world = World::with(setting, Random::new(seed)).await;
         publish(&mut world).await;
         world.act(Rest).await;
         world.stop_all().await;
@@ -177,12 +197,7 @@ fn many_distant_partitions_start_soon_and_close() {
                 world.pass(SECOND / 100).await;
             }
             world.act(ending).await;
-            let checkpoints = Inbox::new(world.blue[0].clone(), GROUP)
-                .unwrap()
-                .checkpoints()
-                .await
-                .unwrap();
-            let open = checkpoints.iter().filter(|row| row.is_open).count();
+            let open = count_open(&world).await;
             println!(
                 "the first message after {first:?}, all after {:?}; {open} are open after a {ending:?}",
                 began.elapsed()
@@ -192,5 +207,7 @@ fn many_distant_partitions_start_soon_and_close() {
             world.pass(5 * SECOND).await;
         }
     };
-    simulate(0, history);
+    for seed in 0..number("INBOX_TEST_SEEDS").unwrap_or(3) {
+        simulate(seed, history(seed));
+    }
 }

@@ -577,9 +577,11 @@ impl Facts {
             }
             let is_group_error =
                 |alarm: &Alarm| alarm.kind == Kind::Missing && alarm.place.is_none() && loss.at <= alarm.at;
-            let is_error = self.was_logged(Kind::Missing, loss.done_at, entry)
+            // If a second copy has run since, and was lost too, the new report names the position of that copy.
+            let since = loss.done_at.min(self.acks[&(service, entry.serial)].1);
+            let is_error = self.was_logged(Kind::Missing, since, entry)
                 || (demand == Demand::Nothing(Twin::Assumed) && self.alarms.iter().any(is_group_error));
-            let is_warning = self.was_logged(Kind::Passed, loss.done_at, entry);
+            let is_warning = self.was_logged(Kind::Passed, since, entry);
             let tally = &mut self.verdict.tally;
             *tally.excuses.entry(excuse).or_default() += 1;
             match demand {

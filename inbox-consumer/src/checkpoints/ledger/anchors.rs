@@ -138,7 +138,11 @@ impl Ledger {
             row.add_unsurveyed(left.positions.start..left.positions.end.min(cut), left.since);
         }
         row.add_unsurveyed(row.next.min(cut)..log_end.max(frontier), row.complete_at);
-        let unexplained = row.next.min(cut).max(look.progress.since.unwrap_or(0));
+        let mut unexplained = row.next.min(cut).max(look.progress.since.unwrap_or(0));
+        // The log may still have the messages that were under suspicion before.
+        if let Some(earlier) = &row.evidence.unexplained {
+            unexplained = unexplained.min(earlier.positions.start);
+        }
         // Other processes may still commit the messages from the floor on, and a restore may lose those.
         row.next = look.progress.floor;
         row.reread_from = frontier;

@@ -162,3 +162,15 @@ fn invariants_name_what_is_wrong() {
     row.next = row.reached + 1;
     assert_eq!(row.broken_invariant(), Some("the next position was reached"));
 }
+
+#[test]
+fn truncation_keeps_earlier_positions_under_suspicion() {
+    let (mut ledger, mut track) = begin(15);
+    ack(&mut ledger, &mut track, 36, 15..36);
+    let cut = Recognition::Other {
+        confirmed: Some(anchor(27)),
+        log_end: 50,
+    };
+    ledger.recognized(&look(&shared(36)), cut);
+    assert_eq!(ledger.into_row().evidence.unexplained.unwrap().positions, 0..36);
+}

@@ -19,6 +19,8 @@ impl<'s> Partition<'_, 's> {
     /// Begins a track, and opens the checkpoint, so that purges spare its gap.
     pub(super) async fn begin(&mut self, visit: &Visit<'_, 's>, sharding: Sharding) -> Result<Outcome, Failure> {
         let (Visit { round, look, .. }, log) = (visit, self.log);
+        let open = visit.stored.filter(|row| row.is_open && look.kind == Kind::Owned);
+        self.found_open = open.map(|row| row.written_at);
         let turn = LogTurn::wait(self.crew, visit.urgency, Reading::Anchors).await;
         if matches!(turn, LogTurn::None) {
             return Ok(Outcome::Behind);
@@ -97,6 +99,7 @@ impl<'s> Partition<'_, 's> {
         }
         self.has_had_checkpoint = true;
         self.has_failed_over = false;
+        self.found_open = None;
         self.watch = Some(Watch {
             track,
             recognized_at,

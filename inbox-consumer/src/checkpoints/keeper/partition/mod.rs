@@ -6,7 +6,7 @@ mod watch;
 
 use std::mem;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::heartbeat;
@@ -62,6 +62,8 @@ pub(super) struct Partition<'c, 's> {
     has_had_checkpoint: bool,
     /// Whether that has ended the last track, and no other has begun since.
     has_failed_over: bool,
+    /// The time of a former owner's open checkpoint, until a track has taken that over.
+    found_open: Option<SystemTime>,
     /// The possible losses since the last write. After a failed write, the same are found again.
     reported: Vec<Report>,
 }
@@ -136,6 +138,7 @@ impl<'c, 's> Partition<'c, 's> {
             displaced: None,
             has_had_checkpoint: false,
             has_failed_over: false,
+            found_open: None,
             reported: Vec::new(),
         }
     }
@@ -215,8 +218,10 @@ impl<'c, 's> Partition<'c, 's> {
         self.displaced = self.displaced.take().filter(|one| is_still(one) && !has_work);
         // Its last commits may be in a database whose checkpoint keeps no purge waiting.
         let is_unprotected = self.has_failed_over && stored.is_none_or(|row| !row.is_open && row.next < progress.floor);
+        // A short run must also close what a crash has left open, unless the next owner has written it.
+        let is_orphaned = stored.is_some_and(|row| self.found_open == Some(row.written_at));
         match sharding {
-            Some(sharding) if is_unprotected => self.begin(&visit, sharding).await,
+            Some(sharding) if is_unprotected || is_orphaned => self.begin(&visit, sharding).await,
             _ if progress.is_over || self.displaced.is_some() => Ok(Outcome::Over),
             Some(sharding) => self.begin(&visit, sharding).await,
             None => {
