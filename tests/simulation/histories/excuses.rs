@@ -165,6 +165,15 @@ impl<'f> Case<'f> {
             || expiries.any(|step| step.entries.iter().any(|one| was_unread(step, one)))
     }
 
+    /// Returns the longest time between a purge's look at the checkpoints and its deletion.
+    fn latency(self, since: Instant) -> Duration {
+        if self.happened_since(since, &[Action::Storm]) {
+            4 * SECOND
+        } else {
+            SECOND / 50
+        }
+    }
+
     fn is_owned(self) -> bool {
         self.facts.setting.kind == Kind::Owned
     }
@@ -216,7 +225,7 @@ pub(crate) fn for_repeat(
     use Action::*;
     let case = Case { facts, entry };
     let has_moved = case.happened(&[MoveShards]);
-    let (_, deleter) = done.deleted.or(has_moved.then_some((done.at, Deleter::Library)))?;
+    let (deleted_at, deleter) = done.deleted.or(has_moved.then_some((done.at, Deleter::Library)))?;
     let (since, is_settled) = (done.rested_at.unwrap_or(case.start()), done.settled_at.is_some());
     let unsettled = |actions| {
         let mut steps = case.steps_since(since, actions);
@@ -238,6 +247,9 @@ pub(crate) fn for_repeat(
     // One process was still reading a gap again when the next had to report it.
     let was_reread_late = done.effects.iter().any(|effect| effect.is_reread)
         && case.steps_since(since, &[PurgeBlindly]).any(|step| step.at <= done.at);
+    // The purge had read the checkpoints of the former primary.
+    let mut failovers = case.steps_since(done.at, &[FailOver]);
+    let was_purged_in_a_failover = failovers.any(|step| (step.at..step.at + case.latency(since)).contains(&deleted_at));
     first([
         (
             case.was_forgotten() || case.happened_since(since, &[Reset]),
@@ -255,7 +267,10 @@ pub(crate) fn for_repeat(
             unsettled(&[FailOver]) && case.happened_since(since, &[Crash, Restore]),
             Excuse::NoCheckpoint,
         ),
-        (!is_settled && deleter == Deleter::Stranger, Excuse::RecordsDeleted),
+        (
+            !is_settled && (deleter == Deleter::Stranger || was_purged_in_a_failover),
+            Excuse::RecordsDeleted,
+        ),
         (
             was_reread_late || was_abandoned || case.happened(&[Damage]),
             Excuse::RecordsDeleted,
@@ -444,13 +459,10 @@ fn has_purged(case: Case<'_>, loss: Loss, is_unknown: bool) -> bool {
     let was_away = returns.any(|at| recently.contains(&at));
     // A purge may be under way in a failover. And a closed checkpoint spares no record until the next round has opened it.
     let was_closed = (facts.lone_starts.iter()).any(|at| (loss.own_backup_at..loss.at).contains(at));
-    let latency = if case.happened_since(since, &[Action::Storm]) {
-        4 * SECOND
-    } else if was_closed && case.happened_since(loss.at, &[Action::FailOver]) {
-        SECOND + SECOND / 5
-    } else {
-        SECOND / 50
-    };
+    let mut latency = case.latency(since);
+    if was_closed && case.happened_since(loss.at, &[Action::FailOver]) {
+        latency = latency.max(SECOND + SECOND / 5);
+    }
     let is_harmful = |at: &Instant| {
         let is_later = loss.at <= *at;
         (was_away && (recently.contains(at) || is_later)) || (is_later && (is_unknown || *at < loss.at + latency))
