@@ -6,10 +6,13 @@ use std::cell::OnceCell;
 use inbox_core::reading::CloudEvent;
 use inbox_core::{Error, Message, Result};
 
-/// A message that is read as a CloudEvent at most once, however many routes look at it.
+use super::field::{Field, Members};
+
+/// A message that is read as a CloudEvent, and as JSON, at most once, however many routes look at it.
 pub(super) struct Candidate<'m> {
     pub(super) message: &'m Message,
     event: OnceCell<Result<Option<CloudEvent<'m>>>>,
+    json: OnceCell<Result<Members, String>>,
 }
 
 impl<'m> Candidate<'m> {
@@ -17,6 +20,7 @@ impl<'m> Candidate<'m> {
         Self {
             message,
             event: OnceCell::new(),
+            json: OnceCell::new(),
         }
     }
 
@@ -33,30 +37,48 @@ impl<'m> Candidate<'m> {
             .map_err(Error::poison)
     }
 
-    /// Fails if a route has asked for the type of an event, which could not be read. That route may be the right one.
+    pub(super) fn field(&self, field: &Field) -> Option<String> {
+        let json = self.json.get_or_init(|| Members::of_payload(&self.message.payload));
+        field.value_in(json.as_ref().ok()?)
+    }
+
+    /// Fails if a route has asked for the type of an event or for a field, which could not be read. That route may be the right one.
     pub(super) fn require_readable(&self) -> Result<()> {
-        match self.event.get() {
-            Some(Err(error)) => Err(Error::poison(error.clone())),
+        match (self.event.get(), self.json.get()) {
+            (Some(Err(error)), _) => Err(Error::poison(error.clone())),
+            (_, Some(Err(problem))) => Err(Error::poison(format!(
+                "cannot read the field that chooses its route: {problem}"
+            ))),
             _ => Ok(()),
         }
     }
 
-    /// Names all by which a route could match: the subject, the type of an event, and these headers.
-    pub(super) fn describe<'h>(&self, headers: impl Iterator<Item = &'h str>) -> String {
+    /// Names all by which a route could match: the subject, the type of an event, and these further facts.
+    pub(super) fn describe(&self, further: impl Iterator<Item = String>) -> String {
         let mut facts = vec![format!("the subject {:?}", self.message.subject)];
         let event_type = self.event().and_then(|event| event.attribute("type"));
         facts.extend(event_type.map(|event_type| format!("the CloudEvent type {event_type:?}")));
-        for wanted in headers {
-            // Also in another case, which may be why no route matches.
-            for (name, value) in self.message.headers.iter() {
-                if name.eq_ignore_ascii_case(wanted) {
-                    let fact = format!("the header {name} {:?}", String::from_utf8_lossy(value));
-                    if !facts.contains(&fact) {
-                        facts.push(fact);
-                    }
-                }
+        for fact in further {
+            if !facts.contains(&fact) {
+                facts.push(fact);
             }
         }
         facts.join(" and ")
+    }
+
+    /// Includes the name in another case, which may be why no route matches.
+    pub(super) fn describe_headers(&self, wanted: &str) -> Vec<String> {
+        let headers = self.message.headers.iter();
+        let named = headers.filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
+        named
+            .map(|(name, value)| format!("the header {name} {:?}", String::from_utf8_lossy(value)))
+            .collect()
+    }
+
+    pub(super) fn describe_field(&self, field: &Field) -> String {
+        match self.field(field) {
+            Some(value) => format!("{value:?} in the field {field}"),
+            None => format!("no value in the field {field}"),
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 mod candidate;
 mod endpoint;
+mod field;
 mod functions;
 mod keys;
 mod payload;
@@ -238,7 +239,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
 
     /// [Ignores](Self::ignore) all messages that match no route. A route that you add later does not get them again.
     ///
-    /// If a route is for [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead letter.
+    /// If a route is for [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead letter. So does
+    /// a malformed JSON object, if a route is for a [field](Route::json_field).
     ///
     /// [Enqueued](inbox_core::Inbox::enqueue) messages are not ignored. They wait for a consumer that knows their type,
     /// as in a rolling deployment, and become dead letters after an hour.
@@ -282,7 +284,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         if self.ignores_unknown {
             return Ok(());
         }
-        let facts = candidate.describe(self.table.iter().filter_map(|(route, _)| route.header_name()));
+        let facts = candidate.describe(self.table.iter().flat_map(|(route, _)| route.facts(candidate)));
         Err(Error::poison(format!(
             "no route matches this message with {facts}; add one and retry it, or ignore its type"
         )))
@@ -296,7 +298,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             // No deployment helps an event that cannot be read.
             let is_unknown =
                 !routes.iter().any(|route| route.matches(&candidate)) && candidate.require_readable().is_ok();
-            is_unknown.then(|| candidate.describe(routes.iter().filter_map(Route::header_name)))
+            is_unknown.then(|| candidate.describe(routes.iter().flat_map(|route| route.facts(&candidate))))
         }))
     }
 

@@ -13,6 +13,7 @@ use inbox_core::{Message, Result};
 
 use super::Payload;
 use super::candidate::Candidate;
+use super::field::Field;
 use crate::options::Selector;
 use crate::policy::Overrides;
 use crate::rate::Rate;
@@ -54,6 +55,7 @@ enum Matcher {
     Subject(String),
     Pattern(String),
     Header { name: String, value: String },
+    Field { field: Field, value: String },
     CloudEvent(String),
 }
 
@@ -80,6 +82,24 @@ impl Route {
     pub fn header(name: impl Into<String>, value: impl Into<String>) -> Self {
         Self::new(Matcher::Header {
             name: name.into(),
+            value: value.into(),
+        })
+    }
+
+    /// Matches messages whose payload is JSON, and has this value in a field. The handler gets the whole payload.
+    ///
+    /// `field` is a name in the outermost object. If it begins with `/`, it is a
+    /// [JSON Pointer](https://www.rfc-editor.org/rfc/rfc6901). Names and values are case-sensitive. A number or a boolean is
+    /// compared as the producer wrote it, and `null` matches nothing.
+    ///
+    /// ```
+    /// # use inbox_consumer::Route;
+    /// let paid = Route::json_field("type", "invoice.paid");
+    /// let stopped = Route::json_field("/detail/state", "stopped");
+    /// ```
+    pub fn json_field(field: impl Into<String>, value: impl Into<String>) -> Self {
+        Self::new(Matcher::Field {
+            field: Field::new(field.into()),
             value: value.into(),
         })
     }
@@ -192,6 +212,7 @@ impl Route {
             Matcher::Subject(subject) => *subject == message.subject,
             Matcher::Pattern(pattern) => fits(pattern, &message.subject),
             Matcher::Header { name, value } => message.headers.get(name) == Some(value),
+            Matcher::Field { field, value } => candidate.field(field).as_ref() == Some(value),
             Matcher::CloudEvent(event_type) => candidate.event().is_some_and(|event| event.has_type(event_type)),
         }
     }
@@ -216,11 +237,12 @@ impl Route {
         matches!(self.matcher, Matcher::CloudEvent(_))
     }
 
-    /// Returns the name of the header by which this route matches.
-    pub(super) fn header_name(&self) -> Option<&str> {
+    /// Describes the header or field of a message by which this route matches.
+    pub(super) fn facts(&self, candidate: &Candidate<'_>) -> Vec<String> {
         match &self.matcher {
-            Matcher::Header { name, .. } => Some(name),
-            _ => None,
+            Matcher::Header { name, .. } => candidate.describe_headers(name),
+            Matcher::Field { field, .. } => vec![candidate.describe_field(field)],
+            _ => Vec::new(),
         }
     }
 
@@ -280,6 +302,7 @@ impl fmt::Display for Route {
         match &self.matcher {
             Matcher::Subject(subject) | Matcher::Pattern(subject) => write!(f, "{subject:?}"),
             Matcher::Header { name, value } => write!(f, "for the header {name:?} with {value:?}"),
+            Matcher::Field { field, value } => write!(f, "for the field {field} with {value:?}"),
             Matcher::CloudEvent(event_type) => write!(f, "for the CloudEvent {event_type:?}"),
         }
     }

@@ -16,6 +16,7 @@ mod enqueued;
 #[path = "../../../tests/support/events.rs"]
 mod events;
 mod failures;
+mod fields;
 mod head_start;
 mod ids;
 mod leases;
