@@ -239,12 +239,15 @@ impl<B: Broker> Acknowledger<B> {
             return;
         };
         let pause = (deadline / 3).max(Duration::from_millis(10));
+        // Pauses count from the request, so that the next one is in time even if this one gets no answer.
+        let mut asked_at = Instant::now();
         loop {
             // Skip the newest deliveries. A fast consumer has thousands, and finishes them long before their deadline.
-            sleep(pause / 10 * 9).await;
+            sleep((pause / 10 * 9).saturating_sub(asked_at.elapsed())).await;
             let newest = self.state.lock().open.newest();
             sleep(pause / 10).await;
             let open = self.state.lock().open_up_to(newest);
+            asked_at = Instant::now();
             let extended = timeout(pause, join_all(open.iter().map(|receipt| self.broker.extend(receipt)))).await;
             if let Some(error) = extended.into_iter().flatten().find_map(Result::err) {
                 tracing::debug!(%error, "cannot extend the deadline of a message");

@@ -29,8 +29,10 @@ pub(crate) enum Ending {
     Failed(Error),
     /// It conflicted with another transaction, or a handler has waited for one in vain.
     Conflict(Error),
-    /// The inbox did not get a lock or a connection in time.
-    Busy,
+    /// The inbox did not get a lock or a connection in time, although the store can claim other messages.
+    Busy(Error),
+    /// The store had no lock or connection for any message, and the worker has waited until that ended.
+    Locked,
     /// The store was unavailable. If that happened during the commit, the next claim shows its outcome.
     Outage(Error),
     /// The store refused one of the inbox's own requests, for example for lack of a privilege.
@@ -122,7 +124,7 @@ pub(crate) enum Again {
 }
 
 pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
-    use Ending::{Busy, Committed, Conflict, Failed, Outage, Refused, Stopped};
+    use Ending::{Busy, Committed, Conflict, Failed, Locked, Outage, Refused, Stopped};
 
     match (&job.progress, &context.ending) {
         (Progress::Handled, Committed) => Decision::Done(Done::Processed),
@@ -134,25 +136,28 @@ pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
         (Progress::Mismatch(error), _) => Decision::Dead(error.clone()),
 
         (_, Refused(_)) => Decision::Again(Again::AfterRefusal(REFUSAL_DELAY, context.size.div_ceil(2))),
-        (_, Busy) if job.can_return() || context.size == 1 => wait(job, IN_FLIGHT_DELAY),
-        (_, Busy) => split(context),
+        // The message stays here, because a broker counts each return, and may give up on it.
+        (_, Busy(_)) if context.size > 1 => split(context),
+        (_, Busy(_)) => Decision::Again(Again::Aside(context.took)),
         (progress, Conflict(error)) if Some(Suspicion::of(progress)) == context.suspicion => {
             conflict(job, error, context)
         }
         (_, Outage(_)) if !is_involved(job) => Decision::Again(Again::Unchanged),
         (_, Outage(_)) if job.interruptions + 1 < MAX_INTERRUPTIONS => Decision::Again(Again::AfterInterruption),
 
-        (Progress::Failed(error), _) => fail(job, error, context.retry),
+        (Progress::Failed(error), Committed | Stopped | Failed(_) | Conflict(_) | Outage(_)) => {
+            fail(job, error, context.retry)
+        }
         (_, Failed(_) | Outage(_)) if context.size > 1 => split(context),
         (_, Failed(error) | Outage(error)) => fail(job, error, context.retry),
         // These get a transaction of their own, so that the next failure does not undo their work again.
         (Progress::Handled, Stopped | Conflict(_)) => Decision::Again(Again::AtMost(context.handled)),
-        (_, Stopped | Conflict(_) | Committed) => Decision::Again(Again::Unchanged),
+        (_, Stopped | Conflict(_) | Committed | Locked) => Decision::Again(Again::Unchanged),
     }
 }
 
 /// Returns whether the store has worked on the message itself, and not only on its id.
-fn is_involved<T>(job: &Job<T>) -> bool {
+pub(crate) fn is_involved<T>(job: &Job<T>) -> bool {
     job.progress.has_run() || matches!(job.progress, Progress::Parked(_))
 }
 
@@ -263,20 +268,20 @@ mod tests {
         };
         #[rustfmt::skip]
         let table = [
-            //                        committed stopped failed  conflict busy    outage      refused
-            (Untouched,              "again     again   of-4    conflict nack    again       later-4"),
-            (Duplicate,              "duplicate again   of-4    conflict nack    again       later-4"),
-            (Claimed,                "again     again   of-4    conflict nack    again       later-4"),
-            (Parked(Parking::Dead),  "parked    again   of-4    conflict nack    interrupted later-4"),
-            (Started,                "again     again   of-4    conflict nack    interrupted later-4"),
-            (Handled,                "processed of-1    of-4    conflict nack    interrupted later-4"),
-            (Failed(error()),        "retry     retry   retry   conflict nack    interrupted later-4"),
-            (InFlight(None),         "nack      nack    nack    nack     nack    nack        nack"),
-            (LeaseLost,              "abandon   abandon abandon abandon  abandon abandon     abandon"),
-            (Revoked,                "abandon   abandon abandon abandon  abandon abandon     abandon"),
-            (Stranded(error()),      "rescue    rescue  rescue  rescue   rescue  rescue      rescue"),
-            (Mismatch(error()),      "dead      dead    dead    dead     dead    dead        dead"),
-            (AlreadySettled,         "duplicate duplicate duplicate duplicate duplicate duplicate duplicate"),
+            //                        committed stopped failed  conflict busy    locked  outage      refused
+            (Untouched,              "again     again   of-4    conflict of-4    again   again       later-4"),
+            (Duplicate,              "duplicate again   of-4    conflict of-4    again   again       later-4"),
+            (Claimed,                "again     again   of-4    conflict of-4    again   again       later-4"),
+            (Parked(Parking::Dead),  "parked    again   of-4    conflict of-4    again   interrupted later-4"),
+            (Started,                "again     again   of-4    conflict of-4    again   interrupted later-4"),
+            (Handled,                "processed of-1    of-4    conflict of-4    again   interrupted later-4"),
+            (Failed(error()),        "retry     retry   retry   conflict of-4    again   interrupted later-4"),
+            (InFlight(None),         "nack      nack    nack    nack     nack    nack    nack        nack"),
+            (LeaseLost,              "abandon   abandon abandon abandon  abandon abandon abandon     abandon"),
+            (Revoked,                "abandon   abandon abandon abandon  abandon abandon abandon     abandon"),
+            (Stranded(error()),      "rescue    rescue  rescue  rescue   rescue  rescue  rescue      rescue"),
+            (Mismatch(error()),      "dead      dead    dead    dead     dead    dead    dead        dead"),
+            (AlreadySettled,         "duplicate duplicate duplicate duplicate duplicate duplicate duplicate duplicate"),
         ];
         for (progress, expected) in table {
             let endings = [
@@ -284,7 +289,8 @@ mod tests {
                 Ending::Stopped,
                 Ending::Failed(error()),
                 conflicted(),
-                Ending::Busy,
+                Ending::Busy(error()),
+                Ending::Locked,
                 Ending::Outage(error()),
                 Ending::Refused(error()),
             ];
@@ -335,10 +341,7 @@ mod tests {
             alone(Progress::Parked(Parking::Dead), Ending::Failed(error()), |_| {}),
             "not-stored"
         );
-        assert_eq!(
-            alone(Progress::Untouched, Ending::Busy, |job| job.origin = Origin::Store),
-            "later"
-        );
+        assert_eq!(alone(Progress::Untouched, Ending::Busy(error()), |_| {}), "aside");
         assert_eq!(
             alone(failed(error()), Ending::Stopped, |job| job.pending.message.attempt = 10),
             "dead"

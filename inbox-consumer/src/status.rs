@@ -29,7 +29,7 @@ pub enum Status {
     StandingBy,
     /// An operator has [paused](inbox_core::Inbox::pause) the group. No handler runs, and none starts.
     Paused,
-    /// It waits for its store, or for one of the shards.
+    /// It waits for its store, or for one of the shards. The store may also be locked, or out of connections.
     StoreUnavailable,
     /// It waits for its broker. A relay only knows that when it has something to publish.
     BrokerUnavailable,

@@ -179,6 +179,17 @@ impl StoreHealth {
         self.repeat(request, &self.shutdown).await
     }
 
+    /// Like [`ask`](Self::ask), but drops the request when the shutdown begins, and then returns `None`.
+    pub(crate) async fn ask_until_shutdown<R, F: Future<Output = Result<R>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<Option<R>> {
+        self.shutdown
+            .run_until_cancelled(self.insist(request))
+            .await
+            .transpose()
+    }
+
     /// Like [`ask`](Self::ask), but continues during the shutdown.
     pub(crate) async fn insist<R, F: Future<Output = Result<R>>>(&self, request: impl Fn() -> F) -> Result<R> {
         self.repeat(request, &CancellationToken::new()).await

@@ -326,7 +326,12 @@ impl<T> Scheduler<T> {
             self.worked[source] += finished.took.max(Duration::from_micros(1));
         }
 
-        for job in finished.again {
+        for mut job in finished.again {
+            // It goes behind the others, as a key does. Otherwise, it would take each turn of the jobs that are set aside.
+            if job.conflicts.is_set_aside() && job.key().is_none() {
+                self.arrivals += 1;
+                job.arrival = self.arrivals;
+            }
             self.insert(job);
         }
         if let Some(cap) = cap {

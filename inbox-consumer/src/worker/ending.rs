@@ -1,5 +1,6 @@
 //! Finds out why a transaction was not committed, and waits until another one can succeed.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self, answer, is_early_end, meter};
@@ -8,7 +9,7 @@ use tokio::time::sleep;
 
 use super::early_end;
 use super::steps::{Abort, has_temporary_cause};
-use crate::decision::Ending;
+use crate::decision::{Ending, is_involved};
 use crate::job::{Job, Progress};
 use crate::outage::Outage;
 use crate::parts::Shard;
@@ -43,6 +44,8 @@ pub(super) async fn diagnose<S: Transactions, T>(
     for job in &mut *jobs {
         job.outage = match &ending {
             Ending::Refused(error) => Some(health.report(error)),
+            // After the claim, it is not another consumer with the same message that is in the way.
+            Ending::Busy(error) if is_involved(job) && job.conflicts.is_set_aside() => Some(health.report(error)),
             // A single lost connection is no outage, and a probe finds most others.
             Ending::Outage(error) if job.outage.is_some() => Some(health.report(error)),
             Ending::Outage(_) => Some(Outage::only_in(meter::store_outage(inbox.group()))),
@@ -75,7 +78,7 @@ async fn of_the_store<S: Transactions, T>(shard: &Shard<S>, jobs: &[Job<T>], err
     let has_run = jobs.iter().any(|job| job.progress.has_run());
     let is_untouched = jobs.iter().all(|job| matches!(job.progress, Progress::Untouched));
     Ok(match error.kind() {
-        ErrorKind::Busy | ErrorKind::InFlight => Ending::Busy,
+        ErrorKind::Busy | ErrorKind::InFlight => busy(shard, error).await?,
         kind if kind.is_retryable() => Ending::Outage(error),
         _ if !has_run && shard.health.ends_run(&error) => return Err(error),
         _ if answer(&shard.inbox, shard.inbox.probe()).await.is_err() => Ending::Outage(error),
@@ -86,6 +89,22 @@ async fn of_the_store<S: Transactions, T>(shard: &Shard<S>, jobs: &[Job<T>], err
         ErrorKind::Denied => Ending::Outage(error),
         _ => Ending::Failed(error),
     })
+}
+
+/// Finds out whether the whole store is locked or out of connections, and waits for it as in an outage.
+async fn busy<S: Transactions>(Shard { inbox, health, .. }: &Shard<S>, error: Error) -> Result<Ending> {
+    meter::retry(inbox.group(), error.kind());
+    let probes = AtomicUsize::new(0);
+    let probe = || {
+        probes.fetch_add(1, Ordering::Relaxed);
+        answer(inbox, inbox.probe())
+    };
+    match health.ask_until_shutdown(probe).await? {
+        // Each further transaction could make the shutdown wait for the lock again.
+        None => Err(error),
+        Some(()) if probes.into_inner() > 1 => Ok(Ending::Locked),
+        Some(()) => Ok(Ending::Busy(error)),
+    }
 }
 
 pub(super) fn failed<T>(jobs: &[Job<T>], error: Error) -> Ending {

@@ -20,6 +20,7 @@ mod fields;
 mod head_start;
 mod ids;
 mod leases;
+mod locks;
 mod logs;
 mod messages;
 #[cfg(feature = "metrics")]

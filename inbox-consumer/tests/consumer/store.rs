@@ -13,7 +13,7 @@ use inbox_core::{
     MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
     Transactions, async_trait,
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, RwLock};
 
 /// The payloads of the messages whose effects are committed, in order.
 pub(crate) type Effects = Vec<String>;
@@ -46,6 +46,10 @@ pub(crate) struct Store {
     pub(crate) unfinished: Arc<Mutex<Vec<MessageId>>>,
     /// What the store says about a transaction that a handler has ended.
     pub(crate) early_end: Option<EarlyEnd>,
+    /// Claims wait while a test has the lock for writing.
+    pub(crate) table: Arc<RwLock<()>>,
+    /// If set, a claim that has waited this long fails.
+    pub(crate) lock_timeout: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -74,6 +78,8 @@ impl Store {
             denies_leases: Arc::default(),
             unfinished: Arc::default(),
             early_end: None,
+            table: Arc::default(),
+            lock_timeout: None,
         }
     }
 
@@ -147,7 +153,12 @@ impl InboxStore for Store {
     type Tx = Tx;
 
     async fn try_claim(&self, tx: &mut Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let mut claim = self.up()?.try_claim(tx, group, delivery).await?;
+        let claiming = async {
+            let _table = self.table.read().await;
+            self.up()?.try_claim(tx, group, delivery).await
+        };
+        let answer = tokio::time::timeout(self.lock_timeout.unwrap_or(Duration::MAX), claiming).await;
+        let mut claim = answer.map_err(|_| Error::new(ErrorKind::Busy, "test: lock timeout"))??;
         if let Claim::Duplicate(record) = &mut claim {
             record.is_unfinished = self.unfinished.lock().unwrap().contains(&delivery.id());
         }
