@@ -46,9 +46,11 @@ impl Sqs {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the URL is not that of a queue.
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the URL is not that of a queue,
+    /// or names another region than the client's.
     pub fn new(client: Client, queue_url: impl Into<String>) -> Result<Self> {
-        let queue = Arc::new(Queue::new(client, QueueUrl::new(queue_url.into())?));
+        let url = QueueUrl::new(queue_url.into(), &client)?;
+        let queue = Arc::new(Queue::new(client, url));
         let visibility = Arc::new(Visibility::new(Arc::clone(&queue)));
         Ok(Self {
             polls: Polls::new(Arc::clone(&queue), Arc::clone(&visibility)),
@@ -113,8 +115,8 @@ impl Broker for Sqs {
     }
 
     async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
-        let receipts: Vec<&Receipt> = deliveries.iter().map(Committed::receipt).collect();
-        self.queue.delete(&receipts).await
+        let handles: Vec<&str> = deliveries.iter().map(|delivery| delivery.receipt().handle()).collect();
+        self.queue.delete(&handles).await
     }
 
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {

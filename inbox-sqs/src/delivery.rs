@@ -9,10 +9,11 @@ use inbox_core::{Message, Result};
 
 use crate::envelope::Envelope;
 use crate::error::invalid;
-use crate::format::{SQS_ID_HEADER, decode};
+use crate::format::{SQS_ID_HEADER, SYSTEM_HEADERS, decode};
 use crate::group::set_key;
 use crate::queue::is_fifo;
 use crate::receipt::Receipt;
+use crate::trace;
 
 /// What the bodies in a queue are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,12 +22,12 @@ pub(crate) enum Bodies {
     Envelopes,
 }
 
-pub(crate) struct Delivery {
+pub(crate) struct Delivery<R = Receipt> {
     pub(crate) message: types::Message,
-    pub(crate) receipt: Receipt,
+    pub(crate) receipt: R,
 }
 
-impl Delivery {
+impl<R> Delivery<R> {
     /// Returns the bytes of the body and the attributes.
     pub(crate) fn size(&self) -> usize {
         let attributes = self.message.message_attributes().into_iter().flatten();
@@ -38,7 +39,7 @@ impl Delivery {
         self.message.body().map_or(0, str::len) + sizes.sum::<usize>()
     }
 
-    pub(crate) fn convert(self, queue: &str, bodies: Bodies, ids: &IdSource) -> Fetched<Receipt> {
+    pub(crate) fn convert(self, queue: &str, bodies: Bodies, ids: &IdSource) -> Fetched<R> {
         let received = self.message;
         let system = received.attributes.unwrap_or_default();
         let sqs_id = received.message_id.unwrap_or_default();
@@ -52,6 +53,11 @@ impl Delivery {
         let attributes = attributes.map(|(name, value)| (name, bytes(value))).collect();
         let unreadable = read(&mut message, attributes, bodies).err();
         message.headers.push(SQS_ID_HEADER, sqs_id);
+        for (attribute, header) in &SYSTEM_HEADERS {
+            if let Some(value) = system.get(attribute) {
+                message.headers.append(header, value.as_bytes());
+            }
+        }
         // On a standard queue, a group only shares the deliveries fairly among tenants.
         if let Some(group) = system
             .get(&MessageSystemAttributeName::MessageGroupId)
@@ -61,6 +67,8 @@ impl Delivery {
         }
 
         let mut fetched = ids.identify(message, self.receipt);
+        // After the id, so that a source which reads `traceparent` finds only the producer's.
+        trace::adopt(&mut fetched.message.headers);
         let count = system.get(&MessageSystemAttributeName::ApproximateReceiveCount);
         fetched.deliveries = count.and_then(|count| count.parse().ok()).unwrap_or(1).max(1);
         let is_wrapped = || bodies == Bodies::Payloads && Envelope::open(&fetched.message.payload).is_some();

@@ -23,6 +23,8 @@ pub(crate) enum Cause {
     Content,
     /// SNS has one code for a wrong topic and a wrong message.
     Parameter,
+    /// The delivery has ended.
+    Receipt,
     Other,
 }
 
@@ -52,7 +54,8 @@ impl Cause {
             "BatchRequestTooLong" | "InvalidMessageContents" | "InvalidParameterValue" | "ParameterValueInvalid" => {
                 Self::Content
             }
-            "InvalidParameter" => Self::Parameter,
+            "InvalidParameter" | "ValidationException" => Self::Parameter,
+            "MessageNotInflight" | "ReceiptHandleIsInvalid" => Self::Receipt,
             code if code.starts_with("KMS") || code.starts_with("Kms") => Self::EncryptionKey,
             _ => Self::Other,
         }
@@ -98,7 +101,15 @@ impl Failure {
                 ErrorKind::Unavailable,
                 "a quota of AWS is used up; if this lasts, raise it",
             ),
-            Cause::Content | Cause::Parameter => (ErrorKind::Unavailable, "AWS refuses a value in the request"),
+            Cause::Content => (ErrorKind::Unavailable, "AWS refuses a value in the request"),
+            Cause::Parameter => (
+                ErrorKind::Unavailable,
+                "AWS refuses a value in the request; check the ARN, and whether MaximumMessageSize was lowered",
+            ),
+            Cause::Receipt => (
+                ErrorKind::Unavailable,
+                "this delivery has ended, so SQS may deliver the message again",
+            ),
             Cause::Other => (
                 ErrorKind::Unavailable,
                 "if this lasts, check the network, and the client's region and credentials",

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use aws_sdk_sqs::types::MessageSystemAttributeName;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use inbox_core::{Headers, Message, Result};
@@ -25,7 +26,22 @@ pub const SNS_ID_HEADER: &str = "Sns-Message-Id";
 pub(crate) const SNS_TOPIC_HEADER: &str = "Sns-Topic-Arn";
 pub(crate) const SNS_SUBJECT_HEADER: &str = "Sns-Subject";
 
-/// These describe one delivery, so they are neither sent nor accepted. A forwarded id could make a false duplicate.
+pub(crate) const TRACE_HEADER: &str = "AWS.TraceHeader";
+
+/// The attributes of SQS itself that become headers. AWS reserves this prefix, so they hide no attribute of a producer.
+pub(crate) static SYSTEM_HEADERS: [(MessageSystemAttributeName, &str); 5] = [
+    (
+        MessageSystemAttributeName::MessageDeduplicationId,
+        "AWS.MessageDeduplicationId",
+    ),
+    (MessageSystemAttributeName::MessageGroupId, "AWS.MessageGroupId"),
+    (MessageSystemAttributeName::SenderId, "AWS.SenderId"),
+    (MessageSystemAttributeName::SequenceNumber, "AWS.SequenceNumber"),
+    (MessageSystemAttributeName::AwsTraceHeader, TRACE_HEADER),
+];
+
+/// These and the [`SYSTEM_HEADERS`] describe one delivery, so they are neither sent nor accepted.
+/// A forwarded id could make a false duplicate.
 const LOCAL_HEADERS: [&str; 5] = [
     SQS_ID_HEADER,
     SNS_ID_HEADER,
@@ -55,7 +71,7 @@ pub(crate) struct Encoded {
 
 pub(crate) enum Value {
     Text(String),
-    /// Only for an id or a subject with characters that AWS refuses.
+    /// Only for a value with characters that AWS refuses or mishandles.
     Binary(Vec<u8>),
 }
 
@@ -95,6 +111,18 @@ impl Encoded {
         let mut attributes: Vec<_> = own.map(|(name, value)| attribute(name, value.as_bytes())).collect();
         add_headers(&mut attributes, &message.headers);
         Self { body, attributes }
+    }
+
+    /// A filter policy of SNS reads each text as the inside of a JSON string. If one is invalid there, it drops the message, which
+    /// SNS has confirmed by then. It ignores binary attributes, and [`decode`] gets the same bytes from both types.
+    pub(crate) fn safe_for_filters(mut self) -> Self {
+        let is_unsafe = |character| matches!(character, '"' | '\\' | ..' ');
+        for (_, value) in &mut self.attributes {
+            if matches!(value, Value::Text(text) if text.contains(is_unsafe)) {
+                *value = Value::Binary(value.bytes().into());
+            }
+        }
+        self
     }
 
     /// Returns the bytes that count towards AWS's limits.
@@ -186,7 +214,11 @@ fn attribute(name: &str, value: &[u8]) -> (String, Value) {
 }
 
 fn is_local(name: &str) -> bool {
-    LOCAL_HEADERS.iter().any(|local| local.eq_ignore_ascii_case(name))
+    let system = SYSTEM_HEADERS.iter().map(|(_, header)| header);
+    LOCAL_HEADERS
+        .iter()
+        .chain(system)
+        .any(|local| local.eq_ignore_ascii_case(name))
 }
 
 /// Returns the bytes as text, if they are not blank and have only the characters of XML.

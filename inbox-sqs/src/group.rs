@@ -18,7 +18,7 @@ pub(crate) fn group_of(message: &Message) -> String {
     }
 }
 
-fn group_of_key(key: &[u8]) -> String {
+pub(crate) fn group_of_key(key: &[u8]) -> String {
     let is_allowed = (1..=LONGEST).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic);
     if is_allowed && !key.starts_with(NO_KEY.as_bytes()) {
         String::from_utf8_lossy(key).into_owned()

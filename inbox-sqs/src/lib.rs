@@ -31,6 +31,10 @@
 //! attribute `Inbox-Subject`, or else the name of the queue. On a FIFO queue, its [key](inbox_core::Message::key) is its
 //! message group.
 //!
+//! Where SQS has these attributes of its own, they are the headers `AWS.MessageDeduplicationId`, `AWS.MessageGroupId`,
+//! `AWS.SequenceNumber`, `AWS.SenderId` and `AWS.TraceHeader`. A sampled trace in the last one also becomes the `traceparent`,
+//! unless the message has one.
+//!
 //! The publishers send text as it is. Another payload is sent in base64, with the attribute `Inbox-Encoding`. Headers that
 //! cannot be attributes of text share the attribute `Inbox-Headers`. [`Sqs`] reverses both.
 
@@ -40,11 +44,15 @@ mod envelope;
 mod error;
 mod format;
 mod group;
+mod lambda;
 mod polls;
 mod publisher;
 mod queue;
 mod receipt;
+mod region;
+mod repeat;
 mod settings;
+mod trace;
 mod visibility;
 
 /// AWS's client for SNS.
@@ -55,5 +63,6 @@ pub use aws_sdk_sns;
 pub use aws_sdk_sqs;
 pub use broker::Sqs;
 pub use format::{ID_HEADER, SNS_ID_HEADER, SQS_ID_HEADER};
+pub use lambda::read_lambda_record;
 pub use publisher::{SnsPublisher, SqsPublisher};
 pub use receipt::Receipt;

@@ -65,6 +65,8 @@ struct State {
 enum Flow {
     #[default]
     Unknown,
+    /// One poll has failed after others had worked. That is no outage yet.
+    Interrupted,
     Failing(Error),
     Empty,
     /// The queue has messages for this many polls at a time.
@@ -196,7 +198,7 @@ impl State {
         let (parallel, wait) = match self.flow {
             Flow::Flowing(parallel) => (parallel, SHORT_WAIT),
             Flow::Empty if !holds_messages => (1, LONG_WAIT),
-            Flow::Empty | Flow::Unknown | Flow::Failing(_) => (1, SHORT_WAIT),
+            Flow::Empty | Flow::Unknown | Flow::Interrupted | Flow::Failing(_) => (1, SHORT_WAIT),
         };
         let wanted = limit.messages.min((limit.bytes / self.largest.max(1)).max(1));
         let expected = self.arrived.len() + self.open.iter().map(|poll| poll.count).sum::<usize>();
@@ -222,7 +224,9 @@ impl State {
             Flow::Flowing(parallel) => parallel,
             _ => 1,
         };
+        let has_worked = matches!(self.flow, Flow::Empty | Flow::Flowing(_));
         self.flow = match &answer {
+            Err(error) if has_worked && error.is_retryable() => Flow::Interrupted,
             Err(error) => Flow::Failing(error.clone()),
             Ok(deliveries) if deliveries.is_empty() => Flow::Empty,
             Ok(deliveries) if deliveries.len() < poll.count => Flow::Flowing((parallel - 1).max(1)),

@@ -17,6 +17,8 @@ use tokio::time::Instant;
 
 use crate::error::{Cause, Failure, TIME_LIMIT, answer, by_entry};
 use crate::receipt::Receipt;
+use crate::region;
+use crate::repeat::{self, BatchResult};
 
 /// The most messages in one request.
 pub(crate) const BATCH: usize = 10;
@@ -35,10 +37,13 @@ const ANSWER_COUNTS: Duration = Duration::from_secs(25);
 pub(crate) struct QueueUrl(String);
 
 impl QueueUrl {
-    pub(crate) fn new(url: String) -> Result<Self> {
+    pub(crate) fn new(url: String, client: &Client) -> Result<Self> {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         let name = rest.and_then(|rest| rest.rsplit_once('/')).map(|(_, name)| name);
         if name.is_some_and(is_name) {
+            if let Some(region) = region::of_url(&url) {
+                region::require_same(&url, &region, client.config().region())?;
+            }
             return Ok(Self(url));
         }
         let why = "it must look like https://sqs.REGION.amazonaws.com/ACCOUNT/NAME";
@@ -73,6 +78,8 @@ pub(crate) struct Queue {
     url: QueueUrl,
     /// When the latest request ended, if it worked.
     answered_at: Mutex<Option<Instant>>,
+    /// A handle from the latest delete, if SQS has refused or missed that whole request.
+    undeleted: Mutex<Option<String>>,
 }
 
 impl Queue {
@@ -81,6 +88,7 @@ impl Queue {
             client,
             url,
             answered_at: Mutex::new(None),
+            undeleted: Mutex::new(None),
         }
     }
 
@@ -104,9 +112,7 @@ impl Queue {
             .visibility_timeout(seconds(visibility))
             .set_receive_request_attempt_id(attempt)
             .message_attribute_names("All")
-            .message_system_attribute_names(MessageSystemAttributeName::ApproximateReceiveCount)
-            .message_system_attribute_names(MessageSystemAttributeName::MessageGroupId)
-            .message_system_attribute_names(MessageSystemAttributeName::SentTimestamp)
+            .message_system_attribute_names(MessageSystemAttributeName::All)
             .customize()
             .config_override(Config::builder().timeout_config(no_limits.build()));
         match self.note(answer(wait + TIME_LIMIT, request.send()).await) {
@@ -115,26 +121,38 @@ impl Queue {
         }
     }
 
-    /// Returns one result per receipt.
-    pub(crate) async fn delete(&self, receipts: &[&Receipt]) -> Vec<Result<()>> {
-        let batches = receipts.chunks(BATCH).map(|batch| {
+    /// Returns one result per handle of a receipt.
+    pub(crate) async fn delete(&self, handles: &[&str]) -> Vec<Result<()>> {
+        let batches = handles.chunks(BATCH).map(|batch| {
             let fail = |failure| self.cannot("delete a message from", "sqs:DeleteMessage", failure);
-            each_result(batch.len(), self.delete_batch(batch), fail)
+            each_result(batch.len(), self.delete_and_note(batch), fail)
         });
         in_parallel(batches.collect()).await
     }
 
-    async fn delete_batch(&self, receipts: &[&Receipt]) -> Result<Vec<Result<(), Failure>>, Failure> {
+    async fn delete_and_note(&self, handles: &[&str]) -> BatchResult {
+        let answer = repeat::batch(handles, |handles| self.delete_batch(handles)).await;
+        let concerns_all = match &answer {
+            Ok(results) => results
+                .iter()
+                .all(|result| matches!(result, Err(failure) if failure.cause == Cause::Permission)),
+            Err(failure) => !matches!(failure.cause, Cause::Receipt | Cause::Content),
+        };
+        *self.undeleted.lock() = handles.first().filter(|_| concerns_all).map(|handle| (*handle).into());
+        answer
+    }
+
+    async fn delete_batch(&self, handles: Vec<&str>) -> BatchResult {
         let mut request = self.client.delete_message_batch().queue_url(self.url.as_str());
-        for (position, receipt) in receipts.iter().enumerate() {
+        for (position, handle) in handles.iter().enumerate() {
             let entry = DeleteMessageBatchRequestEntry::builder()
                 .id(position.to_string())
-                .receipt_handle(receipt.handle());
+                .receipt_handle(*handle);
             request = request.entries(entry.build().map_err(Failure::other)?);
         }
         let deleted = self.note(answer(TIME_LIMIT, request.send()).await)?;
         let successful = deleted.successful.iter().map(|entry| &*entry.id);
-        Ok(by_entry(receipts.len(), successful, failures(&deleted.failed)))
+        Ok(by_entry(handles.len(), successful, failures(&deleted.failed)))
     }
 
     /// Hides each message for its time from now on, or for as long as SQS still allows. Returns one result per message.
@@ -142,12 +160,13 @@ impl Queue {
         let batches = changes.chunks(BATCH).map(|batch| {
             let action = "change the visibility of a message in";
             let fail = |failure| self.cannot(action, "sqs:ChangeMessageVisibility", failure);
-            each_result(batch.len(), self.hide_batch(batch), fail)
+            let request = repeat::batch(batch, |changes| self.hide_batch(changes));
+            each_result(batch.len(), request, fail)
         });
         in_parallel(batches.collect()).await
     }
 
-    async fn hide_batch(&self, changes: &[(Receipt, Duration)]) -> Result<Vec<Result<(), Failure>>, Failure> {
+    async fn hide_batch(&self, changes: Vec<(Receipt, Duration)>) -> BatchResult {
         let mut request = (self.client.change_message_visibility_batch()).queue_url(self.url.as_str());
         for (position, (receipt, time)) in changes.iter().enumerate() {
             let entry = ChangeMessageVisibilityBatchRequestEntry::builder()
@@ -167,17 +186,28 @@ impl Queue {
         let request = (self.client.get_queue_attributes())
             .queue_url(self.url.as_str())
             .attribute_names(QueueAttributeName::All);
-        let settings = match answer(TIME_LIMIT, request.send()).await {
-            Ok(answer) => Ok(Some(answer.attributes.unwrap_or_default())),
-            Err(failure) if failure.cause == Cause::Permission => Ok(None),
-            Err(failure) => Err(failure),
+        let ask = || async {
+            match answer(TIME_LIMIT, request.clone().send()).await {
+                Ok(answer) => Ok(Some(answer.attributes.unwrap_or_default())),
+                Err(failure) if failure.cause == Cause::Permission => Ok(None),
+                Err(failure) => Err(failure),
+            }
         };
-        self.note(settings)
+        self.note(repeat::if_silent(ask, Result::is_ok).await)
             .map_err(|failure| self.cannot("reach", "sqs:GetQueueAttributes", failure))
     }
 
     /// Sends a request only if no other one has worked lately, because each costs money.
+    ///
+    /// Fails while deletes do, because the queue then makes no progress. It repeats one itself, since no other may come.
     pub(crate) async fn ping(&self) -> Result<()> {
+        let undeleted = self.undeleted.lock().clone();
+        if let Some(handle) = undeleted {
+            let results = self.delete(&[&handle]).await;
+            if self.undeleted.lock().is_some() {
+                return results.into_iter().collect();
+            }
+        }
         if self.answered_at.lock().is_some_and(|at| at.elapsed() < ANSWER_COUNTS) {
             return Ok(());
         }
@@ -206,7 +236,7 @@ pub(crate) fn failures(failed: &[BatchResultErrorEntry]) -> impl Iterator<Item =
 /// Gives each entry of a batch its own result, or that of the request if it has failed as a whole.
 async fn each_result(
     count: usize,
-    request: impl Future<Output = Result<Vec<Result<(), Failure>>, Failure>>,
+    request: impl Future<Output = BatchResult>,
     fail: impl Fn(Failure) -> Error,
 ) -> Vec<Result<()>> {
     match request.await {

@@ -14,8 +14,9 @@ pub use self::sns::SnsPublisher;
 pub use self::sqs::SqsPublisher;
 use crate::error::{Cause, Failure, invalid};
 use crate::format::Encoded;
-use crate::group::{deduplication_id, group_of};
+use crate::group::{deduplication_id, group_of, group_of_key};
 use crate::queue::{BATCH, in_parallel, is_fifo};
+use crate::repeat::{self, BatchResult};
 
 /// The time limit of one call.
 const TIME_LIMIT: Duration = Duration::from_secs(14);
@@ -35,19 +36,17 @@ trait Destination: Sync {
 
     fn name(&self) -> &str;
 
+    fn encode(message: &Message) -> Encoded;
+
     /// Sends one request, and returns one result per entry unless it has failed as a whole.
-    fn send(
-        &self,
-        entries: &[Entry],
-        limit: Duration,
-    ) -> impl Future<Output = Result<Vec<Result<(), Failure>>, Failure>> + Send;
+    fn send(&self, entries: Vec<&Entry>, limit: Duration) -> impl Future<Output = BatchResult> + Send;
 }
 
 /// A message in a request.
 struct Entry {
     content: Encoded,
-    /// Only for FIFO queues and topics, as is the deduplication id.
     group: Option<String>,
+    /// Only for FIFO queues and topics.
     deduplication_id: Option<String>,
 }
 
@@ -56,6 +55,8 @@ struct Entry {
 struct Routes<D> {
     usual: D,
     by_subject: HashMap<String, D>,
+    /// The header that names the group in a standard queue or topic.
+    tenant_header: Option<String>,
 }
 
 impl<D: Destination> Routes<D> {
@@ -63,6 +64,7 @@ impl<D: Destination> Routes<D> {
         Self {
             usual,
             by_subject: HashMap::new(),
+            tenant_header: None,
         }
     }
 
@@ -74,7 +76,7 @@ impl<D: Destination> Routes<D> {
         }
         let calls = subjects.into_iter().map(|(subject, messages)| {
             let destination = self.by_subject.get(subject).unwrap_or(&self.usual);
-            publish_to(destination, messages, deadline)
+            publish_to(destination, messages, self.tenant_header.as_deref(), deadline)
         });
         let mut results = join_all(calls.collect::<Vec<_>>()).await.concat();
         results.sort_unstable_by_key(|(position, _)| *position);
@@ -86,20 +88,28 @@ impl<D: Destination> Routes<D> {
 async fn publish_to<D: Destination>(
     destination: &D,
     messages: Vec<(usize, &Message)>,
+    tenant_header: Option<&str>,
     deadline: Instant,
 ) -> Vec<(usize, Result<()>)> {
     let is_fifo = is_fifo(destination.name());
     let (mut results, mut positions, mut entries) = (Vec::new(), Vec::new(), Vec::new());
     for (position, message) in messages {
-        let content = Encoded::new(message);
+        let content = D::encode(message);
         if content.size() > LARGEST_MESSAGE {
             results.push((position, Err(too_large(&content))));
             continue;
         }
         positions.push(position);
+        let group = if is_fifo {
+            Some(group_of(message))
+        } else {
+            tenant_header
+                .and_then(|name| message.headers.get_bytes(name))
+                .map(group_of_key)
+        };
         entries.push(Entry {
             content,
-            group: is_fifo.then(|| group_of(message)),
+            group,
             deduplication_id: is_fifo.then(|| deduplication_id(message)),
         });
     }
@@ -139,7 +149,10 @@ async fn request<D: Destination>(
     batch: &[Entry],
     deadline: Instant,
 ) -> Result<Vec<Result<()>>, Failure> {
-    let results = destination.send(batch, deadline - Instant::now()).await?;
+    let entries: Vec<_> = batch.iter().collect();
+    // A silent request gets no second one. On a slow line, that would double both the load and the messages.
+    let results =
+        repeat::failed_entries(&entries, |entries| destination.send(entries, deadline - Instant::now())).await?;
     let blame = |entry, failure: Failure| match failure.cause {
         Cause::Content | Cause::Parameter => rejection(destination, entry, failure),
         _ => outage(destination, failure),

@@ -13,14 +13,19 @@ use inbox_core::{Error, Message, Result};
 
 use super::{Destination, Entry, Routes};
 use crate::error::{Failure, answer, by_entry};
-use crate::format::Value;
+use crate::format::{Encoded, Value};
 use crate::queue::is_name;
+use crate::region;
+use crate::repeat::BatchResult;
 
 /// Publishes the messages of an outbox to standard or FIFO topics of SNS. The client needs `sns:Publish`.
 ///
 /// Messages look like those of an [`SqsPublisher`](crate::SqsPublisher), so filter policies can select the attribute
 /// `Inbox-Subject`. A subscribed queue needs raw message delivery, or its consumer needs
 /// [`unwrap_sns`](crate::Sqs::unwrap_sns).
+///
+/// An attribute with a quote, a backslash, a tab or a line break has the type `Binary`, so no filter policy can select it. As a
+/// `String`, it would make any such policy drop the message.
 ///
 /// **SNS confirms a message even if no queue gets it**, for example without a subscription, or if the queue's policy refuses
 /// the topic. So subscribe before the first message, and give each subscription a dead-letter queue.
@@ -41,7 +46,8 @@ impl SnsPublisher {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the ARN is not that of a topic.
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the ARN is not that of a topic,
+    /// or names another region than the client's.
     pub fn new(client: Client, topic_arn: impl Into<String>) -> Result<Self> {
         Ok(Self(Routes::new(Topic::new(client, topic_arn.into())?)))
     }
@@ -55,6 +61,13 @@ impl SnsPublisher {
         let topic = Topic::new(self.0.usual.client.clone(), topic_arn.into())?;
         self.0.by_subject.insert(subject.into(), topic);
         Ok(self)
+    }
+
+    /// Like [`SqsPublisher::fair_by_header`](crate::SqsPublisher::fair_by_header). A standard topic passes the group on to its queues.
+    #[must_use]
+    pub fn fair_by_header(mut self, name: impl Into<String>) -> Self {
+        self.0.tenant_header = Some(name.into());
+        self
     }
 }
 
@@ -75,7 +88,10 @@ impl fmt::Debug for SnsPublisher {
 
 impl Topic {
     fn new(client: Client, arn: String) -> Result<Self> {
-        if matches!(arn.split(':').collect::<Vec<_>>()[..], ["arn", _, "sns", _, _, name] if is_name(name)) {
+        if let ["arn", _, "sns", region, _, name] = arn.split(':').collect::<Vec<_>>()[..]
+            && is_name(name)
+        {
+            region::require_same(&arn, region, client.config().region())?;
             return Ok(Self { client, arn });
         }
         let why = "it must look like arn:aws:sns:REGION:ACCOUNT:NAME";
@@ -91,7 +107,11 @@ impl Destination for Topic {
         self.arn.rsplit(':').next().unwrap_or_default()
     }
 
-    async fn send(&self, entries: &[Entry], limit: Duration) -> Result<Vec<Result<(), Failure>>, Failure> {
+    fn encode(message: &Message) -> Encoded {
+        Encoded::new(message).safe_for_filters()
+    }
+
+    async fn send(&self, entries: Vec<&Entry>, limit: Duration) -> BatchResult {
         let mut request = self.client.publish_batch().topic_arn(&self.arn);
         for (position, entry) in entries.iter().enumerate() {
             request = request.publish_batch_request_entries(convert(position, entry).map_err(Failure::other)?);

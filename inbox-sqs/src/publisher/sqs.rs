@@ -13,8 +13,9 @@ use inbox_core::{Message, Result};
 
 use super::{Destination, Entry, Routes};
 use crate::error::{Failure, answer, by_entry};
-use crate::format::Value;
+use crate::format::{Encoded, Value};
 use crate::queue::{QueueUrl, failures};
+use crate::repeat::BatchResult;
 
 /// Publishes the messages of an outbox to standard or FIFO queues of SQS. The client needs `sqs:SendMessage`.
 ///
@@ -38,9 +39,10 @@ impl SqsPublisher {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the URL is not that of a queue.
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the URL is not that of a queue,
+    /// or names another region than the client's.
     pub fn new(client: Client, queue_url: impl Into<String>) -> Result<Self> {
-        let url = QueueUrl::new(queue_url.into())?;
+        let url = QueueUrl::new(queue_url.into(), &client)?;
         Ok(Self(Routes::new(Queue { client, url })))
     }
 
@@ -50,9 +52,20 @@ impl SqsPublisher {
     ///
     /// Returns the same errors as [`new`](Self::new).
     pub fn route(mut self, subject: impl Into<String>, queue_url: impl Into<String>) -> Result<Self> {
-        let (client, url) = (self.0.usual.client.clone(), QueueUrl::new(queue_url.into())?);
+        let client = self.0.usual.client.clone();
+        let url = QueueUrl::new(queue_url.into(), &client)?;
         self.0.by_subject.insert(subject.into(), Queue { client, url });
         Ok(self)
+    }
+
+    /// In a standard queue, makes the value of this header the message group, or its hash if AWS would refuse it. SQS then shares
+    /// its deliveries fairly among the groups, such as tenants, but keeps no order.
+    ///
+    /// The name is case-sensitive, and a message without the header gets no group. In a FIFO queue, the group stays the key.
+    #[must_use]
+    pub fn fair_by_header(mut self, name: impl Into<String>) -> Self {
+        self.0.tenant_header = Some(name.into());
+        self
     }
 }
 
@@ -79,7 +92,11 @@ impl Destination for Queue {
         self.url.name()
     }
 
-    async fn send(&self, entries: &[Entry], limit: Duration) -> Result<Vec<Result<(), Failure>>, Failure> {
+    fn encode(message: &Message) -> Encoded {
+        Encoded::new(message)
+    }
+
+    async fn send(&self, entries: Vec<&Entry>, limit: Duration) -> BatchResult {
         let mut request = self.client.send_message_batch().queue_url(self.url.as_str());
         for (position, entry) in entries.iter().enumerate() {
             request = request.entries(convert(position, entry).map_err(Failure::other)?);

@@ -7,5 +7,7 @@ mod aws;
 mod conformance;
 mod messages;
 mod order;
+#[path = "../sqs/samples.rs"]
+mod samples;
 mod support;
 mod topics;

@@ -129,3 +129,17 @@ async fn the_id_of_sqs_counts_only_if_it_is_chosen() {
     assert!(got[0].invalid.is_none());
     assert_eq!(got[0].message.original_id, id);
 }
+
+#[tokio::test]
+async fn the_deduplication_id_can_be_chosen() {
+    let orders = Orders::new(FIFO).await;
+    let request = orders.client.send_message().queue_url(&orders.url).message_body("250");
+    request
+        .message_group_id("customer-7")
+        .message_deduplication_id("order-17")
+        .send()
+        .await
+        .unwrap();
+    let broker = orders.broker().ids(IdSource::header("AWS.MessageDeduplicationId"));
+    assert_eq!(receive(&broker, 1).await[0].message.original_id, "order-17");
+}

@@ -21,7 +21,10 @@ async fn subscription(ending: &str, is_raw: bool) -> (SnsPublisher, Sqs) {
 #[tokio::test]
 async fn any_payload_headers_and_key_arrive_unchanged() {
     for (ending, is_raw) in [(STANDARD, RAW), (STANDARD, WRAPPED), (FIFO, RAW), (FIFO, WRAPPED)] {
-        let ((publisher, broker), sent) = (subscription(ending, is_raw).await, awkward_messages());
+        let ((publisher, broker), mut sent) = (subscription(ending, is_raw).await, awkward_messages());
+        // moto fails at the raw delivery of a binary attribute, so the scripted endpoint tests that.
+        let with_binary = ["many", "odd", "binary key", "empty key"];
+        sent.retain(|message| !is_raw || !with_binary.contains(&&*message.original_id));
         publish(&publisher, &sent).await;
         assert_arrive_unchanged(&if is_raw { broker } else { broker.unwrap_sns() }, &sent).await;
     }

@@ -13,17 +13,18 @@ use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::aws;
+use crate::{aws, topic};
 
 pub(crate) const RECEIVE: &str = "ReceiveMessage";
 pub(crate) const DELETE: &str = "DeleteMessageBatch";
 pub(crate) const CHANGE: &str = "ChangeMessageVisibilityBatch";
 pub(crate) const SEND: &str = "SendMessageBatch";
 pub(crate) const SETTINGS: &str = "GetQueueAttributes";
-/// The only action of SNS. It has no queue behind it, so a test gives it a [`Reply`].
+/// The only action of SNS. The queue is subscribed to the [topic].
 pub(crate) const PUBLISH: &str = "PublishBatch";
 
 pub(crate) const URL: &str = "http://127.0.0.1/123456789012/orders";
+pub(crate) const ARN: &str = "arn:aws:sns:us-east-1:123456789012:orders";
 
 const LATENCY: Duration = Duration::from_millis(10);
 const LONGEST_HIDING: Duration = Duration::from_hours(12);
@@ -38,6 +39,8 @@ pub(crate) struct State {
     pub(crate) settings: HashMap<&'static str, &'static str>,
     /// What an action gets instead of its answer, until the test removes it.
     pub(crate) replies: HashMap<&'static str, Reply>,
+    /// The next request with this action has no effect and no answer.
+    pub(crate) loses: Option<&'static str>,
     /// What happens to the next entries with this body, in any batch.
     pub(crate) entries: HashMap<&'static str, VecDeque<Entry>>,
     /// A batch with a longer body fails as a whole.
@@ -50,9 +53,11 @@ pub(crate) struct State {
 
 #[derive(Debug)]
 pub(crate) struct Stored {
-    number: usize,
+    pub(crate) number: usize,
     pub(crate) body: String,
-    attributes: Value,
+    pub(crate) attributes: Value,
+    /// The attributes of SQS itself.
+    pub(crate) system: Value,
     pub(crate) receives: u32,
     received_at: Instant,
     pub(crate) visible_at: Instant,
@@ -107,7 +112,7 @@ impl Endpoint {
     pub(crate) fn add_with(&self, body: &str, attributes: &[(&str, &str)]) {
         let attribute =
             |&(name, value): &(&str, &str)| (name.into(), json!({"DataType": "String", "StringValue": value}));
-        (self.state()).store(body, Value::Object(attributes.iter().map(attribute).collect()));
+        (self.state()).store(body, Value::Object(attributes.iter().map(attribute).collect()), None);
     }
 
     pub(crate) fn requests(&self, action: &str) -> usize {
@@ -124,8 +129,16 @@ impl Endpoint {
         *self.state().requests.entry(action.into()).or_default() += 1;
         sleep(LATENCY).await;
         let reply = self.state().replies.get(action).cloned();
-        if let Some(reply) = reply {
+        let lost = self
+            .state()
+            .loses
+            .take_if(|lost| *lost == action)
+            .map(|_| Reply::Silence);
+        if let Some(reply) = lost.or(reply) {
             return reply.into_response().await;
+        }
+        if action == PUBLISH {
+            return response(200, topic::publish(request.body().bytes().unwrap(), &mut self.state()));
         }
         let input: Value = serde_json::from_slice(request.body().bytes().unwrap()).unwrap();
         let output = match action {
@@ -144,6 +157,7 @@ impl Endpoint {
             input["MaxNumberOfMessages"].as_u64().unwrap(),
             seconds(&input["WaitTimeSeconds"]),
         );
+        assert_eq!(input["MessageSystemAttributeNames"], json!(["All"]));
         let hiding = seconds(&input["VisibilityTimeout"]);
         if !(1..=10).contains(&count) || wait > Duration::from_secs(20) || hiding > LONGEST_HIDING {
             return Err(Reply::Error(
@@ -174,12 +188,13 @@ impl HttpConnector for Endpoint {
 }
 
 impl State {
-    fn store(&mut self, body: &str, attributes: Value) {
+    pub(crate) fn store(&mut self, body: &str, attributes: Value, group: Option<&str>) {
         self.sent += 1;
         self.messages.push(Stored {
             number: self.sent,
             body: body.into(),
             attributes,
+            system: group.map_or_else(|| json!({}), |group| json!({"MessageGroupId": group})),
             receives: 0,
             received_at: Instant::now(),
             visible_at: Instant::now(),
@@ -193,12 +208,14 @@ impl State {
         let received = visible.take(count).map(|message| {
             message.receives += 1;
             (message.received_at, message.visible_at) = (now, now + hiding);
+            message.system["ApproximateReceiveCount"] = message.receives.to_string().into();
+            message.system["SentTimestamp"] = "1700000000000".into();
             json!({
                 "MessageId": format!("sqs-{}", message.number),
                 "ReceiptHandle": format!("{} {}", message.number, message.receives),
                 "Body": message.body,
                 "MessageAttributes": message.attributes,
-                "Attributes": {"ApproximateReceiveCount": message.receives.to_string(), "SentTimestamp": "1700000000000"},
+                "Attributes": message.system,
             })
         });
         received.collect()
@@ -256,6 +273,7 @@ impl State {
             (SEND, _) => self.store(
                 entry["MessageBody"].as_str().unwrap(),
                 entry["MessageAttributes"].clone(),
+                entry["MessageGroupId"].as_str(),
             ),
             (DELETE, Some((position, true))) => drop(self.messages.remove(position)),
             // With an old receipt, the request succeeds, but the message may stay.

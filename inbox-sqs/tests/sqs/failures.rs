@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use inbox_consumer::{Broker, Committed, Status};
 use inbox_core::ErrorKind;
+use inbox_test_servers::{Warnings, collect_logs};
 use tokio::time::{Instant, sleep};
 
-use crate::endpoint::{DELETE, Endpoint, Entry, RECEIVE, Reply, SETTINGS};
+use crate::endpoint::{CHANGE, DELETE, Endpoint, Entry, RECEIVE, Reply, SETTINGS};
 use crate::support::{BROKEN, DENIED, EXPIRED, MISSING, Running, THROTTLED, broker, drained, fetch, wait_until};
 
 #[tokio::test(start_paused = true)]
@@ -30,7 +31,7 @@ async fn each_part_of_a_batch_of_deletes_has_its_own_result() {
         ("11", Entry::Unlisted),
         ("24", Entry::Fails("ReceiptHandleIsInvalid")),
     ];
-    (endpoint.state().entries).extend(script.map(|(body, entry)| (body, [entry].into())));
+    (endpoint.state().entries).extend(script.map(|(body, entry)| (body, [entry; 3].into())));
     let broker = broker(&endpoint);
     let fetched = fetch(&broker, 25).await;
     let receipts = fetched.iter().map(|it| Committed::for_tests(it.receipt.clone()));
@@ -40,7 +41,8 @@ async fn each_part_of_a_batch_of_deletes_has_its_own_result() {
     let failed: Vec<_> = failed.map(|(it, _)| &*it.message.original_id).collect();
     assert_eq!((failed, results.len()), (vec!["3", "11", "24"], 25));
     assert_eq!(endpoint.state().messages.len(), 3);
-    assert_eq!(endpoint.requests(DELETE), 3);
+    // The first two have had two more tries. No try helps a receipt that is invalid.
+    assert_eq!(endpoint.requests(DELETE), 3 + 2 * 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,8 +156,87 @@ async fn a_message_that_cannot_be_decoded_is_invalid_and_keeps_its_id() {
 #[tokio::test(start_paused = true)]
 async fn headers_about_another_delivery_are_not_accepted() {
     let endpoint = Endpoint::default();
-    let packed = ("Inbox-Headers", r#"[["Sns-Message-Id", "1"]]"#);
+    let packed = (
+        "Inbox-Headers",
+        r#"[["Sns-Message-Id", "1"], ["AWS.MessageDeduplicationId", "1"]]"#,
+    );
     endpoint.add_with("250", &[("sqs-message-id", "1"), ("Inbox-Reread", "1"), packed]);
     let headers = fetch(&broker(&endpoint), 1).await.remove(0).message.headers;
     assert_eq!(headers.iter().collect::<Vec<_>>(), [("Sqs-Message-Id", &b"sqs-1"[..])]);
+}
+
+async fn assert_stays(consumer: &Running, status: Status, case: &str) {
+    for _ in 0..1_000 {
+        assert_eq!(consumer.status.get(), status, "{case}");
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_consumer_that_cannot_delete_is_not_ready() {
+    for (reply, advice) in [(DENIED, "allow sqs:DeleteMessage"), (BROKEN, "cannot delete")] {
+        let endpoint = Endpoint::default();
+        endpoint.add(0..10);
+        endpoint.state().replies.insert(DELETE, reply);
+        let warnings = Warnings::default();
+        let _logs = collect_logs(warnings.clone());
+        let consumer = Running::start(broker(&endpoint));
+        sleep(Duration::from_secs(15)).await;
+        assert_stays(&consumer, Status::BrokerUnavailable, advice).await;
+        assert!(warnings.count(advice) > 0);
+
+        // Another process has taken the messages, so no ack shows the repair.
+        endpoint.state().messages.clear();
+        endpoint.state().replies.clear();
+        wait_until("the repair", || consumer.status.get().is_ready()).await;
+        assert_eq!(consumer.stop().await.processed, 10);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_entry_is_deleted_within_a_second() {
+    let endpoint = Endpoint::default();
+    endpoint.add(["a", "b"]);
+    endpoint
+        .state()
+        .entries
+        .insert("a", [Entry::Fails("InternalError"), Entry::Unlisted].into());
+    let consumer = Running::start(broker(&endpoint));
+    wait_until("a delete", || endpoint.requests(DELETE) > 0).await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(endpoint.state().messages.is_empty());
+    assert_eq!(consumer.stop().await.unconfirmed, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_lost_request_is_no_outage_and_costs_no_receive() {
+    // With three seconds, it is the consumer's next extension that has to be in time.
+    for (action, seconds) in [(RECEIVE, 30), (DELETE, 30), (CHANGE, 30), (CHANGE, 3)] {
+        let endpoint = Endpoint::default();
+        let broker = broker(&endpoint).visibility_timeout(Duration::from_secs(seconds));
+        let consumer = Running::with(broker, Duration::from_secs(45), |consumer| consumer.batch(10));
+        endpoint.add(["a"]);
+        wait_until("the start", || consumer.status.get() == Status::Working).await;
+        sleep(Duration::from_secs(15)).await;
+        endpoint.state().loses = Some(action);
+        assert_stays(&consumer, Status::Working, action).await;
+        assert_eq!(endpoint.state().loses, None);
+        let counts = consumer.stop().await;
+        assert_eq!(
+            (counts.processed, counts.duplicates, counts.unconfirmed),
+            (1, 0, 0),
+            "{action}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_lost_ping_is_no_outage() {
+    let endpoint = Endpoint::default();
+    let consumer = Running::start(broker(&endpoint));
+    consumer.inbox.pause().await.unwrap();
+    wait_until("the pause", || consumer.status.get() == Status::Paused).await;
+    endpoint.state().loses = Some(SETTINGS);
+    assert_stays(&consumer, Status::Paused, SETTINGS).await;
+    assert_eq!(endpoint.state().loses, None);
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use inbox_consumer::Publisher;
 use inbox_core::{ErrorKind, NewMessage};
 use inbox_sqs::{SnsPublisher, SqsPublisher};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::endpoint::{Endpoint, Entry, PUBLISH, Reply, SEND, URL};
+use crate::endpoint::{ARN, Endpoint, Entry, PUBLISH, Reply, SEND, URL};
 use crate::support::{BROKEN, DENIED, EXPIRED, MISSING, THROTTLED};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +41,7 @@ fn to_queue(endpoint: &Endpoint) -> SqsPublisher {
 fn to_topic(reply: Reply) -> SnsPublisher {
     let endpoint = Endpoint::default();
     endpoint.state().replies.insert(PUBLISH, reply);
-    SnsPublisher::new(endpoint.sns(), "arn:aws:sns:us-east-1:123456789012:orders").unwrap()
+    SnsPublisher::new(endpoint.sns(), ARN).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,7 +55,7 @@ async fn each_part_of_a_batch_for_a_queue_has_its_own_result() {
         ("e", Entry::Fails("KMS.AccessDeniedException")),
         ("f", Entry::Fails("RequestThrottled")),
     ];
-    (endpoint.state().entries).extend(script.map(|(body, entry)| (body, [entry].into())));
+    (endpoint.state().entries).extend(script.map(|(body, entry)| (body, [entry; 3].into())));
     let fates = fates(&to_queue(&endpoint), &["a", "b", "c", "d", "e", "f"]).await;
     assert_eq!(fates, [Published, Waits, Dead, Waits, Waits, Waits]);
     assert_eq!(endpoint.state().messages[0].body, "a");
@@ -100,7 +100,15 @@ async fn each_part_of_a_batch_for_a_topic_has_its_own_result() {
         failed(1, "InvalidParameter"),
         failed(0, "KMSThrottling"),
     );
-    let fates = fates(&to_topic(Reply::Xml(200, answer)), &["250"; 4]).await;
+    let endpoint = Endpoint::default();
+    endpoint.state().replies.insert(PUBLISH, Reply::Xml(200, answer));
+    let publisher = SnsPublisher::new(endpoint.sns(), ARN).unwrap();
+    // That answer does not fit the further tries, which have fewer entries.
+    let fall_silent = async {
+        sleep(Duration::from_millis(50)).await;
+        endpoint.state().replies.insert(PUBLISH, Reply::Silence);
+    };
+    let (fates, ()) = tokio::join!(fates(&publisher, &["250"; 4]), fall_silent);
     assert_eq!(fates, [Waits, Dead, Published, Waits]);
 }
 
@@ -112,6 +120,9 @@ async fn no_failure_of_the_topic_makes_a_dead_letter() {
     };
     for (status, code) in [
         (400, "InvalidParameter"),
+        (400, "ValidationException"),
+        (400, "KMSDisabled"),
+        (500, "InternalError"),
         (403, "AuthorizationError"),
         (403, "ExpiredToken"),
         (404, "NotFound"),
@@ -120,7 +131,19 @@ async fn no_failure_of_the_topic_makes_a_dead_letter() {
         assert_eq!(fates(&refusing(status, code), &["250"]).await, [Waits], "{code}");
     }
     let large = "x".repeat(300_000);
-    for code in ["InvalidParameter", "BatchRequestTooLong"] {
+    for code in ["InvalidParameter", "ValidationException", "BatchRequestTooLong"] {
         assert_eq!(fates(&refusing(400, code), &[&large]).await, [Dead], "{code}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_entry_is_sent_again_without_the_others() {
+    let endpoint = Endpoint::default();
+    endpoint
+        .state()
+        .entries
+        .insert("b", [Entry::Fails("InternalError")].into());
+    assert_eq!(fates(&to_queue(&endpoint), &["a", "b", "c"]).await, [Published; 3]);
+    let bodies: String = endpoint.state().messages.iter().map(|message| &*message.body).collect();
+    assert_eq!(bodies, "cab");
 }

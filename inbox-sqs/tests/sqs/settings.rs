@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use inbox_consumer::{Broker, DeliveryOrder};
 use inbox_core::ErrorKind;
-use inbox_sqs::{SnsPublisher, Sqs};
+use inbox_sqs::{SnsPublisher, Sqs, SqsPublisher};
 use inbox_test_servers::{Warnings, collect_logs};
 use tokio::time::sleep;
 
-use crate::endpoint::{Endpoint, SETTINGS, URL};
+use crate::endpoint::{ARN, Endpoint, SETTINGS, URL};
 use crate::support::{DENIED, EXPIRED, Running, broker, drained};
 
 /// Processes a message, runs for some minutes, and returns the warnings.
@@ -117,4 +117,58 @@ async fn a_name_is_no_url_and_a_url_is_no_arn() {
             "{wrong}"
         );
     }
+}
+
+/// The clients are for us-east-1, and have the scripted endpoint. So these hosts are only text.
+#[tokio::test]
+async fn a_queue_or_topic_of_another_region_is_refused() {
+    let endpoint = Endpoint::default();
+    let errors_of = |host: &str| {
+        let url = format!("https://{host}/123456789012/orders");
+        [
+            Sqs::new(endpoint.sqs(), &url).err(),
+            SqsPublisher::new(endpoint.sqs(), &url).err(),
+            SqsPublisher::new(endpoint.sqs(), URL)
+                .unwrap()
+                .route("paid", &url)
+                .err(),
+        ]
+    };
+    let arn = ARN.replace("us-east-1", "eu-west-1");
+    let mut errors = vec![
+        SnsPublisher::new(endpoint.sns(), &arn).err(),
+        SnsPublisher::new(endpoint.sns(), ARN)
+            .unwrap()
+            .route("paid", &arn)
+            .err(),
+    ];
+    for host in [
+        "sqs.REGION.amazonaws.com",
+        "SQS.REGION.amazonaws.com.cn:443",
+        "sqs-fips.REGION.amazonaws.com",
+        "sqs.REGION.api.aws",
+        "REGION.queue.amazonaws.com",
+        "vpce-0a1b-c2d3.sqs.REGION.vpce.amazonaws.com",
+    ] {
+        assert!(
+            errors_of(&host.replace("REGION", "us-east-1"))
+                .iter()
+                .all(Option::is_none),
+            "{host}"
+        );
+        errors.extend(errors_of(&host.replace("REGION", "eu-west-1")));
+    }
+    for error in errors.into_iter().map(Option::unwrap) {
+        assert_eq!(error.kind(), ErrorKind::InvalidInput);
+        assert!(
+            error
+                .to_string()
+                .contains("eu-west-1, but the client sends all requests to us-east-1"),
+            "{error}"
+        );
+    }
+    for host in ["queue.amazonaws.com", "sqs.eu-west-1.localhost:4566"] {
+        assert!(errors_of(host).iter().all(Option::is_none), "{host}");
+    }
+    assert_eq!(endpoint.all_requests(), 0);
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Consumer, ConsumerCounts, Fetched, LiveCounts, LiveStatus};
-use inbox_core::{Inbox, MemoryInbox, Result};
+use inbox_consumer::{Broker, Consumer, ConsumerCounts, Fetched, LiveCounts, LiveStatus, Publisher};
+use inbox_core::{Inbox, MemoryInbox, Message, Result};
 use inbox_sqs::{Receipt, Sqs};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -104,4 +104,10 @@ impl Running {
 
 pub(crate) async fn drained(endpoint: &Endpoint) {
     wait_until("an empty queue", || endpoint.state().messages.is_empty()).await;
+}
+
+pub(crate) async fn publish(publisher: &impl Publisher, messages: &[Message]) {
+    for result in publisher.publish(&messages.iter().collect::<Vec<_>>()).await {
+        result.unwrap();
+    }
 }

@@ -105,7 +105,12 @@ async fn each_part_of_a_batch_of_extensions_has_its_own_result() {
     endpoint
         .state()
         .entries
-        .insert("a", [Entry::Fails("InternalError")].into());
+        .insert("a", [Entry::Fails("InternalError"); 3].into());
+    // This one works in its last try.
+    endpoint
+        .state()
+        .entries
+        .insert("b", [Entry::Fails("InternalError"); 2].into());
     let broker = broker(&endpoint);
     let fetched = fetch(&broker, 3).await;
     let results = join_all(fetched.iter().map(|it| broker.extend(&it.receipt))).await;
