@@ -153,6 +153,8 @@ PARTS: dict[str, list[Row]] = {
         system(CI, "system", needs=f"{SERVERS} promtool", is_slow=True),
         system(ALL, "on_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
         system(ALL, "on_sqs", needs="postgresql sqs", threads=8, load=HEAVY),
+        system(ALL, "aws_recipes", needs="postgresql sqs"),
+        system(ALL, "locked_store", needs="postgresql sqs nats-server rabbitmq", threads=3, load=HEAVY),
         system(ALL, "on_mongodb", needs="mongodb nats-server", threads=4, load=HEAVY),
         Tests(CI, "inbox-test-servers", "servers", needs="postgresql"),
     ],
