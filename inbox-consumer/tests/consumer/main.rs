@@ -16,9 +16,11 @@ mod enqueued;
 #[path = "../../../tests/support/events.rs"]
 mod events;
 mod failures;
+mod fields;
 mod head_start;
 mod ids;
 mod leases;
+mod locks;
 mod logs;
 mod messages;
 #[cfg(feature = "metrics")]
