@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use inbox_core::store::internal::fitting;
 use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions};
 use tokio_util::sync::CancellationToken;
 
@@ -75,7 +76,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
     pub(crate) fn new(
         broker: B,
         inboxes: Vec<Inbox<S>>,
-        options: Options,
+        mut options: Options,
         counts: LiveCounts,
         status: LiveStatus,
     ) -> Result<Self> {
@@ -85,6 +86,9 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
                 "the consumer has no inbox; pass at least one to `sharded`",
             ));
         };
+        for inbox in &inboxes {
+            options.batch = fitting(inbox.store(), options.batch);
+        }
         let broker = Arc::new(broker);
         let shutdown = CancellationToken::new();
         let shard = |inbox: Inbox<S>| Shard {

@@ -24,6 +24,7 @@ pub(crate) struct Retention<S> {
     duration: Duration,
     keep: fn(&Inbox<S>, Duration) -> BoxFuture<'_, Result<()>>,
     pub(crate) ages: Ages<S>,
+    newest_age: fn(&Inbox<S>) -> BoxFuture<'_, Result<Duration>>,
     purge: fn(&Shard<S>, Duration) -> Result<BoxFuture<'static, ()>>,
 }
 
@@ -36,6 +37,7 @@ impl<S> Retention<S> {
             duration,
             keep: |inbox, duration| inbox.store().keep_records_for(inbox.group(), duration),
             ages: |inbox| inbox.store().record_ages(inbox.group()),
+            newest_age: |inbox| inbox.store().newest_record_age(inbox.group()),
             purge: |shard, duration| {
                 let (interval, purge) = (PURGE_INTERVAL.min(duration / 4), Purge::older_than(duration));
                 let idle = shard.started().map(|start| start.idle);
@@ -58,7 +60,7 @@ impl<S> Retention<S> {
     where
         S: Transactions,
     {
-        let newest = (self.ages)(inbox).await?.newest;
+        let newest = (self.newest_age)(inbox).await?;
         let Some(store) = inbox.store().checkpoints().filter(|_| has_log) else {
             return Ok(newest);
         };

@@ -135,6 +135,10 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().can_begin_early()
     }
 
+    fn largest_batch(&self) -> Option<NonZeroUsize> {
+        self.0.store().largest_batch()
+    }
+
     fn pool_size(&self) -> Option<usize> {
         self.0.store().pool_size()
     }

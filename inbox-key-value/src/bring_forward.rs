@@ -5,12 +5,12 @@ use std::time::SystemTime;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, PendingState, Result};
 
 use crate::format::{Index, Keys, MICROSECOND, Part, Queue, id_in};
-use crate::tx::{Work, alone};
+use crate::tx::{Work, for_each};
 use crate::{Entry, KeyValue, KeyValueInbox};
 
 const PAGE: usize = 256;
 
-/// Some databases allow few operations in a transaction.
+/// Some databases allow few operations in a transaction, and older stores do not say so.
 const PER_TRANSACTION: usize = 16;
 
 impl<K: KeyValue> KeyValueInbox<K> {
@@ -30,8 +30,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .await?;
         let mut times = Vec::new();
         for ids in found.chunks(PER_TRANSACTION) {
-            let changed: Result<Vec<_>> = alone!(self, group, |work| work.make_due(ids, is_postponed).await?);
-            times.extend(changed?);
+            let changed = for_each!(self, group, ids, |work, &id| work.make_due(id, is_postponed).await?)?;
+            times.extend(changed.into_iter().flatten());
         }
         Ok(times)
     }
@@ -75,21 +75,18 @@ impl<K: KeyValue> KeyValueInbox<K> {
 }
 
 impl<K: KeyValue> Work<'_, K> {
-    /// Returns the due times that the messages had.
+    /// Returns the due time that the message had, unless it stays as it is.
     async fn make_due(
         &mut self,
-        ids: &[MessageId],
+        id: MessageId,
         is_meant: impl Fn(&PendingMessage) -> bool,
-    ) -> Result<Vec<SystemTime>> {
-        let mut times = Vec::new();
-        for &id in ids {
-            let Some(old) = self.lock_free_row(id).await?.filter(|row| is_meant(&row.pending)) else {
-                continue;
-            };
-            let mut new = old.clone();
-            times.extend(new.pending.available_at.replace(self.now));
-            self.put_row(id, Some(&old), Some(&new));
-        }
-        Ok(times)
+    ) -> Result<Option<SystemTime>> {
+        let Some(old) = self.lock_free_row(id).await?.filter(|row| is_meant(&row.pending)) else {
+            return Ok(None);
+        };
+        let mut new = old.clone();
+        new.pending.available_at = Some(self.now);
+        self.put_row(id, Some(&old), Some(&new));
+        Ok(old.pending.available_at)
     }
 }

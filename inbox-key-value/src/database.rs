@@ -6,6 +6,8 @@ use std::time::SystemTime;
 
 use inbox_core::{ErrorKind, Health, Result, async_trait};
 
+use crate::TransactionLimit;
+
 /// A key and its value.
 pub type Entry = (Vec<u8>, Vec<u8>);
 
@@ -19,7 +21,7 @@ pub type Write = (Vec<u8>, Option<Vec<u8>>);
 /// 1. **Locks take turns.** If a transaction has [locked](Self::lock) a key, and another one locks and writes that key before
 ///    the first has ended, then one of them waits for the other's end and sees its writes, or they do not both commit. That
 ///    also holds for a key without a value, and for a transaction that writes only other keys. So snapshot isolation is not
-///    enough.
+///    enough. It is enough to compare the version of each locked key at the commit.
 /// 2. **Commit means stored.** A commit returns `Ok` only if all writes are durable, together with those of the handler.
 ///    Otherwise, none of them is ever visible.
 /// 3. **Scans are fresh, and never wait.** A [scan](Self::scan) shows one moment, after every commit that has returned.
@@ -38,7 +40,7 @@ pub type Write = (Vec<u8>, Option<Vec<u8>>);
 /// | `Busy` | a lock or a connection was not free within about five seconds |
 /// | `Unavailable` | the server does not answer, or takes no writes |
 /// | `OutcomeUnknown` | a commit may have succeeded |
-/// | `InvalidInput` | a value is too large |
+/// | `InvalidInput` | a value or a transaction is too large |
 /// | `Schema` | the table is missing. The text must mention `setup` |
 /// | `Store` | anything else has failed |
 #[async_trait]
@@ -71,6 +73,14 @@ pub trait KeyValue: Send + Sync + 'static {
         false
     }
 
+    /// Returns the largest transaction that the database commits. The default is `None`, for any size.
+    ///
+    /// The inbox keeps its own transactions and its batches below it, and refuses to commit a caller's larger one. It does not see
+    /// what handlers write, so report the database's own refusal as [`ErrorKind::InvalidInput`].
+    fn transaction_limit(&self) -> Option<TransactionLimit> {
+        None
+    }
+
     /// Creates the table if it is missing. Several processes may call this at once. The default does nothing.
     async fn setup(&self) -> Result<()> {
         Ok(())
@@ -78,6 +88,11 @@ pub trait KeyValue: Send + Sync + 'static {
 
     /// Reads the database's clock, on the connection of `tx` if there is one. **A server must implement this.** The default is
     /// this machine's time, and a timeline that never changes.
+    ///
+    /// The time is UTC, within ten minutes of this machine's. It runs at real speed, in steps of a millisecond or less.
+    ///
+    /// If the server has no clock, return this machine's time with the server's [timeline](Clock::timeline), and keep the clocks of
+    /// all machines synchronized. Timers, leases and purges are then early or late by their difference.
     async fn clock(&self, tx: Option<&mut Self::Tx>) -> Result<Clock> {
         let _ = tx;
         Ok(Clock::new(SystemTime::now(), String::new()))

@@ -27,6 +27,8 @@ use inbox_core::{
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::Entry;
+
 pub(crate) const VERSION_KEY: &[u8] = &[0];
 pub(crate) const VERSION: &[u8] = &[1];
 
@@ -100,6 +102,11 @@ impl Keys<'_> {
         self.key(b'h', &[queue])
     }
 
+    /// Returns the keys of all queues. A hash can begin with any byte.
+    pub(crate) fn queues(self) -> Range<Vec<u8>> {
+        self.key(b'q', &[])..self.key(b'q' + 1, &[])
+    }
+
     pub(crate) fn queue(self, queue: &Queue) -> Range<Vec<u8>> {
         with_prefix(self.key(b'q', &[queue]))
     }
@@ -153,6 +160,17 @@ pub(crate) fn group_in(key: &[u8]) -> Result<ConsumerGroup> {
 /// Returns the id at the end of a key or a list.
 pub(crate) fn id_in(bytes: &[u8]) -> Result<MessageId> {
     MessageId::from_uuid(Uuid::from_bytes(*bytes.last_chunk().ok_or_else(damaged)?)).map_err(|_| damaged())
+}
+
+/// Returns the ids in entries of an [`Index`] or a queue.
+pub(crate) fn ids_in<C: FromIterator<MessageId>>(entries: &[Entry]) -> Result<C> {
+    entries.iter().map(|(key, _)| id_in(key)).collect()
+}
+
+/// Returns the queue in a key of [`Keys::in_queue`].
+pub(crate) fn queue_in(key: &[u8]) -> Result<Queue> {
+    let rest = key.last_chunk::<56>();
+    rest.and_then(|rest| rest.first_chunk().copied()).ok_or_else(damaged)
 }
 
 /// Returns the time in the key of an [`Index`].

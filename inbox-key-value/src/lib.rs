@@ -10,6 +10,8 @@ mod bring_forward;
 mod checkpoints;
 mod database;
 mod format;
+mod limit;
+mod pages;
 mod pending;
 mod purge;
 mod renew;
@@ -22,5 +24,6 @@ mod tx;
 pub use database::{Clock, Entry, KeyValue, Scan, Write};
 /// Re-exported because implementations of [`KeyValue`] need them.
 pub use inbox_core::{Error, ErrorKind, Result, async_trait, store::blocking};
+pub use limit::TransactionLimit;
 pub use store::KeyValueInbox;
 pub use tx::KeyValueTx;

@@ -6,13 +6,13 @@ use inbox_core::PendingState::{Dead, Leased, Running, Waiting};
 use inbox_core::store::Due;
 use inbox_core::store::internal::{only, with_single_forms};
 use inbox_core::{
-    Acquired, ConsumerGroup, InFlight, Key, Lease, Message, MessageId, Pending, PendingChange, PendingCounts,
+    Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Message, MessageId, Pending, PendingChange, PendingCounts,
     PendingMessage, PendingState, Result, Revision, Take,
 };
 
 use crate::format::{self, Keys, Part, Row, queue_of};
 use crate::rows::{is_due, later};
-use crate::tx::{Work, alone};
+use crate::tx::{Work, alone, for_each};
 use crate::{KeyValue, KeyValueInbox, KeyValueTx};
 
 /// How a holder ends its lease without settling the message.
@@ -86,13 +86,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 
     async fn end_all(&self, group: &ConsumerGroup, leases: &[(MessageId, i64)], end: End<'_>) -> Result<Vec<bool>> {
-        alone!(self, group, |work| {
-            let mut answers = Vec::new();
-            for &(id, token) in leases {
-                answers.push(work.end(id, token, end).await?);
-            }
-            answers
-        })
+        for_each!(self, group, leases, |work, &(id, token)| work
+            .end(id, token, end)
+            .await?)
     }
 
     /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
@@ -187,6 +183,14 @@ impl<K: KeyValue> Work<'_, K> {
             new.pending.message.attempt = 0;
         }
         Ok(Some((old, new)))
+    }
+
+    async fn change(&mut self, seen: Revision, change: PendingChange) -> Result<bool> {
+        let Some((old, new)) = self.changed(seen, change).await? else {
+            return Ok(false);
+        };
+        self.put_row(seen.id, Some(&old), Some(&new));
+        Ok(true)
     }
 
     async fn repair(&mut self, repaired: &PendingMessage) -> Result<bool> {
@@ -293,17 +297,7 @@ with_single_forms!(
             change: PendingChange,
             messages: &[Revision],
         ) -> Result<Vec<bool>> {
-            alone!(self, group, |work| {
-                let mut answers = Vec::new();
-                for &seen in messages {
-                    let changed = work.changed(seen, change).await?;
-                    answers.push(changed.is_some());
-                    if let Some((old, new)) = changed {
-                        work.put_row(seen.id, Some(&old), Some(&new));
-                    }
-                }
-                answers
-            })
+            for_each!(self, group, messages, |work, &seen| work.change(seen, change).await?)
         }
 
         async fn bring_forward(
@@ -332,6 +326,19 @@ with_single_forms!(
             limit: u32,
         ) -> Result<Vec<PendingMessage>> {
             self.list(Keys(group), state, after, limit as usize).await
+        }
+
+        async fn visit_pending(
+            &self,
+            group: &ConsumerGroup,
+            since: SystemTime,
+            visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send),
+        ) -> Result<()> {
+            self.visit_since(Keys(group), since, visit).await
+        }
+
+        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+            self.longest_queues(Keys(group), ordering_key, limit as usize).await
         }
 
         async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {

@@ -1,5 +1,6 @@
 //! Deletes old records, and what is left of discarded messages, leases and renewals.
 
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Discarded, Leased};
@@ -8,9 +9,10 @@ use inbox_core::store::internal::purge_in_steps;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Purge, Purged, Result};
 
-use crate::format::{self, Index, Keys, Part, id_in, time_in_entry};
-use crate::tx::{Work, alone};
-use crate::{Entry, KeyValue, KeyValueInbox};
+use crate::format::{self, Index, Keys, Part, id_in, ids_in, state_in, time_in_entry};
+use crate::pages::LARGEST_PAGE;
+use crate::tx::{Work, for_each};
+use crate::{KeyValue, KeyValueInbox};
 
 const PAGE: usize = 256;
 
@@ -46,7 +48,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
             for index in [Index::Ended, Index::Renewed] {
                 let mut pages = self.pages(keys.before(index, cutoff), PAGE);
                 while let Some(page) = pages.next().await? {
-                    alone!(self, group, |work| work.delete_ended(index, &page, cutoff).await?)?;
+                    for_each!(self, group, page, |work, (key, _)| work
+                        .delete_ended(index, key, cutoff)
+                        .await?)?;
                 }
             }
         }
@@ -58,7 +62,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
             time: format::micros(time_in_entry(last)?),
             position: id_in(last)?.as_uuid().as_u128(),
         };
-        let removed = alone!(self, group, |work| work.delete_records(&page, cutoff).await?)?;
+        let ids: Vec<MessageId> = ids_in(&self.likely_done(keys, page).await?)?;
+        let deleted = for_each!(self, group, ids, |work, &id| work.delete_record(id, cutoff).await?)?;
+        let removed = deleted.into_iter().map(u64::from).sum();
         Ok(Purged::new(removed, true).continued_at(cursor))
     }
 
@@ -66,11 +72,30 @@ impl<K: KeyValue> KeyValueInbox<K> {
         let Some(cutoff) = Purge::older_than(older_than).cutoff(self.clock(None).await?.now) else {
             return Ok(0);
         };
-        let (mut count, mut pages) = (0, self.pages(keys.before(Index::Age, cutoff), PAGE));
+        let ended = self
+            .pages(keys.before(Index::Ended, cutoff), LARGEST_PAGE)
+            .all()
+            .await?;
+        let ended: HashSet<MessageId> = ids_in(&ended)?;
+        let (mut states, mut pages) = (HashMap::new(), self.pages(keys.index(Index::List), LARGEST_PAGE));
         while let Some(page) = pages.next().await? {
-            for (key, _) in page {
-                let pending = self.peek_pending(keys, id_in(&key)?, Part::Renewal).await?;
-                count += u64::from(pending.is_none_or(|pending| has_ended(&pending, cutoff)));
+            for (key, value) in page {
+                states.insert(id_in(&key)?, state_in(&value)?);
+            }
+        }
+        let (mut count, mut pages) = (0, self.pages(keys.before(Index::Age, cutoff), LARGEST_PAGE));
+        while let Some(page) = pages.next().await? {
+            for id in ids_in::<Vec<_>>(&page)? {
+                let is_purgeable = match states.get(&id) {
+                    None => true,
+                    // It may be renewed. A lease beside a record is rare.
+                    Some(Leased) => {
+                        let pending = self.peek_pending(keys, id, Part::Renewal).await?;
+                        pending.is_none_or(|pending| has_ended(&pending, cutoff))
+                    }
+                    Some(_) => ended.contains(&id),
+                };
+                count += u64::from(is_purgeable);
             }
         }
         Ok(count)
@@ -78,40 +103,31 @@ impl<K: KeyValue> KeyValueInbox<K> {
 }
 
 impl<K: KeyValue> Work<'_, K> {
-    async fn delete_ended(&mut self, index: Index, page: &[Entry], cutoff: SystemTime) -> Result<()> {
-        for (key, _) in page {
-            let id = id_in(key)?;
-            if index == Index::Renewed {
-                if self
-                    .lock_renewal(id)
-                    .await?
-                    .is_some_and(|renewal| renewal.until < cutoff)
-                {
-                    self.write(self.keys.part(id, Part::Renewal), None);
-                }
-                self.write(key.clone(), None);
-            } else if let Some(row) = self.lock_free_row(id).await? {
-                if has_ended(&row.pending, cutoff) && self.has_expired(&row).await? {
-                    self.put_row(id, Some(&row), None);
-                }
+    async fn delete_ended(&mut self, index: Index, key: &[u8], cutoff: SystemTime) -> Result<()> {
+        let id = id_in(key)?;
+        if index == Index::Renewed {
+            let renewal = self.lock_renewal(id).await?;
+            if renewal.is_some_and(|renewal| renewal.until < cutoff) {
+                self.write(self.keys.part(id, Part::Renewal), None);
+            }
+            self.write(key.into(), None);
+        } else if let Some(row) = self.lock_free_row(id).await? {
+            if has_ended(&row.pending, cutoff) && self.has_expired(&row).await? {
+                self.put_row(id, Some(&row), None);
             }
         }
         Ok(())
     }
 
-    async fn delete_records(&mut self, page: &[Entry], cutoff: SystemTime) -> Result<u64> {
-        let mut removed = 0;
-        for (key, _) in page {
-            let id = id_in(key)?;
-            if self.is_pending(id).await? {
-                continue;
-            }
-            if let Some(record) = self.lock_record(id).await?.filter(|record| record.at < cutoff) {
-                self.put_record(id, Some(record), None);
-                removed += 1;
-            }
+    async fn delete_record(&mut self, id: MessageId, cutoff: SystemTime) -> Result<bool> {
+        if self.is_pending(id).await? {
+            return Ok(false);
         }
-        Ok(removed)
+        let Some(record) = self.lock_record(id).await?.filter(|record| record.at < cutoff) else {
+            return Ok(false);
+        };
+        self.put_record(id, Some(record), None);
+        Ok(true)
     }
 
     /// After `false`, nobody can park the message before this transaction ends.

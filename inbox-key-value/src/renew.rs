@@ -1,15 +1,20 @@
 //! Renews leases without touching their messages, which an open transaction may have settled.
+//!
+//! So a renewed message stays in [`Index::Running`] with its first end, and takes pass over it by [`Index::Renewed`]. That has no
+//! tokens, so whoever makes a message running deletes its earlier renewal. One that escapes this, through a race or an older
+//! version, only keeps an interrupted message waiting until the end that was asked for.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Leased, Running};
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result};
 
-use crate::format::{Index, Keys, NOTHING, Part, Renewal, Row};
-use crate::rows::{is_due, later};
-use crate::tx::{Work, alone};
+use crate::format::{Index, Keys, NOTHING, Part, Renewal, Row, id_in, ids_in};
+use crate::pages::LARGEST_PAGE;
+use crate::rows::{is_due, later, row_in};
+use crate::tx::{Work, for_each};
 use crate::{KeyValue, KeyValueInbox};
 
 /// How long the renewal of settled messages waits for a transaction.
@@ -19,13 +24,32 @@ const PATIENCE: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Renewals {
     /// The ends of renewed leases in an embedded database.
-    ends: Mutex<HashMap<i64, SystemTime>>,
+    ends: Mutex<HashMap<i64, End>>,
     /// The leases that open transactions have settled. Each of these keeps its entries alive.
     settled: Mutex<HashMap<(MessageId, i64), Weak<()>>>,
 }
 
+struct End {
+    until: SystemTime,
+    /// The key that its message has in [`Index::Running`], if it is running.
+    entry: Option<Vec<u8>>,
+}
+
+/// The renewals that last at one moment.
+pub(crate) struct Lasting {
+    pub(crate) stored: HashSet<MessageId>,
+    in_memory: HashSet<Vec<u8>>,
+}
+
+impl Lasting {
+    /// Returns whether the lease with this key in [`Index::Running`] is renewed.
+    pub(crate) fn covers(&self, entry: &[u8]) -> bool {
+        self.in_memory.contains(entry) || id_in(entry).is_ok_and(|id| self.stored.contains(&id))
+    }
+}
+
 impl Renewals {
-    fn lock(&self) -> MutexGuard<'_, HashMap<i64, SystemTime>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<i64, End>> {
         self.ends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -52,7 +76,18 @@ impl<K: KeyValue> KeyValueInbox<K> {
         pending
             .available_at
             .max(stored)
-            .max(self.renewals().lock().get(&token).copied())
+            .max(self.renewals().lock().get(&token).map(|end| end.until))
+    }
+
+    /// Returns the renewals that end at `time` or later.
+    pub(crate) async fn lasting_renewals(&self, keys: Keys<'_>, time: SystemTime) -> Result<Lasting> {
+        let stored = self.pages(keys.since(Index::Renewed, time), LARGEST_PAGE).all().await?;
+        let ends = self.renewals().lock();
+        let lasting = ends.values().filter(|end| time <= end.until);
+        Ok(Lasting {
+            stored: ids_in(&stored)?,
+            in_memory: lasting.filter_map(|end| end.entry.clone()).collect(),
+        })
     }
 
     /// Returns for each id and token whether its lease is valid.
@@ -76,15 +111,10 @@ impl<K: KeyValue> KeyValueInbox<K> {
         if open.all(|(_, lease)| self.renewals().is_settled(*lease)) && !self.can_begin().await {
             return Ok(answers.iter().map(|answer| answer.unwrap_or(true)).collect());
         }
-        alone!(self, group, |work| {
-            let mut all = Vec::new();
-            for (answer, &lease) in answers.iter().zip(leases) {
-                all.push(match answer {
-                    Some(answer) => *answer,
-                    None => work.renew(lease, duration).await?,
-                });
-            }
-            all
+        let leases: Vec<_> = leases.iter().copied().zip(answers).collect();
+        for_each!(self, group, leases, |work, &(lease, answer)| match answer {
+            Some(answer) => answer,
+            None => work.renew(lease, duration).await?,
         })
     }
 
@@ -99,37 +129,58 @@ impl<K: KeyValue> KeyValueInbox<K> {
         (id, token): (MessageId, i64),
         duration: Duration,
     ) -> Result<Option<bool>> {
-        let Some(held) = self.peek_lease(keys, id, token).await? else {
+        let Some((row, held)) = self.peek_lease(keys, id, token).await? else {
             return Ok(Some(false));
         };
         let now = self.clock(None).await?.now;
         {
             let mut renewals = self.renewals().lock();
-            renewals.retain(|_, until| now < *until);
-            renewals.insert(token, later(now, duration)?);
+            renewals.retain(|_, end| now < end.until);
+            let (until, entry) = (later(now, duration)?, row.key_in(keys, Index::Running));
+            renewals.insert(token, End { until, entry });
         }
         // A take reads the clock before the renewals. So if the lease lasts even now, each take that it matters to sees this one.
         Ok((!is_due(&held, self.clock(None).await?.now)).then_some(true))
     }
 
-    async fn peek_lease(&self, keys: Keys<'_>, id: MessageId, token: i64) -> Result<Option<PendingMessage>> {
-        let pending = self.peek_pending(keys, id, Part::Renewal).await?;
-        Ok(pending.filter(|pending| matches!(pending.state, Running | Leased) && pending.message.token == token))
+    /// Returns the message as it is stored, and with the true end of its lease.
+    async fn peek_lease(&self, keys: Keys<'_>, id: MessageId, token: i64) -> Result<Option<(Row, PendingMessage)>> {
+        let parts = self.peek_parts(keys, id, Part::Renewal).await?;
+        let row = row_in(keys, id, &parts)?.filter(|row| row.is_held_with(token));
+        Ok(row.zip(self.pending_in(keys, id, &parts)?))
     }
 }
 
 impl<K: KeyValue> Work<'_, K> {
     async fn renew(&mut self, (id, token): (MessageId, i64), duration: Duration) -> Result<bool> {
         // Whoever takes the message over writes this key, so one of the two sees the other.
-        let key = self.keys.part(id, Part::Renewal);
-        self.lock(key.clone()).await?;
+        let old = self.lock_renewal(id).await?;
         if self.store.peek_lease(self.keys, id, token).await?.is_none() {
             return Ok(false);
         }
         let until = later(self.now, duration)?;
-        self.write(key, Some(Renewal { token, until }.value()));
-        self.write(self.keys.entry(Index::Renewed, until, id), Some(NOTHING.into()));
+        self.put_renewal(id, old, Some(Renewal { token, until }));
         Ok(true)
+    }
+
+    /// Deletes the renewal of an earlier lease, if it would still hide the message from takes.
+    pub(crate) async fn delete_renewal(&mut self, id: MessageId) -> Result<()> {
+        let old = self.lock_renewal(id).await?;
+        if old.is_some_and(|old| self.now < old.until) {
+            self.put_renewal(id, old, None);
+        }
+        Ok(())
+    }
+
+    /// Writes or deletes a locked renewal.
+    fn put_renewal(&mut self, id: MessageId, old: Option<Renewal>, new: Option<Renewal>) {
+        if let Some(old) = old {
+            self.write(self.keys.entry(Index::Renewed, old.until, id), None);
+        }
+        if let Some(new) = new {
+            self.write(self.keys.entry(Index::Renewed, new.until, id), Some(NOTHING.into()));
+        }
+        self.write(self.keys.part(id, Part::Renewal), new.map(Renewal::value));
     }
 
     pub(crate) async fn lock_renewal(&mut self, id: MessageId) -> Result<Option<Renewal>> {
@@ -144,8 +195,10 @@ impl<K: KeyValue> Work<'_, K> {
         }
         let renewal = self.lock_renewal(row.id()).await?;
         let has_expired = self.store.renewed(&row.pending, renewal) <= Some(self.now);
-        if has_expired && renewal.is_some() {
-            self.write(self.keys.part(row.id(), Part::Renewal), None);
+        if let Some(until) = row.pending.available_at.filter(|_| has_expired) {
+            // It must be a value. For a database that compares versions at the commit, deleting an absent key changes nothing.
+            let token = row.token();
+            self.put_renewal(row.id(), None, renewal.or(Some(Renewal { token, until })));
         }
         Ok(has_expired)
     }

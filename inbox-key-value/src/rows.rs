@@ -46,10 +46,15 @@ impl Row {
             Leased | Discarded => Index::Ended,
             Waiting | Dead => return entries,
         };
-        let key = |time| keys.ranked(index, time, time_bytes(pending.created_at), id.as_bytes());
         let value = queue.map_or(NOTHING.into(), Vec::from);
-        entries.extend(pending.available_at.map(|time| (key(time), value)));
+        entries.extend(self.key_in(keys, index).map(|key| (key, value)));
         entries
+    }
+
+    /// Returns the key that it would have in an index of due times.
+    pub(crate) fn key_in(&self, keys: Keys<'_>, index: Index) -> Option<Vec<u8>> {
+        let rank = time_bytes(self.pending.created_at);
+        Some(keys.ranked(index, self.pending.available_at?, rank, self.id().as_bytes()))
     }
 }
 
@@ -72,22 +77,38 @@ impl<K: KeyValue> KeyValueInbox<K> {
         id: MessageId,
         last: Part,
     ) -> Result<Option<PendingMessage>> {
-        let range = keys.part(id, Part::Row)..format::after(&keys.part(id, last));
-        let parts = self.pages(range, 3).first().await?;
-        let part = |part| {
-            parts
-                .iter()
-                .find(|(key, _)| *key == keys.part(id, part))
-                .map(|(_, value)| &value[..])
-        };
-        let Some(row) = part(Part::Row) else { return Ok(None) };
-        let mut pending = Row::read(keys, id, row)?.pending;
-        pending.available_at = self.renewed(&pending, part(Part::Renewal).map(Renewal::read).transpose()?);
-        if let Some(content) = part(Part::Content) {
+        let parts = self.peek_parts(keys, id, last).await?;
+        let mut pending = self.pending_in(keys, id, &parts)?;
+        if let (Some(pending), Some(content)) = (&mut pending, value_in(&parts, &keys.part(id, Part::Content))) {
             format::read_content(content, &mut pending.message)?;
         }
+        Ok(pending)
+    }
+
+    pub(crate) async fn peek_parts(&self, keys: Keys<'_>, id: MessageId, last: Part) -> Result<Vec<Entry>> {
+        let range = keys.part(id, Part::Row)..format::after(&keys.part(id, last));
+        self.pages(range, 3).first().await
+    }
+
+    /// Returns a message from a page, with the true end of its lease, and without its content.
+    pub(crate) fn pending_in(&self, keys: Keys<'_>, id: MessageId, page: &[Entry]) -> Result<Option<PendingMessage>> {
+        let Some(Row { mut pending, .. }) = row_in(keys, id, page)? else {
+            return Ok(None);
+        };
+        let renewal = value_in(page, &keys.part(id, Part::Renewal)).map(Renewal::read);
+        pending.available_at = self.renewed(&pending, renewal.transpose()?);
         Ok(Some(pending))
     }
+}
+
+pub(crate) fn row_in(keys: Keys<'_>, id: MessageId, page: &[Entry]) -> Result<Option<Row>> {
+    let value = value_in(page, &keys.part(id, Part::Row));
+    value.map(|value| Row::read(keys, id, value)).transpose()
+}
+
+fn value_in<'p>(page: &'p [Entry], wanted: &[u8]) -> Option<&'p [u8]> {
+    let place = page.binary_search_by(|(key, _)| key[..].cmp(wanted)).ok()?;
+    Some(&page[place].1)
 }
 
 impl<K: KeyValue> Work<'_, K> {
@@ -171,6 +192,9 @@ impl<K: KeyValue> Work<'_, K> {
             if !self.has_expired(old).await? {
                 return Ok(false);
             }
+        }
+        if message.state == Running {
+            self.delete_renewal(message.message.id).await?;
         }
         let mut earliest = micros(self.now);
         if let Some(key) = &message.ordering_key {

@@ -1,17 +1,25 @@
 //! Lists and counts for operators. All of it reads committed entries, and locks nothing.
 
-use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::{Duration, SystemTime};
 
-use inbox_core::{ConsumerGroup, PendingCounts, PendingMessage, PendingState, RecordAges, RecordCounts, Result};
+use inbox_core::{
+    ConsumerGroup, KeyQueue, PendingCounts, PendingMessage, PendingState, RecordAges, RecordCounts, Result,
+};
 
-use crate::format::{self, GROUPS, Index, Keys, Part, id_in, state_in, time_in_entry};
+use crate::format::{self, GROUPS, Index, Keys, Part, id_in, ids_in, queue_in, queue_of, state_in, time_in_entry};
+use crate::pages::LARGEST_PAGE;
 use crate::{KeyValue, KeyValueInbox};
 
 const PAGE: usize = 1_000;
 
 /// Beyond this number of records, the total is an estimate.
 const MOST_COUNTED: u64 = 200_000;
+
+fn age_of(entry: &[u8], now: SystemTime) -> Result<Duration> {
+    Ok(now.duration_since(time_in_entry(entry)?).unwrap_or_default())
+}
 
 impl<K: KeyValue> KeyValueInbox<K> {
     pub(crate) async fn groups_with_messages(&self) -> Result<Vec<ConsumerGroup>> {
@@ -59,21 +67,62 @@ impl<K: KeyValue> KeyValueInbox<K> {
         Ok(())
     }
 
+    pub(crate) async fn newest_age(&self, keys: Keys<'_>, now: SystemTime) -> Result<Duration> {
+        let newest = self.pages(keys.index(Index::Age), 1).descending().first().await?;
+        newest.first().map_or(Ok(Duration::ZERO), |(key, _)| age_of(key, now))
+    }
+
     pub(crate) async fn ages(&self, keys: Keys<'_>) -> Result<RecordAges> {
-        let (now, mut ages) = (self.clock(None).await?.now, RecordAges::default());
-        let age = |key: &[u8]| time_in_entry(key).map(|time| now.duration_since(time).unwrap_or_default());
-        for (key, _) in self.pages(keys.index(Index::Age), 1).descending().first().await? {
-            ages.newest = age(&key)?;
-        }
-        let mut pages = self.pages(keys.index(Index::Age), PAGE);
+        let now = self.clock(None).await?.now;
+        let newest = self.newest_age(keys, now).await?;
+        // Usually, it is the first.
+        let mut pages = self.pages(keys.index(Index::Age), 1);
         while let Some(page) = pages.next().await? {
-            for (key, _) in page {
+            for (key, _) in self.likely_done(keys, page).await? {
                 if self.peek(keys.part(id_in(&key)?, Part::Row)).await?.is_none() {
-                    return Ok(RecordAges::new(age(&key)?, ages.newest));
+                    return Ok(RecordAges::new(age_of(&key, now)?, newest));
                 }
             }
+            pages.resize(LARGEST_PAGE);
         }
-        Ok(ages)
+        Ok(RecordAges::new(Duration::ZERO, newest))
+    }
+
+    pub(crate) async fn visit_since(
+        &self,
+        keys: Keys<'_>,
+        since: SystemTime,
+        visit: impl FnMut(&PendingMessage),
+    ) -> Result<()> {
+        let (mut ids, mut pages) = (
+            BTreeSet::new(),
+            self.pages(keys.since(Index::List, since), LARGEST_PAGE),
+        );
+        while let Some(page) = pages.next().await? {
+            ids.extend(ids_in::<Vec<_>>(&page)?);
+        }
+        self.visit_messages(keys, ids, visit).await
+    }
+
+    pub(crate) async fn longest_queues(
+        &self,
+        keys: Keys<'_>,
+        only: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<KeyQueue>> {
+        let range = only.map_or_else(|| keys.queues(), |key| keys.queue(&queue_of(key)));
+        let (mut queues, mut pages) = (HashMap::new(), self.pages(range, LARGEST_PAGE));
+        while let Some(page) = pages.next().await? {
+            for (key, _) in page {
+                let first = id_in(&key)?;
+                let queue = queues.entry(queue_in(&key)?).or_insert(KeyQueue { first, length: 0 });
+                queue.length += 1;
+            }
+        }
+        let mut longest: Vec<KeyQueue> = queues.into_values().filter(|queue| queue.length > 1).collect();
+        longest.sort_by_key(|queue| (Reverse(queue.length), queue.first));
+        longest.truncate(limit);
+        Ok(longest)
     }
 
     pub(crate) async fn list(
@@ -109,7 +158,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 
     pub(crate) async fn pending_counts(&self, keys: Keys<'_>) -> Result<PendingCounts> {
-        let (mut states, mut pages) = (BTreeMap::new(), self.pages(keys.index(Index::List), PAGE));
+        let (mut states, mut pages) = (BTreeMap::new(), self.pages(keys.index(Index::List), LARGEST_PAGE));
         while let Some(page) = pages.next().await? {
             for (key, value) in page {
                 states.entry(state_in(&value)?).or_insert((0, time_in_entry(&key)?)).0 += 1;

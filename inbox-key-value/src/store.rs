@@ -2,7 +2,7 @@
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::ops::Range;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use inbox_core::{
 use crate::format::{self, Keys, Stamp, VERSION, VERSION_KEY};
 use crate::renew::Renewals;
 use crate::tx::{Work, alone};
-use crate::{Clock, Entry, KeyValue, KeyValueTx, Scan};
+use crate::{Clock, KeyValue, KeyValueTx, Scan, TransactionLimit};
 
 /// A complete store on a [`KeyValue`] database. Pass it to [`Inbox::new`](inbox_core::Inbox::new). Cheap to clone.
 ///
@@ -72,13 +72,6 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .map(|(_, value)| value))
     }
 
-    pub(crate) const fn pages(&self, keys: Range<Vec<u8>>, size: usize) -> Pages<'_, K> {
-        Pages {
-            store: self,
-            next: Some(Scan::new(keys, size)),
-        }
-    }
-
     async fn redate_settled(&self, tx: &mut KeyValueTx<K::Tx>) -> Result<()> {
         for keys in std::mem::take(&mut tx.settled).chunk_by(|a, b| a.group() == b.group()) {
             let mut work = Work::begin(self, tx, keys[0].group()).await?;
@@ -90,49 +83,6 @@ impl<K: KeyValue> KeyValueInbox<K> {
             work.finish().await?;
         }
         Ok(())
-    }
-}
-
-/// Reads a range of committed entries in parts.
-pub(crate) struct Pages<'s, K> {
-    store: &'s KeyValueInbox<K>,
-    next: Option<Scan>,
-}
-
-impl<K: KeyValue> Pages<'_, K> {
-    pub(crate) fn descending(mut self) -> Self {
-        self.next = self.next.map(Scan::descending);
-        self
-    }
-
-    /// Returns `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
-        let Some(mut scan) = self.next.take().filter(|scan| !scan.keys.is_empty()) else {
-            return Ok(None);
-        };
-        scan.limit = scan.limit.clamp(1, 10_000);
-        let page = self.store.database().scan(scan.clone()).await?;
-        if let Some((last, _)) = page.get(scan.limit - 1) {
-            if scan.is_descending {
-                scan.keys.end.clone_from(last);
-            } else {
-                scan.keys.start = format::after(last);
-            }
-            self.next = Some(scan);
-        }
-        Ok((!page.is_empty()).then_some(page))
-    }
-
-    pub(crate) async fn all(mut self) -> Result<Vec<Entry>> {
-        let mut all = Vec::new();
-        while let Some(page) = self.next().await? {
-            all.extend(page);
-        }
-        Ok(all)
-    }
-
-    pub(crate) async fn first(mut self) -> Result<Vec<Entry>> {
-        Ok(self.next().await?.unwrap_or_default())
     }
 }
 
@@ -169,8 +119,9 @@ impl<K: KeyValue> InboxStore for KeyValueInbox<K> {
     }
 
     async fn write_answer(&self, tx: &mut Self::Tx, key: &Key, answer: &[u8]) -> Result<()> {
-        let write = (Keys(key.group()).answer(key.id()), Some(format::wrapped(answer)));
-        self.database().write(&mut tx.inner, vec![write]).await
+        let (key, value) = (Keys(key.group()).answer(key.id()), format::wrapped(answer));
+        tx.size.add_write(&key, Some(&value));
+        self.database().write(&mut tx.inner, vec![(key, Some(value))]).await
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
@@ -186,13 +137,15 @@ impl<K: KeyValue> InboxStore for KeyValueInbox<K> {
 #[async_trait]
 impl<K: KeyValue> Transactions for KeyValueInbox<K> {
     async fn begin(&self) -> Result<Self::Tx> {
-        self.database().begin().await.map(KeyValueTx::new)
+        let inner = self.database().begin().await?;
+        Ok(KeyValueTx::new(inner, self.database().transaction_limit()))
     }
 
     async fn commit(&self, mut tx: Self::Tx) -> Result<()> {
         let prepared = async {
             tx.enqueues.check()?;
-            self.redate_settled(&mut tx).await
+            self.redate_settled(&mut tx).await?;
+            tx.size.check()
         };
         match prepared.await {
             Ok(()) => self.database().commit(tx.inner).await,
@@ -210,6 +163,10 @@ impl<K: KeyValue> Transactions for KeyValueInbox<K> {
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         self.database().classify(error)
+    }
+
+    fn largest_batch(&self) -> Option<NonZeroUsize> {
+        self.database().transaction_limit().map(TransactionLimit::messages)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = Self::Tx>> {
@@ -258,6 +215,9 @@ impl<K: KeyValue> Transactions for KeyValueInbox<K> {
 #[async_trait]
 impl<K: KeyValue> Upkeep for KeyValueInbox<K> {
     async fn setup(&self) -> Result<()> {
+        if let Some(limit) = self.database().transaction_limit() {
+            limit.check()?;
+        }
         self.database().setup().await?;
         let group = ConsumerGroup::internal();
         alone!(self, &group, |work| match work.lock(VERSION_KEY.into()).await? {
@@ -299,6 +259,10 @@ impl<K: KeyValue> Upkeep for KeyValueInbox<K> {
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
         self.ages(Keys(group)).await
+    }
+
+    async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        self.newest_age(Keys(group), self.clock(None).await?.now).await
     }
 
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {

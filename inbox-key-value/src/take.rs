@@ -7,14 +7,51 @@
 use std::collections::{HashMap, VecDeque};
 
 use inbox_core::PendingState::Running;
+use inbox_core::store::internal::fitting;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result, Take};
 
-use crate::format::{self, Index, Keys, MICROSECOND, Part, Queue, Row, id_in, queue_of};
+use crate::format::{self, Index, Keys, MICROSECOND, Part, Queue, Row, id_in, ids_in, queue_of};
+use crate::limit::{KEYS_PER_MESSAGE, is_too_large};
+use crate::pages::LARGEST_PAGE;
+use crate::renew::Lasting;
 use crate::rows::is_due;
 use crate::tx::{Work, alone};
 use crate::{Entry, KeyValue, KeyValueInbox};
 
-const PAGE: usize = 256;
+/// What the lease of a locked message adds: its content, three entries of indexes, and an earlier renewal with its entry.
+const KEYS_PER_LEASE: usize = 6;
+
+/// The entries that a transaction looks at, in this order.
+#[derive(Clone, Copy)]
+struct Candidates<'c> {
+    running: &'c [Entry],
+    due: &'c [Entry],
+}
+
+impl Candidates<'_> {
+    const fn len(self) -> usize {
+        self.running.len() + self.due.len()
+    }
+
+    fn split_at(self, place: usize) -> (Self, Self) {
+        let (running, later_running) = self.running.split_at(place.min(self.running.len()));
+        let (due, later_due) = self.due.split_at((place - running.len()).min(self.due.len()));
+        (
+            Self { running, due },
+            Self {
+                running: later_running,
+                due: later_due,
+            },
+        )
+    }
+}
+
+/// The result of one transaction.
+struct Taken {
+    messages: Vec<PendingMessage>,
+    /// The number of candidates that it had room to look at.
+    seen: usize,
+}
 
 /// Messages that may be leased together.
 struct Run {
@@ -53,38 +90,73 @@ impl Room {
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
-    pub(crate) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        if take.limit == 0 {
+    pub(crate) async fn take_due(&self, group: &ConsumerGroup, mut take: Take) -> Result<Vec<PendingMessage>> {
+        if take.limit == 0 || take.bytes == 0 {
             return Ok(Vec::new());
         }
+        take.limit = u32::try_from(fitting(self, take.limit as usize)).unwrap_or(take.limit);
         let (keys, end) = (Keys(group), self.clock(None).await?.now + MICROSECOND);
-        let mut running = self.pages(keys.before(Index::Running, end), PAGE).all().await?;
+        let mut running = self.pages(keys.before(Index::Running, end), LARGEST_PAGE).all().await?;
+        let renewals = self.lasting_renewals(keys, end).await?;
+        running.retain(|(key, _)| !renewals.covers(key));
         // A queue can have several hints.
         let mut pages = self.pages(keys.before(Index::Due, end), (take.limit as usize).saturating_add(32));
         loop {
             let due = pages.next().await?.unwrap_or_default();
-            if running.is_empty() && due.is_empty() {
-                return Ok(Vec::new());
-            }
-            let taken = alone!(self, group, |work| work.take(&running, &due, take).await?)?;
-            if !taken.is_empty() {
+            let candidates = Candidates {
+                running: &running,
+                due: &due,
+            };
+            let taken = self.take_among(group, candidates, &renewals, take).await?;
+            if !taken.is_empty() || due.is_empty() {
                 return Ok(taken);
             }
             running.clear();
         }
     }
+
+    /// Runs transactions until one has leased a message, or all candidates are seen.
+    async fn take_among(
+        &self,
+        group: &ConsumerGroup,
+        mut rest: Candidates<'_>,
+        renewals: &Lasting,
+        mut take: Take,
+    ) -> Result<Vec<PendingMessage>> {
+        let mut most = rest.len();
+        while rest.len() > 0 {
+            let (part, _) = rest.split_at(most);
+            match alone!(self, group, |work| work.take(part, renewals, take).await?) {
+                Ok(taken) if taken.messages.is_empty() => (_, rest) = rest.split_at(taken.seen),
+                Err(error) if is_too_large(&error) && (most > 1 || take.limit > 1) => {
+                    (most, take.limit) = (most.div_ceil(2), take.limit.div_ceil(2));
+                }
+                taken => return Ok(taken?.messages),
+            }
+        }
+        Ok(Vec::new())
+    }
 }
 
 impl<K: KeyValue> Work<'_, K> {
-    async fn take(&mut self, running: &[Entry], due: &[Entry], take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take(
+        &mut self,
+        Candidates { running, due }: Candidates<'_>,
+        renewals: &Lasting,
+        take: Take,
+    ) -> Result<Taken> {
         let (messages, bytes) = (take.limit, take.bytes);
         let (mut room, mut runs) = (Room { messages, bytes }, Vec::new());
         // For each queue that was looked at, whether its hints have done their job.
         let mut is_done: HashMap<Queue, bool> = HashMap::new();
-        for (place, (key, value)) in running.iter().chain(due).enumerate() {
-            if !room.is_left() && (place >= running.len() || !take.isolates_interrupted) {
+        let mut seen = 0;
+        for (key, value) in running.iter().chain(due) {
+            let is_wanted = room.is_left() || (seen < running.len() && take.isolates_interrupted);
+            let reserved = runs.len() * KEYS_PER_LEASE + is_done.len();
+            if !is_wanted || !self.tx.size.has_room_for(reserved + KEYS_PER_MESSAGE) {
                 break;
             }
+            seen += 1;
             let found = match Queue::try_from(&value[..]) {
                 Ok(queue) if is_done.contains_key(&queue) => continue,
                 Ok(queue) => {
@@ -113,15 +185,16 @@ impl<K: KeyValue> Work<'_, K> {
         for mut run in runs {
             self.add_followers(&mut run, &mut room, take).await?;
             is_done.extend(run.queue.map(|queue| (queue, true)));
-            taken.extend(self.lease(&run, take).await?);
+            taken.extend(self.lease(&run, renewals, take).await?);
         }
         for (key, value) in due {
             // A hint for later is among them if the clock has gone back since the scan.
-            if is_done.get(&value[..]) == Some(&true) && format::time_in_entry(key)? <= self.now {
+            let is_spent = is_done.get(&value[..]) == Some(&true) && format::time_in_entry(key)? <= self.now;
+            if is_spent && self.tx.size.has_room_for(1) {
                 self.write(key.clone(), None);
             }
         }
-        Ok(taken)
+        Ok(Taken { messages: taken, seen })
     }
 
     async fn look_at_message(&mut self, id: MessageId) -> Result<Found> {
@@ -161,12 +234,7 @@ impl<K: KeyValue> Work<'_, K> {
         let first = self
             .store
             .pages(self.keys.queue(&queue), take.per_key.min(take.limit) as usize);
-        let mut ids: VecDeque<MessageId> = first
-            .first()
-            .await?
-            .iter()
-            .map(|(key, _)| id_in(key))
-            .collect::<Result<_>>()?;
+        let mut ids: VecDeque<MessageId> = ids_in(&first.first().await?)?;
         let Some(first) = ids.pop_front() else {
             self.write(key, None);
             return Ok(Found::Nothing);
@@ -201,7 +269,7 @@ impl<K: KeyValue> Work<'_, K> {
     }
 
     /// Returns the messages with their previous states.
-    async fn lease(&mut self, run: &Run, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn lease(&mut self, run: &Run, renewals: &Lasting, take: Take) -> Result<Vec<PendingMessage>> {
         for old in run
             .expired
             .iter()
@@ -217,6 +285,9 @@ impl<K: KeyValue> Work<'_, K> {
         }
         let mut taken = Vec::new();
         for old in &run.rows {
+            if renewals.stored.contains(&old.id()) {
+                self.delete_renewal(old.id()).await?;
+            }
             let mut new = self.leased(old, take.lease)?;
             let mut pending = new.pending.clone();
             new.pending.state = Running;

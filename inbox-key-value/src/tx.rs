@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -10,7 +10,8 @@ use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{ConsumerGroup, Key, MessageId, Result};
 
 use crate::format::{Index, Keys, NOTHING, Stamp};
-use crate::{KeyValue, KeyValueInbox};
+use crate::limit::{Size, is_too_large};
+use crate::{KeyValue, KeyValueInbox, TransactionLimit};
 
 /// An open transaction of a [`KeyValueInbox`]. It dereferences to your database's own. Dropping it rolls it back.
 pub struct KeyValueTx<T> {
@@ -24,10 +25,11 @@ pub struct KeyValueTx<T> {
     pub(crate) presence: Arc<()>,
     /// Tells its hints from those of all other transactions.
     pub(crate) nonce: uuid::Uuid,
+    pub(crate) size: Size,
 }
 
 impl<T> KeyValueTx<T> {
-    pub(crate) fn new(inner: T) -> Self {
+    pub(crate) fn new(inner: T, limit: Option<TransactionLimit>) -> Self {
         Self {
             inner,
             settled: Vec::new(),
@@ -35,6 +37,7 @@ impl<T> KeyValueTx<T> {
             enqueues: UnfinishedEnqueues::default(),
             presence: Arc::default(),
             nonce: uuid::Uuid::new_v4(),
+            size: Size::new(limit),
         }
     }
 }
@@ -93,6 +96,7 @@ impl<'w, K: KeyValue> Work<'w, K> {
         if let Some(own) = self.writes.get(&key) {
             return Ok(own.clone());
         }
+        self.tx.size.add_lock(&key);
         let value = self.store.database().lock(&mut self.tx.inner, &key).await?;
         if value.is_none() {
             self.absent.insert(key);
@@ -105,6 +109,7 @@ impl<'w, K: KeyValue> Work<'w, K> {
     }
 
     pub(crate) fn write(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
+        self.tx.size.add_write(&key, value.as_deref());
         self.writes.insert(key, value);
     }
 
@@ -152,7 +157,7 @@ macro_rules! alone {
             let mut $work = $crate::tx::Work::begin($store, &mut tx, $group).await?;
             let answer = $body;
             if $work.finish().await? {
-                $store.database().commit(tx.inner).await?;
+                inbox_core::Transactions::commit($store, tx).await?;
             } else {
                 // Otherwise, the caller's next step could still meet the locks.
                 $store.database().rollback(tx.inner).await?;
@@ -163,6 +168,43 @@ macro_rules! alone {
     };
 }
 pub(crate) use alone;
+
+/// Runs `$body` for each item of a slice, in as few transactions [of their own](alone) as the database's limit allows. Returns one
+/// answer per item. After an error, the earlier transactions stay committed.
+macro_rules! for_each {
+    ($store:expr, $group:expr, $items:expr, |$work:ident, $item:pat_param| $body:expr) => {{
+        let items = &$items[..];
+        $crate::tx::in_parts(items.len(), |places| async move {
+            $crate::tx::alone!($store, $group, |$work| {
+                let mut answers = Vec::new();
+                for $item in &items[places.clone()] {
+                    if !$work.tx.size.has_room_for($crate::limit::KEYS_PER_MESSAGE) {
+                        break;
+                    }
+                    answers.push($body);
+                }
+                answers
+            })
+        })
+        .await
+    }};
+}
+pub(crate) use for_each;
+
+/// Collects `count` answers. `part` gets the places of those that are missing, and answers at least the first.
+pub(crate) async fn in_parts<T, F: Future<Output = Result<Vec<T>>>>(
+    count: usize,
+    part: impl Fn(Range<usize>) -> F,
+) -> Result<Vec<T>> {
+    let (mut answers, mut most) = (Vec::new(), count);
+    while answers.len() < count {
+        match part(answers.len()..count.min(answers.len() + most)).await {
+            Err(error) if is_too_large(&error) && most > 1 => most /= 2,
+            more => answers.extend(more?),
+        }
+    }
+    Ok(answers)
+}
 
 pub(crate) async fn repeat<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
     const ATTEMPTS: u64 = 20;

@@ -235,6 +235,10 @@ impl Transactions for Shards {
         self.stores()[0].can_begin_early()
     }
 
+    fn largest_batch(&self) -> Option<NonZeroUsize> {
+        self.stores()[0].largest_batch()
+    }
+
     fn pool_size(&self) -> Option<usize> {
         self.stores()[0].pool_size()
     }
@@ -316,6 +320,10 @@ impl Upkeep for Shards {
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
         self.only()?.record_ages(group).await
+    }
+
+    async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        self.only()?.newest_record_age(group).await
     }
 
     /// Does nothing, because the records of each shard expire.
@@ -462,6 +470,10 @@ with_single_forms!(
 
         async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
             operators::scan_pending(self.stores(), group, page).await
+        }
+
+        async fn visit_pending(&self, group: &ConsumerGroup, since: SystemTime, visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send)) -> Result<()> {
+            self.only()?.visit_pending(group, since, visit).await
         }
 
         async fn change_batch(

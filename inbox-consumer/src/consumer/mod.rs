@@ -127,7 +127,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Processes up to this many messages in one transaction. The default is 1.
+    /// Processes up to this many messages in one transaction, if [they fit](Transactions::largest_batch). The default is 1.
     ///
     /// The handler still gets one message at a time, unless you call [`run_batches`](Self::run_batches). If it fails for
     /// a message, the others are processed without that message.

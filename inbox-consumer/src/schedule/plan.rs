@@ -21,9 +21,6 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(8);
 /// A process that has not visited for this long could not work. And a time is not missed yet if it is less than this ago.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// The most runs that one transaction enqueues.
-const MOST_RUNS: usize = 100;
-
 /// What a process knows when it visits a schedule's slot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Circumstances {
@@ -37,6 +34,8 @@ pub(crate) struct Circumstances {
     pub(crate) is_run_waiting: bool,
     /// Whether an operator wants the next time skipped.
     pub(crate) skips_next: bool,
+    /// How many runs its transaction can enqueue. At least 1.
+    pub(crate) most_runs: usize,
 }
 
 /// Why a time gets no run.
@@ -122,7 +121,7 @@ impl Plan {
             let (spared, skip) = apply_policy(&mut courses, schedule, last_visit, at);
             runs.extend(spared);
             skipped.extend(skip);
-            while let Some(time) = first_due(&courses, at.now).filter(|_| runs.len() < MOST_RUNS) {
+            while let Some(time) = first_due(&courses, at.now).filter(|_| runs.len() < at.most_runs) {
                 pass_all(&mut courses, time);
                 runs.push(time);
             }

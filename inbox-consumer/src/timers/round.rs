@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt, stream};
 use inbox_core::for_consumers::timers::{Content, Slot};
 use inbox_core::for_consumers::{answer, meter};
+use inbox_core::store::internal::fitting;
 use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take, Transactions};
 
 use super::firing::Firing;
@@ -48,7 +49,8 @@ pub(super) enum Visits {
 
 impl<S: Transactions> Slots<'_, S> {
     pub(super) async fn fire_due(&self, visits: Visits) -> Result<Round> {
-        let take = Take::new(BATCH, LEASE).bytes(4 << 20).isolates_interrupted(false);
+        let slots = u32::try_from(fitting(self.inbox.store(), BATCH as usize)).unwrap_or(BATCH);
+        let take = Take::new(slots, LEASE).bytes(4 << 20).isolates_interrupted(false);
         let taken = answer(self.inbox, self.store.take_batch(&self.group, take)).await?;
         let mut round = Round {
             taken: taken.len(),

@@ -6,6 +6,7 @@ use inbox_core::for_consumers::timers::{Content, Recurrence, Slot};
 use inbox_core::for_consumers::{self, answer, meter};
 use inbox_core::operators::TimerRequest;
 use inbox_core::store::Due;
+use inbox_core::store::internal::fitting;
 use inbox_core::{Key, MessageId, NewMessage, PendingMessage, PendingState, Result, Transactions};
 
 use super::firing::{FIRST_LOOK, pointer, since, with_due_time};
@@ -14,6 +15,12 @@ use crate::schedule::{Circumstances, Plan, Schedule, Skip};
 
 /// A take finds the slot this long after its time, and so only if no visit has come. Version 0.1.4 fires it then.
 const HEAD_START: Duration = Duration::from_secs(3);
+
+/// The most runs that one transaction enqueues.
+const MOST_RUNS: usize = 100;
+
+/// Beside its runs, a visit writes the slot, a pointer, and perhaps a run that an operator has requested.
+const OTHER_MESSAGES: usize = 3;
 
 /// When a visit happens.
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +74,7 @@ impl<S: Transactions> Slots<'_, S> {
             }) => (Some(stored), request),
             _ => (None, None),
         };
+        let room = fitting(self.inbox.store(), MOST_RUNS + OTHER_MESSAGES);
         let circumstances = Circumstances {
             now,
             last_visit,
@@ -74,6 +82,7 @@ impl<S: Transactions> Slots<'_, S> {
             is_paused,
             is_run_waiting: self.is_run_waiting(schedule, stored.as_ref()).await?,
             skips_next: request == Some(TimerRequest::Cancel),
+            most_runs: room.saturating_sub(OTHER_MESSAGES).max(1),
         };
         let plan = Plan::new(schedule, stored.as_ref(), circumstances);
         let visited = Visited {

@@ -5,7 +5,7 @@
 //! | for | implement |
 //! | --- | --- |
 //! | **required** | [`InboxStore::try_claim`]; [`begin`](Transactions::begin), [`commit`](Transactions::commit) and [`rollback`](Transactions::rollback); [`setup`](Upkeep::setup), [`find`](Upkeep::find), [`forget`](Upkeep::forget) and [`purge`](Upkeep::purge) |
-//! | a remote server | [`classify`](Transactions::classify), [`ready`](Transactions::ready), [`longest_wait`](Transactions::longest_wait), [`pool_size`](Transactions::pool_size) |
+//! | a remote server | [`classify`](Transactions::classify), [`ready`](Transactions::ready), [`longest_wait`](Transactions::longest_wait), [`pool_size`](Transactions::pool_size), [`largest_batch`](Transactions::largest_batch) |
 //! | the caller's own transactions | [`ClaimIn`], [`EnqueueIn`] |
 //! | stored answers | [`write_answer`](InboxStore::write_answer), [`find_answer`](InboxStore::find_answer) |
 //! | retries, dead letters, leases, order and the outbox | [`Pending`], returned by [`Transactions::pending`] |
@@ -15,7 +15,7 @@
 //! | records that expire | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) |
 //! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
 //! | **operators** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
-//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen) |
+//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
 
 pub(crate) mod blocking;
 pub(crate) mod checkpoints;
@@ -33,6 +33,7 @@ mod unfinished_enqueues;
 pub(crate) mod upkeep;
 
 use std::error::Error as StdError;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -309,7 +310,7 @@ pub trait Transactions: InboxStore {
     /// Deletes distinct messages that the caller has [taken](Pending::take) and finished outside the store, as a relay
     /// does. Skips those whose lease is lost, keeps all records, and commits before it returns.
     ///
-    /// The default implementation [settles](Pending::settle_batch) them in a transaction. A store can do less: it may
+    /// The default implementation [settles](Pending::settle_batch) them in transactions. A store can do less: it may
     /// leave the times of the records as they are, and a crash of its server may bring the messages back.
     ///
     /// # Errors
@@ -317,9 +318,12 @@ pub trait Transactions: InboxStore {
     /// Returns driver errors. The call can then be repeated.
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         let Some(pending) = self.pending() else { return Ok(()) };
-        let mut tx = self.begin().await?;
-        pending.settle_batch(&mut tx, group, leases).await?;
-        self.commit(tx).await
+        for part in leases.chunks(internal::fitting(self, usize::MAX)) {
+            let mut tx = self.begin().await?;
+            pending.settle_batch(&mut tx, group, part).await?;
+            self.commit(tx).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether a busy consumer should call [`begin`](Self::begin) while its previous transaction still commits,
@@ -340,9 +344,20 @@ pub trait Transactions: InboxStore {
         None
     }
 
+    /// Returns how many messages fit into one transaction, if the database limits its size. The default is `None`.
+    ///
+    /// Leave room to claim, park, settle and replace each of them, and for a few writes of its handler. Batches, timers and
+    /// schedules then use no more, and a [take](Pending::take) need not return more. Methods without a parameter `tx` must still
+    /// accept any number of messages, and may commit them in parts.
+    ///
+    /// A transaction that is too large must fail with [`ErrorKind::InvalidInput`], at its commit or earlier.
+    fn largest_batch(&self) -> Option<NonZeroUsize> {
+        None
+    }
+
     /// Returns how many transactions can be open at once. The default implementation returns `None`, for unknown.
     #[deprecated(note = "the library no longer calls this method; ask your pool for its size")]
-    fn max_transactions(&self) -> Option<std::num::NonZeroUsize> {
+    fn max_transactions(&self) -> Option<NonZeroUsize> {
         None
     }
 

@@ -144,6 +144,16 @@ pub trait Upkeep: InboxStore {
         ))
     }
 
+    /// Returns only [`RecordAges::newest`]. A consumer waits for it at its start, so override this method if the oldest record
+    /// takes longer to find. The default implementation calls [`record_ages`](Self::record_ages).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`record_ages`](Self::record_ages).
+    async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        Ok(self.record_ages(group).await?.newest)
+    }
+
     /// Returns the groups that have records or pending messages, in alphabetical order. Implementations should be fast,
     /// however many records there are, and leave out the [internal](ConsumerGroup::is_internal) group.
     ///

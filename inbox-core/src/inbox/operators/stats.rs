@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use crate::checkpoint::{Canary, CheckpointTable};
 use crate::inbox::checkpoints::{Shards, read_table};
 use crate::{
-    ConsumerGroup, Inbox, Message, MessageId, Pending, PendingCounts, PendingFilter, PendingMessage, PendingState,
-    RecordCounts, Result, Upkeep,
+    ConsumerGroup, ErrorKind, Inbox, Message, MessageId, Pending, PendingCounts, PendingFilter, PendingMessage,
+    PendingState, RecordCounts, Result, Upkeep,
 };
 
 /// The number of messages to read at once.
@@ -131,12 +131,16 @@ impl<S: Upkeep + Pending> Inbox<S> {
     }
 
     /// Visits the pending messages that have a record, and were created since `start`.
-    async fn each_pending_since(&self, start: SystemTime, mut visit: impl FnMut(&PendingMessage)) -> Result<()> {
+    async fn each_pending_since(&self, start: SystemTime, mut visit: impl FnMut(&PendingMessage) + Send) -> Result<()> {
         let mut visit = |pending: &PendingMessage| {
             if pending.state != PendingState::Leased {
                 visit(pending);
             }
         };
+        match self.store.visit_pending(self.group(), start, &mut visit).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {}
+            visited => return visited,
+        }
         let any = Message::new(MessageId::new("any")?, []);
         let mut after = PendingMessage::new(self.group().clone(), any, PendingState::Dead);
         after.created_at = start;

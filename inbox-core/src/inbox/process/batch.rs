@@ -5,11 +5,12 @@ use std::fmt;
 use super::attempts::Deadline;
 use super::failure::Failure;
 use crate::early_end::Remains;
+use crate::store::internal::fitting;
 use crate::{BoxError, Claim, Delivery, Error, Inbox, Outcome, Result, Transactions, boxed, meter};
 
 impl<S: Transactions> Inbox<S> {
     /// Processes several messages in one transaction: claims all of them at once, runs `handler` once with the new
-    /// ones, and commits once.
+    /// ones, and commits once. More than the store's [largest batch](Transactions::largest_batch) are processed in parts.
     ///
     /// `delivery_of` returns the id of a message, as a [`MessageId`](crate::MessageId), a [`Delivery`], or a `Result`
     /// with one of them. If it returns an error, that error is the message's outcome.
@@ -138,8 +139,9 @@ impl<S: Transactions> Inbox<S> {
             }
         }
         let mut attempts = self.attempts();
+        let size = fitting(self.store(), usize::MAX);
         // The parts that are still to be processed, in reverse order.
-        let mut parts = vec![batch];
+        let mut parts: Vec<_> = batch.chunks(size).rev().map(<[_]>::to_vec).collect();
         while let Some(mut part) = parts.pop() {
             let attempt = self.attempt_batch(messages, &part, handler.clone(), attempts.deadline);
             let failure = match attempt.await {

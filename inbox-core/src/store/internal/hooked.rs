@@ -177,6 +177,10 @@ forward! {
         self.store.can_begin_early()
     }
 
+    fn largest_batch(&self) -> Option<NonZeroUsize> {
+        self.store.largest_batch()
+    }
+
     fn pool_size(&self) -> Option<usize> {
         self.store.pool_size()
     }
@@ -212,6 +216,7 @@ forward! {
         Plain count_records(group: &ConsumerGroup) -> RecordCounts;
         Plain count_old(group: &ConsumerGroup, older_than: Duration) -> u64;
         Plain record_ages(group: &ConsumerGroup) -> RecordAges;
+        Plain newest_record_age(group: &ConsumerGroup) -> Duration;
         Commit keep_records_for(group: &ConsumerGroup, retention: Duration) -> ();
         Commit forget(key: &Key) -> bool;
         Commit purge(purge: &Purge) -> Purged;
@@ -233,6 +238,9 @@ forward! {
             group: &ConsumerGroup, state: Option<PendingState>, after: Option<&PendingMessage>, limit: u32
         ) -> Vec<PendingMessage>;
         Plain scan_pending(group: &ConsumerGroup, page: ScanPage<'_>) -> Vec<Scanned>;
+        Plain visit_pending(
+            group: &ConsumerGroup, since: SystemTime, visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send)
+        ) -> ();
         Plain count_pending(group: &ConsumerGroup) -> PendingCounts;
         Plain queues(group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Vec<KeyQueue>;
         Commit take(group: &ConsumerGroup, limit: u32, lease: Duration) -> Vec<PendingMessage>;

@@ -10,3 +10,8 @@ pub use self::purge::purge_in_steps;
 pub use self::single_forms::{lease_of, only};
 pub use self::trial::{Consequence, answered};
 pub use crate::with_single_forms;
+
+/// Returns how many of the `wanted` messages [fit](crate::Transactions::largest_batch) into one transaction.
+pub fn fitting(store: &(impl crate::Transactions + ?Sized), wanted: usize) -> usize {
+    store.largest_batch().map_or(wanted, |most| wanted.min(most.get()))
+}

@@ -411,6 +411,25 @@ pub trait Pending: InboxStore {
         defaults::scan_pending(self, group, page).await
     }
 
+    /// Calls `visit` once for each message of a group that was created at `since` or later, in any order, and without headers
+    /// and payloads. Statistics use this. Implement it only if that is faster than the order of a [scan](Self::scan_pending).
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`], and the caller scans instead.
+    async fn visit_pending(
+        &self,
+        group: &ConsumerGroup,
+        since: SystemTime,
+        visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send),
+    ) -> Result<()> {
+        let _ = (group, since, visit);
+        Err(Error::new(
+            ErrorKind::Unsupported,
+            "this store reads its messages only in order",
+        ))
+    }
+
     /// Changes those of some distinct messages that still [match](Revision::matches) their revision. Returns for each
     /// whether it was changed. Keeps their tokens, and does not wait for messages that consumers are processing.
     ///
