@@ -60,8 +60,11 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "custom-store", "store", "^command::", needs_everything=True),
         Tests(QUICK, "custom-store", "store"),
         Tests(QUICK, "inbox-key-value", "stored_data"),
+        Tests(ALL, "inbox-key-value", "bounded", "^calls::statistics"),
+        Tests(QUICK, "inbox-key-value", "bounded"),
         Tests(CI, "custom-store", "sql_table", needs="postgresql"),
     ],
+    "etcd": [Command(ALL, "scripts/etcd-store", needs="etcd protoc", load=HEAVY)],
     "sqlite": [
         Tests(QUICK, "inbox-sqlite", "lib"),
         Tests(QUICK, "inbox-sqlite", "sqlite"),
@@ -173,6 +176,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "lint": [
         Command(QUICK, "cargo fmt --all --check", load=COMPUTES),
+        Command(QUICK, "cargo fmt --check --manifest-path examples/etcd-store/Cargo.toml", load=COMPUTES),
         Command(QUICK, "python3 scripts/tiers/complete.py"),
         Command(CI, "scripts/lint-scripts", needs="pip", load=COMPUTES),
         Command(CI, "python3 scripts/tiers/lint.py", needs_everything=True, load=COMPUTES),

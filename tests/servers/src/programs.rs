@@ -25,14 +25,15 @@ pub(crate) fn find(name: &str, package: &str) -> PathBuf {
 }
 
 /// Returns the folders in which `scripts/program` unpacks Debian's servers, unless another user could have filled them.
-fn unpacked() -> Option<[PathBuf; 7]> {
-    const NAMES: [&str; 7] = [
+fn unpacked() -> Option<[PathBuf; 8]> {
+    const NAMES: [&str; 8] = [
         "postgresql",
         "pgbouncer",
         "mariadb",
         "redis",
         "nats-server",
         "rabbitmq",
+        "etcd",
         "chromium",
     ];
     let uid = fs::metadata("/proc/self").ok()?.uid();
