@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Health, Result, async_trait};
-use inbox_key_value::{Clock, Entry, KeyValue, Scan, Write};
+use inbox_key_value::{Clock, Entry, KeyValue, Scan, TransactionLimit, Write};
 
 pub(crate) type AnyTx = Box<dyn Any + Send>;
 
@@ -124,6 +124,8 @@ impl KeyValue for AnyDatabase {
         self.inner.is_embedded()
     }
 
+fn transaction_limit(&self) -> Option<TransactionLimit> { self.inner.transaction_limit() }
+
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         self.controls().calls.classifications += 1;
         self.inner.classify(error)
@@ -181,6 +183,8 @@ impl<K: KeyValue> KeyValue for Boxed<K> {
     fn is_embedded(&self) -> bool {
         self.0.is_embedded()
     }
+
+fn transaction_limit(&self) -> Option<TransactionLimit> { self.0.transaction_limit() }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         self.0.classify(error)

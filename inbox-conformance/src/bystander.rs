@@ -21,7 +21,7 @@ type Snapshot = (usize, Vec<(MessageId, PendingState, u32, i64, String)>);
 
 impl Bystander {
     /// Returns `None` if the store keeps no pending messages, or fails at that. The laws for parking say why.
-    pub(crate) async fn create(store: &Store) -> Option<Self> {
+    pub(crate) async fn create(cx: &Context, store: &Store) -> Option<Self> {
         let (pending, group) = (store.pending()?, group_named(GROUP));
         let message = |(number, id): (usize, MessageId)| {
             let state = if number % 5 == 4 {
@@ -34,12 +34,15 @@ impl Bystander {
             message
         };
         let messages: Vec<PendingMessage> = ids().into_iter().enumerate().map(message).collect();
-        let mut tx = store.begin().await.ok()?;
-        store.try_claim_batch(&mut tx, &group, &deliveries()).await.ok()?;
-        let due: Vec<_> = messages.iter().map(|message| (message, Duration::ZERO)).collect();
-        pending.park_batch(&mut tx, &due).await.ok()?;
-        store.commit(tx).await.ok()?;
-        let before = snapshot(store, &group).await.ok()?;
+        for batch in cx.batches(&messages) {
+            let deliveries: Vec<Delivery> = batch.iter().map(PendingMessage::delivery).collect();
+            let due: Vec<_> = batch.iter().map(|message| (message, Duration::ZERO)).collect();
+            let mut tx = store.begin().await.ok()?;
+            store.try_claim_batch(&mut tx, &group, &deliveries).await.ok()?;
+            pending.park_batch(&mut tx, &due).await.ok()?;
+            store.commit(tx).await.ok()?;
+        }
+        let before = snapshot(cx, store, &group).await.ok()?;
         Some(Self {
             store: store.clone(),
             before,
@@ -48,7 +51,7 @@ impl Bystander {
 
     pub(crate) async fn check(&self, cx: &Context) -> Check {
         let group = group_named(GROUP);
-        let (records, pending) = cx.retry(|| snapshot(&self.store, &group)).await?;
+        let (records, pending) = cx.retry(|| snapshot(cx, &self.store, &group)).await?;
         let got = match self.before.1.iter().find(|message| !pending.contains(message)) {
             Some((id, ..)) => format!("its message {id} is changed or gone"),
             None if records != self.before.0 => format!("it has {records} of {} records", self.before.0),
@@ -70,10 +73,13 @@ fn deliveries() -> Vec<Delivery> {
     ids().into_iter().map(Delivery::new).collect()
 }
 
-async fn snapshot(store: &Store, group: &ConsumerGroup) -> Result<Snapshot> {
-    let mut tx = store.begin().await?;
-    let claims = store.try_claim_batch(&mut tx, group, &deliveries()).await?;
-    store.rollback(tx).await?;
+async fn snapshot(cx: &Context, store: &Store, group: &ConsumerGroup) -> Result<Snapshot> {
+    let mut claims = Vec::new();
+    for batch in cx.batches(&deliveries()) {
+        let mut tx = store.begin().await?;
+        claims.extend(store.try_claim_batch(&mut tx, group, batch).await?);
+        store.rollback(tx).await?;
+    }
     let listed = match store.pending() {
         Some(pending) => pending.list_pending(group, None, None, 100).await?,
         None => Vec::new(),

@@ -1,11 +1,11 @@
 //! [`Consumer`], which claims and processes messages for the laws.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{Claim, ConsumerGroup, Delivery, ErrorKind, Key, MessageId, Processed, Purge, Purged, Record, Result};
 
 use crate::Law;
-use crate::context::{Check, Context, Problem, Tasks, describe, effect_of, expect, group_named};
+use crate::context::{Check, Context, Problem, Tasks, UNKNOWN, describe, effect_of, expect, group_named};
 use crate::erased::{Store, Tx};
 
 /// A consumer process: a store with its own connections, and a consumer group.
@@ -24,7 +24,7 @@ impl Context {
     pub(crate) async fn consumer(&self, group: &str) -> Check<Consumer> {
         let consumer = self.consumer_of(self.fixture().connect().await?, group);
         consumer.store.setup().await?;
-        self.add_bystander(&consumer.store).await;
+        self.meet(&consumer.store).await;
         Ok(consumer)
     }
 
@@ -148,6 +148,14 @@ impl Consumer {
     pub(crate) async fn find(&self, id: MessageId) -> Check<Option<Record>> {
         let key = self.key(id);
         self.cx.retry(|| self.store.find(&key)).await
+    }
+
+    /// Reads the store's clock, through the record of a new message in another group.
+    pub(crate) async fn now(&self) -> Check<SystemTime> {
+        let (reader, id) = (self.of_group("now"), self.cx.new_id());
+        let _new = reader.process(id).await?;
+        let time = reader.find(id).await?.and_then(|record| record.processed_at);
+        time.ok_or_else(|| Problem::new("a record with a time", "none").because(UNKNOWN))
     }
 
     /// Checks how many of these messages have a record.

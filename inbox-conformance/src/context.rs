@@ -2,8 +2,9 @@
 
 use std::fmt;
 use std::future::Future;
+use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, Error, ErrorKind, MessageId};
@@ -18,6 +19,9 @@ use crate::pending::LONG;
 /// The result of a law, or of a part of a law.
 pub(crate) type Check<T = ()> = Result<T, Problem>;
 
+/// The likely cause if the suite has no evidence for one.
+pub(crate) const UNKNOWN: &str = "not known; compare the last step with the documentation of its method";
+
 /// What a store did wrong. The [`Log`] contains the steps that led to this.
 #[derive(Debug)]
 pub(crate) struct Problem {
@@ -25,6 +29,8 @@ pub(crate) struct Problem {
     pub(crate) got: String,
     /// If this is `None`, the likely cause of the current case applies.
     pub(crate) likely_cause: Option<String>,
+    /// Whether the cause holds for every store, and not only for one that implements the large traits.
+    pub(crate) is_general: bool,
     /// If the store only lacks something optional, the reason why the law does not apply.
     pub(crate) lack: Option<String>,
 }
@@ -35,6 +41,7 @@ impl Problem {
             expected: expected.into(),
             got: got.to_string(),
             likely_cause: None,
+is_general: false,
             lack: None,
         }
     }
@@ -42,6 +49,11 @@ impl Problem {
     pub(crate) fn because(mut self, likely_cause: impl Into<String>) -> Self {
         self.likely_cause = Some(likely_cause.into());
         self
+    }
+
+    pub(crate) fn in_any_store_because(mut self, likely_cause: &str) -> Self {
+        self.is_general = true;
+        self.because(likely_cause)
     }
 }
 
@@ -66,7 +78,7 @@ impl From<Error> for Problem {
             | ErrorKind::InvalidInput
             | ErrorKind::PayloadMismatch
             | ErrorKind::Conflict => problem,
-            _ => problem.because("not known; the last step has failed, and its error says why"),
+            _ => problem.in_any_store_because("not known; the last step has failed, and its error says why"),
         }
     }
 }
@@ -112,6 +124,8 @@ struct Shared {
     heavy: bool,
     log: Mutex<Log>,
     last_id: AtomicU64,
+    /// What the law's first store has stated.
+    largest_batch: OnceLock<Option<NonZeroUsize>>,
     /// The first consumer of a law creates it, because some laws begin without setup.
     bystander: OnceCell<Option<Bystander>>,
 }
@@ -123,6 +137,7 @@ impl Context {
             heavy,
             log: Mutex::default(),
             last_id: AtomicU64::new(0),
+largest_batch: OnceLock::new(),
             bystander: OnceCell::new(),
         }))
     }
@@ -137,8 +152,10 @@ impl Context {
         self
     }
 
-    pub(crate) async fn add_bystander(&self, store: &Store) {
-        self.0.bystander.get_or_init(|| Bystander::create(store)).await;
+    /// Prepares the law for a store that is set up.
+    pub(crate) async fn meet(&self, store: &Store) {
+        self.0.largest_batch.get_or_init(|| store.largest_batch());
+        self.0.bystander.get_or_init(|| Bystander::create(self, store)).await;
     }
 
     pub(crate) fn bystander(&self) -> Option<&Bystander> {
@@ -190,6 +207,20 @@ impl Context {
     /// Returns `ordinary` or, in the heavy suite, `heavy`.
     pub(crate) fn scale(&self, ordinary: usize, heavy: usize) -> usize {
         if self.0.heavy { heavy } else { ordinary }
+    }
+
+    pub(crate) fn largest_batch(&self) -> Option<NonZeroUsize> {
+        *self.0.largest_batch.get()?
+    }
+
+    /// Returns how many of so many messages fit in one transaction.
+    pub(crate) fn fit(&self, messages: usize) -> usize {
+        self.largest_batch().map_or(messages, |largest| messages.min(largest.get()))
+    }
+
+    /// Splits messages into as few transactions as the store allows.
+    pub(crate) fn batches<'m, T>(&self, messages: &'m [T]) -> std::slice::Chunks<'m, T> {
+        messages.chunks(self.fit(usize::MAX))
     }
 
     /// Returns how long to let another consumer run while a transaction is open. If this time is too short, a law may

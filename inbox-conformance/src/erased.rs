@@ -5,8 +5,9 @@
     reason = "no law could test a method that is not forwarded"
 )]
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::error::Error as StdError;
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -31,6 +32,9 @@ pub(crate) trait AnyFixture: Send + Sync {
     async fn count_effects(&self, name: &str) -> Result<u64>;
     async fn make_older(&self) -> Result<Option<Key>>;
     async fn key_value(&self) -> Option<Result<KeyValueInbox<AnyDatabase>>>;
+    async fn connect_through(&self, proxy: SocketAddr) -> Result<Store>;
+    fn server_address(&self) -> Option<SocketAddr>;
+    fn is_key_value(&self) -> bool;
     fn isolation_levels(&self) -> Vec<String>;
     fn reports_conflicts_as_deadlocks(&self) -> bool;
     fn cannot(&self, law: Law) -> Option<String>;
@@ -100,6 +104,18 @@ impl<F: Fixture> AnyFixture for ErasedFixture<F> {
 
     async fn key_value(&self) -> Option<Result<KeyValueInbox<AnyDatabase>>> {
         self.0.key_value().await
+    }
+
+    async fn connect_through(&self, proxy: SocketAddr) -> Result<Store> {
+        self.0.connect_through(proxy).await.map(|store| self.erase(store))
+    }
+
+    fn server_address(&self) -> Option<SocketAddr> {
+        self.0.server_address()
+    }
+
+    fn is_key_value(&self) -> bool {
+        TypeId::of::<F>() == TypeId::of::<crate::KeyValueFixture>()
     }
 
     fn isolation_levels(&self) -> Vec<String> {
@@ -233,6 +249,10 @@ impl<F: Fixture> Transactions for Erased<F> {
         self.store.can_begin_early()
     }
 
+    fn largest_batch(&self) -> Option<NonZeroUsize> {
+        self.store.largest_batch()
+    }
+
     fn pool_size(&self) -> Option<usize> {
         self.store.pool_size()
     }
@@ -283,6 +303,10 @@ impl<F: Fixture> Upkeep for Erased<F> {
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
         self.store.record_ages(group).await
+    }
+
+    async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        self.store.newest_record_age(group).await
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
@@ -457,6 +481,10 @@ impl<F: Fixture> Pending for Erased<F> {
 
     async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
         self.inner()?.scan_pending(group, page).await
+    }
+
+    async fn visit_pending(&self, group: &ConsumerGroup, since: SystemTime, visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send)) -> Result<()> {
+        self.inner()?.visit_pending(group, since, visit).await
     }
 
     async fn change_batch(

@@ -1,5 +1,6 @@
 //! [`Fixture`], through which the suite uses a store.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -64,6 +65,23 @@ pub trait Fixture: Send + Sync + 'static {
         false
     }
 
+    /// Returns the address of the database's server. The law [`Network`](Law::Network) then starts a TCP proxy for it on
+    /// 127.0.0.1, and cuts connections during commits. Also implement [`connect_through`](Self::connect_through).
+    ///
+    /// The default is `None`, for an embedded database. The report then says that cut connections were not tested.
+    fn server_address(&self) -> Option<SocketAddr> {
+        None
+    }
+
+    /// Like [`connect`](Self::connect), but all connections go to `proxy` instead of the [server](Self::server_address). If
+    /// the driver discovers the nodes of a cluster, turn that off.
+    ///
+    /// The default implementation returns [`ErrorKind::Unsupported`].
+    async fn connect_through(&self, proxy: SocketAddr) -> Result<Self::Store> {
+        let text = format!("the fixture cannot use the proxy at {proxy}; implement Fixture::connect_through");
+        Err(Error::new(ErrorKind::Unsupported, text))
+    }
+
     /// Ends `tx` by closing its connection, as a crash would. The default implementation only drops `tx`.
     async fn sever(&self, store: &Self::Store, tx: <Self::Store as InboxStore>::Tx) -> Result<()> {
         let _ = store;
@@ -117,7 +135,8 @@ pub trait Fixture: Send + Sync + 'static {
     /// Opens the store with another name for its table or key prefix. The default implementation returns `None`, which
     /// means that the store has no such setting.
     ///
-    /// The suite passes invalid and malicious names. It expects an error, or a store that works.
+    /// The suite passes invalid and malicious names. It expects a store that works, or [`ErrorKind::InvalidInput`] with the
+    /// name in its text.
     async fn connect_named(&self, name: &str) -> Option<Result<Self::Store>> {
         let _ = name;
         None

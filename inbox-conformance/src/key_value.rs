@@ -1,6 +1,7 @@
 //! [`KeyValueFixture`], the fixture of every store for the small trait.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,9 @@ use crate::{Fixture, Law};
 
 /// The first byte of the keys that the suite writes itself.
 pub(crate) const OWN_KEYS: u8 = 2;
+
+pub(crate) const WRONG_ROLE: &str = "`is_embedded` returns true, but other processes can open the database; they do not \
+                                     see its renewals, and take messages that are still running";
 
 type Opening = Pin<Box<dyn Future<Output = Result<AnyDatabase>> + Send>>;
 
@@ -32,25 +36,47 @@ pub struct KeyValueFixture {
     embedded: Mutex<Option<KeyValueInbox<AnyDatabase>>>,
     /// It reads the effects.
     observer: tokio::sync::OnceCell<KeyValueInbox<AnyDatabase>>,
-    /// Last, because it may own the database's folder.
-    open: Box<dyn Fn() -> Opening + Send + Sync>,
+    server: Option<SocketAddr>,
+    /// It gets the address of the proxy, if it is to use one. Last, because it may own the database's folder.
+    open: Box<dyn Fn(Option<SocketAddr>) -> Opening + Send + Sync>,
 }
 
 impl KeyValueFixture {
     /// `open` opens the same **new, empty** database each time, with connections of its own, as another process would. It is
     /// called only once if the database [is embedded](KeyValue::is_embedded). It is dropped with the fixture.
+    ///
+    /// For a database with a server, use [`on_server`](Self::on_server), which tests more.
     pub fn new<K: KeyValue, F>(open: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<K>> + Send + 'static,
     {
+        Self::with(None, move |_| open())
+    }
+
+    /// Like [`new`](Self::new), for a database whose server has this address. The suite then also
+    /// [cuts connections](Law::Network), and checks that the database does not call itself embedded.
+    ///
+    /// `open` gets the address of the server, or of a proxy for it on 127.0.0.1. It must connect to no other.
+    pub fn on_server<K: KeyValue, F>(address: SocketAddr, open: impl Fn(SocketAddr) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<K>> + Send + 'static,
+    {
+        Self::with(Some(address), move |proxy| open(proxy.unwrap_or(address)))
+    }
+
+    fn with<K: KeyValue, F>(server: Option<SocketAddr>, open: impl Fn(Option<SocketAddr>) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<K>> + Send + 'static,
+    {
         let controls = Arc::default();
-        let open = move || -> Opening {
-            let (opening, controls) = (open(), Arc::clone(&controls));
+        let open = move |proxy| -> Opening {
+            let (opening, controls) = (open(proxy), Arc::clone(&controls));
             Box::pin(async { Ok(AnyDatabase::new(opening.await?, controls)) })
         };
         Self {
             embedded: Mutex::default(),
             observer: tokio::sync::OnceCell::new(),
+server,
             open: Box::new(open),
         }
     }
@@ -75,9 +101,17 @@ impl Fixture for KeyValueFixture {
         if let Some(store) = &*embedded {
             return Ok(store.clone());
         }
-        let store = KeyValueInbox::new((self.open)().await?);
+        let store = KeyValueInbox::new((self.open)(None).await?);
         *embedded = store.database().is_embedded().then(|| store.clone());
         Ok(store)
+    }
+
+    fn server_address(&self) -> Option<SocketAddr> {
+        self.server
+    }
+
+    async fn connect_through(&self, proxy: SocketAddr) -> Result<Self::Store> {
+        Ok(KeyValueInbox::new((self.open)(Some(proxy)).await?))
     }
 
     async fn write_effect(&self, store: &Self::Store, tx: &mut KeyValueTx<AnyTx>, name: &str) -> Result<()> {

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{MessageId, PendingState, Result};
+use inbox_key_value::KeyValue;
 
 use crate::Fixture;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, effect_of, nth_id};
+use crate::key_value::WRONG_ROLE;
 use crate::run::{block_on, erase};
 
 /// Tells a process its place, and the number of its first message.
@@ -32,6 +34,7 @@ const LEASE: Duration = Duration::from_millis(300);
 /// # Panics
 ///
 /// Panics if an effect is lost or repeated, if a process ends by itself, or if the test does not run in a thread of its name.
+/// Also panics if a database [is embedded](KeyValue::is_embedded), but a second process can use it.
 pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
     let consumer = async move |place: &str| {
         Context::new(erase(open(place).await), false)
@@ -62,28 +65,53 @@ pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
         }
     });
     let last = acknowledged.into_inner();
-    if let Err(problem) = block_on(async { judge(&consumer(&place).await?, last).await }) {
+    let verdict = block_on(async {
+        let consumer = consumer(&place).await?;
+        judge(&consumer, last).await?;
+        let store = consumer.cx.fixture().key_value().await.transpose()?;
+        let is_embedded = store.is_some_and(|store| store.database().is_embedded());
+        assert!(!(is_embedded && admits_second_process(test, &place)), "{WRONG_ROLE}");
+        Check::Ok(())
+    });
+    if let Err(problem) = verdict {
         panic!("after kills, expected {}, but got {}", problem.expected, problem.got);
     }
 }
 
-fn run_and_kill(test: &str, place: &str, acknowledged: &AtomicU64, round: u64) {
-    // Like a broker, it delivers the last messages again.
-    let first = acknowledged.load(Ordering::Relaxed).saturating_sub(3).max(1);
-    let start = || -> std::io::Result<Child> {
+/// Starts a worker. Also returns the numbers of the messages that it acknowledges.
+fn start(test: &str, place: &str, first: u64, errors: Stdio) -> (Child, impl Iterator<Item = u64> + use<>) {
+    let spawn = || -> std::io::Result<Child> {
         let mut command = Command::new(env::current_exe()?);
         command
             .args([test, "--exact", "--nocapture", "--include-ignored"])
             .env(WORKER, format!("{place} {first}"));
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors).spawn()
     };
-    let mut child = start().unwrap_or_else(|error| panic!("cannot start the test again: {error}"));
+    let mut child = spawn().unwrap_or_else(|error| panic!("cannot start the test again: {error}"));
     let lines = child
         .stdout
         .take()
         .into_iter()
         .flat_map(|output| BufReader::new(output).lines().map_while(std::io::Result::ok));
     let numbers = lines.filter_map(|line| line.split_once(ACKNOWLEDGED)?.1.parse().ok());
+    (child, numbers)
+}
+
+/// Returns whether a worker gets an answer from the database that this process has open.
+fn admits_second_process(test: &str, place: &str) -> bool {
+    let (mut child, mut numbers) = start(test, place, 1, Stdio::null());
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(numbers.next()));
+    // Some databases let it wait for their lock.
+    let acknowledged = receiver.recv_timeout(Duration::from_secs(30));
+    let _ = (child.kill(), child.wait());
+    matches!(acknowledged, Ok(Some(_)))
+}
+
+fn run_and_kill(test: &str, place: &str, acknowledged: &AtomicU64, round: u64) {
+    // Like a broker, it delivers the last messages again.
+    let first = acknowledged.load(Ordering::Relaxed).saturating_sub(3).max(1);
+    let (mut child, numbers) = start(test, place, first, Stdio::inherit());
     let mut is_killed = false;
     for (count, number) in (0..).zip(numbers) {
         acknowledged.fetch_max(number, Ordering::Relaxed);

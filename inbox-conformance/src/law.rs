@@ -81,6 +81,9 @@ macro_rules! __each_law {
             Races races "Two operations that overlap on one message have the result of one after the other.";
             Model model "Random sequences of all operations give the same answers, and store the same, as a model.";
             KeyValue key_value "A database for the small trait orders its keys as bytes, its locks take turns, and the engine works on it.";
+            Time time "The store's clock shows UTC, and runs as fast as this machine's.";
+            Network network "If a connection breaks, all or nothing of its transaction is stored, and the result of \
+                             the commit is true.";
         }
     };
 }

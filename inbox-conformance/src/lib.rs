@@ -58,6 +58,8 @@
 //! return the reason from [`Fixture::cannot`], and the report shows it. The laws of a capability do not
 //! apply to a store that lacks it, unless [`Fixture::promises`] says so.
 //!
+//! For a database with a server, give the suite [its address](Fixture::server_address), so that it can cut connections.
+//!
 //! To run many more consumers and rounds, set the environment variable `INBOX_CONFORMANCE_HEAVY=1`.
 //!
 //! With the feature `brokers`, the module `broker` has a suite for brokers and publishers.
@@ -70,6 +72,7 @@ mod capability;
 mod consumer;
 mod context;
 mod deprecated;
+mod diagnosis;
 mod erased;
 mod fixture;
 mod key_value;
@@ -79,6 +82,7 @@ mod laws;
 mod operation;
 mod options;
 mod pending;
+mod proxy;
 mod report;
 mod run;
 mod timing;

@@ -71,14 +71,27 @@ impl Consumer {
         keys.iter().copied().map(message).collect()
     }
 
-    /// Claims messages and parks them, in one transaction.
+    /// Claims messages and parks them, in one transaction if they fit.
     pub(crate) async fn park(&self, messages: &[PendingMessage], delay: Duration) -> Check {
-        let mut tx = self.begin().await?;
-        for message in messages {
-            self.claim_new(&mut tx, message.message.id).await?;
-            self.park_in(&mut tx, message, delay, true).await?;
+        for batch in self.cx.batches(messages) {
+            let mut tx = self.begin().await?;
+            for message in batch {
+                self.claim_new(&mut tx, message.message.id).await?;
+                self.park_in(&mut tx, message, delay, true).await?;
+            }
+            self.commit(tx).await?;
         }
-        self.commit(tx).await
+        Ok(())
+    }
+
+    /// Like [`park`](Self::park), with `park_batch`.
+    pub(crate) async fn park_all(&self, messages: &[(&PendingMessage, Duration)]) -> Check {
+        for batch in messages.chunks(self.cx.fit(300)) {
+            let mut tx = self.begin().await?;
+            self.park_batch(&mut tx, batch, &vec![true; batch.len()]).await?;
+            self.commit(tx).await?;
+        }
+        Ok(())
     }
 
     /// Parks a message, and checks the answer.

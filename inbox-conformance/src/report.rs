@@ -2,6 +2,7 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use crate::{Capability, Law, Support, Timing};
@@ -11,6 +12,7 @@ use crate::{Capability, Law, Support, Timing};
 #[derive(Debug, Clone)]
 pub struct Report {
     pub(crate) laws: Vec<LawReport>,
+    pub(crate) largest_batch: Option<NonZeroUsize>,
     /// The error says why the times that the options ask for are missing.
     pub(crate) timings: Result<Vec<Timing>, String>,
 }
@@ -128,6 +130,9 @@ impl fmt::Display for Report {
             }
         }
         write!(f, "{} of {} laws failed", self.failures().count(), self.laws.len())?;
+        if let Some(largest) = self.largest_batch {
+            write!(f, "\n{}", scaled_to(largest))?;
+        }
         if self.capabilities().next().is_some() {
             f.write_str("\n\noptional capabilities:")?;
         }
@@ -149,6 +154,10 @@ impl fmt::Display for Report {
     }
 }
 
+pub(crate) fn scaled_to(largest: NonZeroUsize) -> String {
+    format!("the laws have scaled their batches to the store's limit of {largest} messages in a transaction")
+}
+
 /// How a store broke a law.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -163,7 +172,7 @@ pub struct Failure {
     pub expected: String,
     /// What this store did.
     pub got: String,
-    /// The mistake that usually causes this.
+    /// The mistake that usually causes this, or a text that begins with "not known".
     pub likely_cause: String,
     /// The same as `steps`.
     #[deprecated(note = "use `steps`")]

@@ -9,8 +9,11 @@ use std::time::{Duration, Instant};
 
 use crate::context::{Check, Context, Problem};
 use crate::erased::{AnyFixture, ErasedFixture};
-use crate::report::LawReport;
-use crate::{Failure, Fixture, Law, Options, Outcome, Report, Timing, laws, timing};
+use crate::report::{LawReport, scaled_to};
+use crate::{Failure, Fixture, Law, Options, Outcome, Report, Timing, diagnosis, laws, timing};
+
+/// How long the search for the cause of a failure may take.
+const DIAGNOSIS: Duration = Duration::from_secs(30);
 
 /// Runs all laws with [`Options::from_environment`], each on a new fixture. If none fails, measures the time per
 /// message on another one.
@@ -20,7 +23,8 @@ use crate::{Failure, Fixture, Law, Options, Outcome, Report, Timing, laws, timin
 ///
 /// # Panics
 ///
-/// Panics if `fixture` panics, or if called outside a tokio runtime with time enabled.
+/// Panics if `fixture` panics, or if called outside a tokio runtime with time enabled. The law
+/// [`Network`](Law::Network) also needs I/O.
 pub async fn run<F: Fixture>(fixture: impl AsyncFn() -> F) -> Report {
     run_with(&Options::from_environment(), fixture).await
 }
@@ -35,15 +39,17 @@ pub async fn run_with<F: Fixture>(options: &Options, fixture: impl AsyncFn() -> 
 }
 
 async fn report<F>(options: &Options, fixture: impl AsyncFn() -> F, erase: fn(F) -> Box<dyn AnyFixture>) -> Report {
-    let mut laws = Vec::new();
+    let (mut laws, mut largest_batch) = (Vec::new(), None);
     for &law in Law::ALL.iter().filter(|law| options.includes(**law)) {
         let start = Instant::now();
-        let outcome = run_on(law, options, erase(fixture().await)).await;
+        let cx = Context::new(erase(fixture().await), options.heavy);
+let outcome = run_on(law, options, &cx).await;
+largest_batch = largest_batch.or(cx.largest_batch());
         let took = start.elapsed();
         laws.push(LawReport { law, outcome, took });
     }
     let mut report = Report {
-        laws,
+        laws, largest_batch,
         timings: Ok(Vec::new()),
     };
     if let Some(backlogs) = options.measured_backlogs() {
@@ -62,7 +68,7 @@ async fn report<F>(options: &Options, fixture: impl AsyncFn() -> F, erase: fn(F)
 ///
 /// Panics in the same cases as [`run`].
 pub async fn run_law<F: Fixture>(law: Law, options: &Options, fixture: impl AsyncFn() -> F) -> Outcome {
-    run_on(law, options, erase(fixture().await)).await
+    run_on(law, options, &Context::new(erase(fixture().await), options.heavy)).await
 }
 
 pub(crate) fn erase<F: Fixture>(fixture: F) -> Box<dyn AnyFixture> {
@@ -96,7 +102,7 @@ where
         Ok(Ok(checked)) => checked,
         Ok(Err(error)) => {
             Err(Problem::new("no panic", error)
-                .because("the store or the fixture panicked; the panic message says why"))
+                .in_any_store_because("the store or the fixture panicked; the panic message says why"))
         }
         Err(_elapsed) => {
             task.abort();
@@ -105,22 +111,21 @@ where
             if let Some(answer) = cx.log().last_retry.take() {
                 got = format!("{got}; the last answer was {answer}");
             }
-            Err(Problem::new("the last step finishes", got).because(
-                "a lock that is never released, a waiting claim that is never woken, a deadlock, or a call that \
+            Err(Problem::new("the last step finishes", got).in_any_store_because(
+                "not known; a law hangs on an answer that never changes, a lock that is never released, or a call that \
                  blocks its thread",
             ))
         }
     }
 }
 
-async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Outcome {
-    let cx = Context::new(fixture, options.heavy);
+async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
     let is_long = matches!(
         law,
-        Law::BadInput | Law::Timers | Law::Races | Law::Model | Law::RandomTakes
+        Law::BadInput | Law::Timers | Law::Races | Law::Model | Law::RandomTakes | Law::Network
     );
     let time_limit = options.time_limit.saturating_mul(if is_long { 4 } else { 1 });
-    let checked = within(time_limit, &cx, |cx| async move {
+    let checked = within(time_limit, cx, |cx| async move {
         match laws::excuse(law, &cx) {
             Some(reason) => Ok(Outcome::DoesNotApply(reason)),
             None => laws::check(law, &cx).await.map(|()| Outcome::Passed),
@@ -128,13 +133,22 @@ async fn run_on(law: Law, options: &Options, fixture: Box<dyn AnyFixture>) -> Ou
     });
     let problem = match checked.await {
         Ok(outcome) => return outcome,
-        Err(Problem { lack: Some(reason), .. }) if !laws::is_promised(law, &cx) => {
+        Err(Problem { lack: Some(reason), .. }) if !laws::is_promised(law, cx) => {
             return Outcome::DoesNotApply(reason);
         }
         Err(problem) => problem,
     };
     let log = std::mem::take(&mut *cx.log());
-    let likely_cause = problem.likely_cause.unwrap_or(log.likely_cause);
+    let diagnosis = within(options.time_limit.min(DIAGNOSIS), cx, |cx| async move { Ok(diagnosis::root_cause(law, &cx).await) });
+    // The other laws name mistakes in the large traits, which the author of such a store has not written.
+    let is_about_database = problem.is_general || matches!(law, Law::KeyValue | Law::Time | Law::Network | Law::Setup);
+    let likely_cause = match diagnosis.await {
+        Ok(Some(root_cause)) => root_cause,
+        _ if cx.fixture().is_key_value() && !is_about_database => {
+            "not known; compare the database with the rules of `KeyValue`".into()
+        }
+        _ => problem.likely_cause.unwrap_or(log.likely_cause),
+    };
     #[allow(deprecated, reason = "older programs read these fields")]
     Outcome::Failed(Failure {
         did: log.steps.clone(),
@@ -172,8 +186,16 @@ type NewFixture<'f> = dyn Fn() -> Pin<Box<dyn Future<Output = Box<dyn AnyFixture
 fn test_erased(test: Test, fixture: &NewFixture<'_>) {
     static HINT: Once = Once::new();
     let options = Options::from_environment();
+    let run = async |law| {
+        let cx = Context::new(fixture().await, options.heavy);
+        let outcome = run_on(law, &options, &cx).await;
+        if let (Law::Batches, Some(largest)) = (law, cx.largest_batch()) {
+            show(&scaled_to(largest));
+        }
+        outcome
+    };
     match test {
-        Test::Law(law) => match block_on(async { run_on(law, &options, fixture().await).await }) {
+        Test::Law(law) => match block_on(run(law)) {
             Outcome::Passed => {}
             Outcome::DoesNotApply(reason) => {
                 show(&format!("law `{law}` does not apply: {reason}"));

@@ -22,9 +22,9 @@ async fn empty(cx: &Context, consumer: &Consumer) -> Check {
 }
 
 async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
-    let ids = cx.new_ids(20);
+    let ids = cx.new_ids(cx.fit(20));
     cx.case(
-        "a batch of 20 messages, of which every third was processed before",
+        format!("a batch of {} messages, of which every third was processed before", ids.len()),
         "the answers are in the database's order instead of the batch's, so the wrong messages are skipped",
     );
     let done: Vec<MessageId> = ids.iter().copied().step_by(3).collect();
@@ -33,17 +33,17 @@ async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
     let claims = consumer.claim_batch(&mut tx, &ids).await?;
     expect_answers(
         &claims,
-        (0..20).map(|index| if index % 3 == 0 { "Duplicate" } else { "New" }),
+        (0..ids.len()).map(|index| if index % 3 == 0 { "Duplicate" } else { "New" }),
     )?;
     consumer.commit(tx).await?;
     let mut tx = consumer.begin().await?;
     let claims = consumer.claim_batch(&mut tx, &ids).await?;
-    expect_answers(&claims, ["Duplicate"; 20])?;
+    expect_answers(&claims, vec!["Duplicate"; ids.len()])?;
     consumer.rollback(tx).await
 }
 
 async fn large(cx: &Context, consumer: &Consumer) -> Check {
-    let ids = cx.new_ids(cx.scale(5_000, 50_000));
+    let ids = cx.new_ids(cx.fit(cx.scale(5_000, 50_000)));
     cx.case(
         format!("a batch of {} messages", ids.len()),
         "the statement has a limit, such as the number of parameters; split the batch, or reject it with \
@@ -72,15 +72,15 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
 /// Two consumers process the same batch at the same time.
 async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
-        "two consumers that process the same batches of 30 messages at once",
+        format!("two consumers that process the same batches of {} messages at once", cx.fit(30)),
         "the store locks messages in a different order than the batch's, or looks for records before it inserts them",
     );
     for _ in 0..cx.scale(10, 300) {
-        let ids = cx.new_ids(30);
+        let ids = cx.new_ids(cx.fit(30));
         let tasks = [one, other].map(|consumer| process_batch(consumer.clone(), ids.clone()));
         let committed: usize = Tasks::start(tasks).join().await?.into_iter().sum();
         expect(
-            committed == 30,
+            committed == ids.len(),
             "each message committed by one of the two",
             format!("{committed} commits"),
         )?;

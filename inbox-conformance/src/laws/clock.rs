@@ -25,8 +25,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     consumer.store.advance_clock(2 * HOUR).await?;
     consumer.commit(tx).await?;
     consumer.process_all(&[after]).await?;
-    // The clocks of the database and of this process may differ by any amount, so the law only checks how the
-    // difference changes.
+    // The law `time` compares the clocks of the database and of this process. This one checks how the difference changes.
     for (id, hours) in [(during, 0.0), (after, 2.0)] {
         let advanced = ahead(&consumer, id).await? - first;
         expect(

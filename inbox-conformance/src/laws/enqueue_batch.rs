@@ -74,17 +74,23 @@ async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
         "two batches with one ordering key and unsorted ids, of which some are processed, waiting or just enqueued",
         "the answers or the positions are in the order of the ids, and not in that of the batch",
     );
-    let messages = consumer.messages(&[Some("a"); 9]);
-    let ids = ids_of(&messages);
-    consumer.process_all(&[ids[1]]).await?;
-    enqueue(consumer, &messages[4]).await?;
+    let count = cx.fit(9).max(4);
+    let messages = consumer.messages(&vec![Some("a"); count]);
+    let mut ids = ids_of(&messages);
+    let (processed, waiting, repeated) = (1, count / 2, count * 3 / 4);
+    consumer.process_all(&[ids[processed]]).await?;
+    enqueue(consumer, &messages[waiting]).await?;
     let batch = due(&messages);
-    let [new, old] = [Ok(New), Ok(Duplicate)];
+    let mut answers = vec![Ok(New); count];
+    (answers[processed], answers[waiting]) = (Ok(Duplicate), Ok(Duplicate));
     let mut tx = consumer.begin().await?;
-    enqueue_batch(consumer, &mut tx, &batch[..7], &[new, old, new, new, old, new, new]).await?;
-    enqueue_batch(consumer, &mut tx, &batch[6..], &[old, new, new]).await?;
+    enqueue_batch(consumer, &mut tx, &batch[..=repeated], &answers[..=repeated]).await?;
+    answers[repeated] = Ok(Duplicate);
+    enqueue_batch(consumer, &mut tx, &batch[repeated..], &answers[repeated..]).await?;
     consumer.commit(tx).await?;
-    drain(consumer, &[4, 0, 2, 3, 5, 6, 7, 8].map(|place| ids[place])).await
+    ids.remove(processed);
+    ids[..waiting].rotate_right(1);
+    drain(consumer, &ids).await
 }
 
 async fn mismatch(cx: &Context, consumer: &Consumer) -> Check {
@@ -160,29 +166,30 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         "two transactions that enqueue overlapping batches at once",
         "an uncommitted message counts as a duplicate, or both transactions store it",
     );
-    let rounds = cx.scale(3, 100);
+    let (rounds, shared) = (cx.scale(3, 100), cx.fit(10) / 2);
     for _ in 0..rounds {
         // Ascending, because the default implementation locks in the order of the batch.
-        let ids = cx.new_ids(15);
+        let ids = cx.new_ids(3 * shared);
         let messages: Vec<_> = ids.iter().map(|id| one.message(*id, PendingState::Waiting)).collect();
-        let tasks = [(one, &messages[..10]), (other, &messages[5..])].map(|(consumer, batch)| {
+        let tasks = [(one, &messages[..2 * shared]), (other, &messages[shared..])].map(|(consumer, batch)| {
             let (consumer, batch) = (consumer.clone(), batch.to_vec());
             async move { consumer.cx.retry(|| try_alone(&consumer, &batch)).await }
         });
         let answers = Tasks::start(tasks).join().await?.concat();
         let new = answers.iter().filter(|answer| **answer == Ok(New)).count();
-        expect(new == ids.len(), "New once for each of 15 ids", format!("{answers:?}"))?;
+        expect(new == ids.len(), "New once for each id", format!("{answers:?}"))?;
     }
-    expect_waiting(one, 15 * rounds).await
+    expect_waiting(one, 3 * shared * rounds).await
 }
 
 async fn large(cx: &Context, consumer: &Consumer) -> Check {
-    let count = cx.scale(1_100, 20_000);
+    let count = cx.fit(cx.scale(1_100, 20_000));
+let gap = count.div_ceil(2).min(100);
     cx.case(
-        format!("a batch of {count} messages, of which every 100th is due and has one ordering key"),
+        format!("a batch of {count} messages, of which one in {gap} is due and has one ordering key"),
         "the statement has a limit, or the parts of a batch are stored in another order",
     );
-    let keys: Vec<_> = (0..count).map(|place| (place % 100 == 99).then_some("a")).collect();
+    let keys: Vec<_> = (0..count).map(|place| (place % gap == gap - 1).then_some("a")).collect();
     let messages = consumer.messages(&keys);
     let delay = |message: &PendingMessage| if message.ordering_key.is_some() { NOW } else { HOUR };
     let batch: Vec<_> = messages.iter().map(|message| (message, delay(message))).collect();
@@ -197,7 +204,7 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
     expect_same(&[answers.len(), new], &[count; 2])?;
     consumer.commit(tx).await?;
     expect_waiting(consumer, count).await?;
-    let keyed: Vec<MessageId> = ids_of(&messages).into_iter().skip(99).step_by(100).collect();
+    let keyed: Vec<MessageId> = ids_of(&messages).into_iter().skip(gap - 1).step_by(gap).collect();
     drain(consumer, &keyed).await
 }
 

@@ -77,7 +77,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// Claims all keys in one transaction. Checks that each is new, and has its own record after the commit.
+/// Claims all keys in one transaction if they fit. Checks that each is new, and has its own record after the commit.
 async fn distinct(cx: &Context, case: String, keys: Vec<(Consumer, MessageId)>) -> Check {
     cx.case(
         case,
@@ -86,9 +86,10 @@ async fn distinct(cx: &Context, case: String, keys: Vec<(Consumer, MessageId)>) 
     );
     let store = &keys[0].0;
     for expected in ["New", "Duplicate"] {
+for batch in cx.batches(&keys) {
         let mut tx = store.begin().await?;
-        cx.step("claimed each of them in one transaction");
-        for (consumer, id) in &keys {
+        cx.step(format!("claimed {} of them", batch.len()));
+        for (consumer, id) in batch {
             let claim = answer(&consumer.try_claim(&mut tx, (*id).into()).await?);
             expect(
                 claim == expected,
@@ -96,7 +97,7 @@ async fn distinct(cx: &Context, case: String, keys: Vec<(Consumer, MessageId)>) 
                 claim,
             )?;
         }
-        store.commit(tx).await?;
+        store.commit(tx).await?;}
     }
     cx.step("looked up each record");
     for (consumer, id) in &keys {

@@ -62,6 +62,10 @@ async fn long_keys(consumer: &Consumer) -> Check {
             format!("the first {count} keys"),
             format!("{} keys", blocked.len()),
         )?;
+        if count % consumer.cx.fit(usize::MAX) == 0 {
+            consumer.commit(tx).await?;
+            tx = consumer.begin().await?;
+        }
     }
     consumer.commit(tx).await?;
     for (message, key) in messages.iter().zip(&keys) {
@@ -132,10 +136,9 @@ async fn long_queues(consumer: &Consumer, is_running: bool) -> Check {
         .await?;
     take_all(consumer, &head[..usize::from(is_running)]).await?;
     for keys in [&[Some("busy"); 300][..], &[Some("free")]] {
-        let (messages, mut tx) = (consumer.messages(keys), consumer.begin().await?);
+        let messages = consumer.messages(keys);
         let batch: Vec<_> = messages.iter().map(|message| (message, Duration::ZERO)).collect();
-        consumer.park_batch(&mut tx, &batch, &vec![true; batch.len()]).await?;
-        consumer.commit(tx).await?;
+        consumer.park_all(&batch).await?;
         if let [free] = &messages[..] {
             consumer.cx.step("took one message");
             expect_same(&ids_of(&consumer.take(1, LONG).await?), &[free.message.id])?;

@@ -70,18 +70,19 @@ async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {
     Err(Problem::new("the purge ends", "`more` is still true"))
 }
 
-/// Claims messages in one transaction, so that many stores give them the same time. Some become dead letters.
+/// Claims messages in one transaction if they fit, so that many stores give them the same time. Some become dead letters.
 async fn commit_together(consumer: &Consumer, ids: &[MessageId], dead: &[MessageId]) -> Check {
-    let mut tx = consumer.begin().await?;
-    consumer.claim_batch(&mut tx, ids).await?;
-    consumer
-        .cx
-        .step(format!("parked {} of them as dead letters", dead.len()));
-    for &id in dead {
-        let message = consumer.message(id, PendingState::Dead);
-        consumer.pending()?.park(&mut tx, &message, Duration::ZERO).await?;
+    for batch in consumer.cx.batches(ids) {
+        let mut tx = consumer.begin().await?;
+        consumer.claim_batch(&mut tx, batch).await?;
+        consumer.cx.step("parked the dead letters among them");
+        for &id in batch.iter().filter(|id| dead.contains(id)) {
+            let message = consumer.message(id, PendingState::Dead);
+            consumer.pending()?.park(&mut tx, &message, Duration::ZERO).await?;
+        }
+        consumer.commit(tx).await?;
     }
-    consumer.commit(tx).await
+    Ok(())
 }
 
 /// Purges as [`Inbox`](inbox_core::Inbox) does, which stops after a step without progress.

@@ -24,12 +24,13 @@ mod first;
 mod groups;
 mod handover;
 mod isolation;
-mod key_value;
+pub(crate) mod key_value;
 mod leases;
 mod limits;
 mod listen;
 mod long_purge;
 mod model;
+mod network;
 mod once;
 mod ordering_keys;
 mod park;
@@ -53,6 +54,7 @@ mod take;
 mod take_batch;
 mod take_bytes;
 mod take_together;
+pub(crate) mod time;
 mod timers;
 mod together;
 mod upgrade;
@@ -130,6 +132,8 @@ async fn run(law: Law, cx: &Context) -> Check {
         Law::Races => races::law(cx).await,
         Law::Model => model::law(cx).await,
         Law::KeyValue => key_value::law(cx).await,
+Law::Time => time::law(cx).await,
+Law::Network => network::law(cx).await,
     }
 }
 
@@ -146,7 +150,7 @@ pub(crate) fn excuse(law: Law, cx: &Context) -> Option<String> {
 pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
     !matches!(
         law,
-        Law::Replace | Law::Timers | Law::KeyValue | Law::Upgrade | Law::EarlyEnd
+        Law::Replace | Law::Timers | Law::KeyValue | Law::Upgrade | Law::EarlyEnd | Law::Network
     ) && cx.fixture().promises(law)
 }
 
@@ -160,7 +164,7 @@ const PENDING: &[Law] = &[
     Law::Leases,
 ];
 
-fn needs_pending(law: Law) -> bool {
+pub(crate) fn needs_pending(law: Law) -> bool {
     PENDING.contains(&law) || law == Law::Retention || builds_on(law).iter().copied().any(needs_pending)
 }
 

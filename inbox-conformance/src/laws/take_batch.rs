@@ -147,9 +147,7 @@ async fn park(consumer: &Consumer, key: &str, delays: &[Duration]) -> Check<Vec<
     };
     let messages: Vec<PendingMessage> = delays.iter().map(message).collect();
     let batch: Vec<_> = messages.iter().zip(delays.iter().copied()).collect();
-    let mut tx = consumer.begin().await?;
-    consumer.park_batch(&mut tx, &batch, &vec![true; batch.len()]).await?;
-    consumer.commit(tx).await?;
+    consumer.park_all(&batch).await?;
     Ok(messages.iter().map(|parked| parked.message.id).collect())
 }
 

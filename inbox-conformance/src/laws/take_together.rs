@@ -45,7 +45,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     consumer.release_batch(&lost, &vec![false; lost.len()]).await?;
     consumer.settle_all(&leases_of(&taken)).await?;
     recommend(
-        taken.len() > expired.len(),
+        taken.len() >= cx.fit(expired.len() + 1),
         "one take for interrupted and waiting messages",
         format!("{} of {} messages", taken.len(), expired.len() + 1),
     )

@@ -5,6 +5,7 @@ mod cancellation;
 mod cancels;
 mod checkpoints;
 mod claim;
+mod clock;
 pub(crate) mod conflicts;
 mod enqueue;
 pub mod for_consumers;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::{Instant, timeout_at};
+
 use super::checkpoints::warn_if_denied;
 use crate::{Error, ErrorKind, Health, Inbox, MessageId, Record, Result, Upkeep};
 
@@ -20,6 +22,10 @@ impl<S: Upkeep> Inbox<S> {
     /// guarantee](crate#the-guarantee). Returns within two seconds, so you can call it from a readiness probe. See
     /// [`Upkeep::check`].
     ///
+    /// If the store keeps [checkpoints](crate::Checkpoints), this also compares its clock with this machine's, which takes a
+    /// tenth of a second. A difference of more than ten minutes is a fault. One of more than a minute, or another speed, is a
+    /// warning.
+    ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::Unavailable`] if the store does not answer, and the errors of [`Upkeep::check`].
@@ -32,11 +38,16 @@ impl<S: Upkeep> Inbox<S> {
             }
             Ok(health)
         };
-        let health = tokio::time::timeout(LIMIT, check).await;
-        health.unwrap_or_else(|_| {
+        let deadline = Instant::now() + LIMIT;
+        let mut health = timeout_at(deadline, check).await.unwrap_or_else(|_| {
             let message = format!("the store did not answer within {LIMIT:?}; check that the database is running");
             Err(Error::new(ErrorKind::Unavailable, message))
-        })
+        })?;
+        if health.is_healthy() {
+            // The store has answered, so it is no outage if the time ends here.
+            let _ = timeout_at(deadline, self.check_clock(&mut health)).await;
+        }
+        Ok(health)
     }
 
     /// Returns this group's record of a message, or `None` if there is no record.

@@ -16,7 +16,9 @@ impl<W: Send + 'static> Checkpoints for MemoryInbox<W> {
         let state = self.shared.lock();
         let mut rows = state.checkpoints.get(group).cloned().unwrap_or_default();
         rows.retain(|name, _| name.starts_with(prefix));
-        Ok(CheckpointRows::new(rows, state.now(), TIMELINE.into()))
+        let mut read = CheckpointRows::new(rows, state.now(), TIMELINE.into());
+read.simulated_time = Some(read.now);
+Ok(read)
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {

@@ -90,6 +90,8 @@ pub struct CheckpointRows {
     /// A pool or proxy can hide a failover, so this is the only sign of it. A needless change costs a second look at the
     /// latest messages. An embedded database that cannot be replaced while it is open uses a constant.
     pub timeline: String,
+    /// The time of a `MemoryInbox`. Tests move it on purpose, so a check does not compare it with the machine's.
+    pub(crate) simulated_time: Option<SystemTime>,
 }
 
 impl CheckpointRows {
@@ -99,6 +101,7 @@ impl CheckpointRows {
             rows: rows.into_iter().collect(),
             now,
             timeline,
+simulated_time: None,
         }
     }
 

@@ -102,7 +102,7 @@ impl fmt::Display for Finding {
 pub enum Severity {
     /// Messages can be claimed, and the exactly-once guarantee holds.
     Warning,
-    /// Messages cannot be claimed, or the exactly-once guarantee does not hold.
+    /// Messages cannot be claimed, the exactly-once guarantee does not hold, or the store's clock is far off.
     Fault,
 }
 

@@ -68,10 +68,14 @@ use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lea
 ///    ends without a commit (a rollback, a drop, a lost connection), the claim is undone, and the next claim is `New`.
 /// 4. **Harmless.** After any answer except an error, the caller can continue to use `tx`.
 /// 5. **Exact.** Ids and groups are compared byte for byte. The record contains the delivery's fingerprint and the time
-///    of the claim, by the store's clock and never the consumer's. [`Claim::Duplicate`] reports both.
+///    of the claim, by the store's clock and never the consumer's. [`Claim::Duplicate`] reports both, and changes neither.
 /// 6. **Commit means stored.** [`Transactions::commit`] returns `Ok` only if the database has stored everything.
 /// 7. **Cancel safe.** The caller can drop any future, and then rolls back `tx`. Outside `tx`, nothing may be left half
 ///    done.
+/// 8. **Fresh.** Each call sees every commit that has returned before it, or before its transaction began. So no read goes to
+///    a replica that lags.
+/// 9. **Real time.** The store's clock shows UTC, within ten minutes of the consumers' clocks, and runs at their speed. A store
+///    with any optional capability keeps its times in milliseconds or finer.
 ///
 /// # Skeleton
 ///
@@ -125,7 +129,7 @@ pub trait InboxStore: Send + Sync + 'static {
     /// Implementations return:
     ///
     /// - [`ErrorKind::Busy`], [`ErrorKind::Conflict`] or [`ErrorKind::Unavailable`] if running the whole transaction
-    ///   again may succeed.
+    ///   again may succeed. A lost race is never `Unavailable`, in any method, because consumers then wait for the server.
     /// - [`ErrorKind::Schema`] if the table is missing. The error message must mention [`setup`](crate::Upkeep::setup).
     /// - [`ErrorKind::TransactionEnded`] if `tx` can no longer be used.
     async fn try_claim(&self, tx: &mut Self::Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim>;
@@ -155,7 +159,7 @@ pub trait InboxStore: Send + Sync + 'static {
     /// Stores an answer in the record of a message that the caller has claimed in `tx`. Replaces an earlier answer.
     ///
     /// The answer is part of the record: both are committed together, and deleted together. An empty answer is also an
-    /// answer.
+    /// answer. It can contain any bytes, and the store accepts at least 1 MiB of them.
     ///
     /// [`Inbox::process_with_answer`](crate::Inbox::process_with_answer) needs this method and
     /// [`find_answer`](Self::find_answer). The default implementations return [`ErrorKind::Unsupported`].
@@ -221,7 +225,8 @@ pub trait Transactions: InboxStore {
 
     /// Commits the transaction. If this method returns `Ok`, the message is acknowledged, so everything must be stored.
     ///
-    /// If the future is dropped, the transaction must be either committed or rolled back as a whole.
+    /// If the future is dropped or the connection breaks, the transaction must be either committed or rolled back as a whole.
+    /// So never commit a large one in pieces. Later calls replace a broken connection.
     ///
     /// # Errors
     ///
@@ -233,6 +238,8 @@ pub trait Transactions: InboxStore {
     ///   if it has left an enqueue [unfinished](UnfinishedEnqueues).
     /// - [`ErrorKind::OutcomeUnknown`] if the commit may have succeeded, for example if the connection broke after the
     ///   commit was sent.
+    /// - [`ErrorKind::Unavailable`] if the connection broke before that, and [`ErrorKind::Conflict`] after a lost race.
+    /// - [`ErrorKind::InvalidInput`] if the transaction is too large for the database.
     ///
     /// After any other error, the transaction must be rolled back.
     async fn commit(&self, tx: Self::Tx) -> Result<()>;

@@ -13,10 +13,13 @@ use crate::{
 use crate::{Pending, PendingState};
 
 /// Creates and checks the store's table, and finds and deletes records.
+///
+/// If the table is missing, the methods that read it return [`ErrorKind::Schema`], with a text that mentions `setup`.
 #[async_trait]
 pub trait Upkeep: InboxStore {
     /// Creates the store's table if it does not exist, and migrates data of an older [`SchemaVersion`]. Applications
     /// call this at every start, even from several processes at once. An interrupted migration continues at the next call.
+    /// All stored data stays.
     ///
     /// # Errors
     ///
@@ -144,8 +147,9 @@ pub trait Upkeep: InboxStore {
         ))
     }
 
-    /// Returns the groups that have records or pending messages, in alphabetical order. Implementations should be fast,
-    /// however many records there are, and leave out the [internal](ConsumerGroup::is_internal) group.
+    /// Returns the groups that have records or pending messages, in alphabetical order or that of their bytes.
+    /// Implementations should be fast, however many records there are, and leave out the
+    /// [internal](ConsumerGroup::is_internal) group.
     ///
     /// The command-line tool and the web page need this method and [`count_records`](Self::count_records). The default
     /// implementations return [`ErrorKind::Unsupported`].

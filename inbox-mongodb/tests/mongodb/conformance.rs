@@ -1,5 +1,6 @@
 //! Runs the conformance suite.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law, async_trait};
@@ -10,11 +11,7 @@ use inbox_mongodb::{MongoInbox, MongoTx, mongodb};
 use crate::place::{PATIENCE, Place, open, write_effect};
 
 mod replica_set {
-    use inbox_test_servers::unique_name;
-
-    use crate::place::{Place, REPLICA_SET};
-
-    inbox_conformance::laws!(Place::at(REPLICA_SET.url(&unique_name())).await);
+    inbox_conformance::laws!(crate::place::Place::in_replica_set().await);
 }
 
 mod cluster {
@@ -35,6 +32,15 @@ impl Fixture for Place {
         MongoInbox::builder(open(&self.url).await)
             .longest_wait(PATIENCE)
             .build()
+    }
+
+    fn server_address(&self) -> Option<SocketAddr> {
+        self.writer
+    }
+
+    async fn connect_through(&self, proxy: SocketAddr) -> Result<MongoInbox> {
+        let url = format!("mongodb://{proxy}/{}?directConnection=true", self.database.name());
+        MongoInbox::builder(open(&url).await).longest_wait(PATIENCE).build()
     }
 
     async fn connect_named(&self, name: &str) -> Option<Result<MongoInbox>> {

@@ -1,6 +1,7 @@
 //! The servers that tests share, and [`Place`], a new database on one of them.
 
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -21,22 +22,31 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
 pub(crate) struct Place {
     pub(crate) url: String,
     pub(crate) database: Database,
+    /// A primary or a router, for the proxy of the laws.
+    pub(crate) writer: Option<SocketAddr>,
 }
 
 impl Place {
     pub(crate) async fn at(url: String) -> Self {
         let database = open(&url).await;
         database.create_collection("effects").await.unwrap();
-        Self { url, database }
+        Self { url, database, writer: None }
     }
 
     pub(crate) async fn new() -> Self {
         Self::at(SINGLE.url(&unique_name())).await
     }
 
+    pub(crate) async fn in_replica_set() -> Self {
+        let mut place = Self::at(REPLICA_SET.url(&unique_name())).await;
+        place.writer = Some(REPLICA_SET.addresses()[REPLICA_SET.primary()].parse().unwrap());
+        place
+    }
+
     /// The records are on both shards.
     pub(crate) async fn in_cluster() -> Self {
-        let place = Self::at(CLUSTER.url(&unique_name())).await;
+        let mut place = Self::at(CLUSTER.url(&unique_name())).await;
+place.writer = Some(CLUSTER.router_addresses()[0].parse().unwrap());
         place.shard("inbox_events", doc! { "_id.id": "hashed" }).await.unwrap();
         place
     }

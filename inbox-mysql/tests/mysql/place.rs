@@ -1,5 +1,6 @@
 //! The fixture for the conformance suite, on one server or on several nodes.
 
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
@@ -61,6 +62,11 @@ impl Place {
     }
 
     async fn open(&self, table: &str) -> Result<MySqlInbox> {
+        let node = self.stores.fetch_add(1, Ordering::SeqCst) % self.nodes.len();
+        self.open_on(self.nodes[node].clone(), table).await
+    }
+
+    async fn open_on(&self, node: MySqlConnectOptions, table: &str) -> Result<MySqlInbox> {
         let (new, reused) = (Arc::clone(&self.ahead), Arc::clone(&self.ahead));
         let pool = MySqlPoolOptions::new()
             .max_connections(4)
@@ -72,8 +78,7 @@ impl Place {
                 let ahead = reused.load(Ordering::SeqCst);
                 Box::pin(async move { set_clock(connection, ahead).await.map(|()| true) })
             });
-        let node = self.stores.fetch_add(1, Ordering::SeqCst) % self.nodes.len();
-        let pool = pool.connect_with(self.nodes[node].clone()).await.map_err(failed)?;
+        let pool = pool.connect_with(node).await.map_err(failed)?;
         MySqlInbox::builder(pool).table(table).build()
     }
 }
@@ -84,6 +89,16 @@ impl Fixture for Place {
 
     async fn connect(&self) -> Result<MySqlInbox> {
         self.open("inbox_events").await
+    }
+
+    fn server_address(&self) -> Option<SocketAddr> {
+        let node = &self.nodes[0];
+        (node.get_host(), node.get_port()).to_socket_addrs().unwrap().next()
+    }
+
+    async fn connect_through(&self, proxy: SocketAddr) -> Result<MySqlInbox> {
+        let node = self.nodes[0].clone().host(&proxy.ip().to_string()).port(proxy.port());
+        self.open_on(node, "inbox_events").await
     }
 
     async fn write_effect(&self, _store: &MySqlInbox, tx: &mut MySqlTx, name: &str) -> Result<()> {

@@ -1,13 +1,14 @@
 //! Connects the conformance suite to the store.
 
 use std::marker::PhantomData;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law};
 use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions, WaitPolicy, async_trait};
 use inbox_postgres::{PostgresInbox, PostgresTx, sqlx};
-use inbox_test_servers::{PgBouncer, unique_name};
+use inbox_test_servers::{PgBouncer, unique_name, with_address};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgPool, Row, raw_sql};
 
@@ -82,8 +83,11 @@ impl<D: Driver> Schema<D> {
         }
     }
 
-    async fn open(&self, table: &str) -> Result<PostgresInbox<D>> {
-        let url = self.pooler.as_ref().map_or_else(|| self.url.clone(), PgBouncer::url);
+    fn url(&self) -> String {
+        self.pooler.as_ref().map_or_else(|| self.url.clone(), PgBouncer::url)
+    }
+
+    async fn open(&self, url: &str, table: &str) -> Result<PostgresInbox<D>> {
         let mut options = Vec::new();
         if self.pooler.is_none() {
             options.push(format!("search_path={},pg_catalog", self.name));
@@ -91,7 +95,7 @@ impl<D: Driver> Schema<D> {
         if let Some(level) = self.setting.isolation {
             options.push(format!("default_transaction_isolation={level}"));
         }
-        let pool = D::connect(&url, &options, 4).await.map_err(failed)?;
+        let pool = D::connect(url, &options, 4).await.map_err(failed)?;
         PostgresInbox::builder(pool)
             .strict_transactions(self.setting.is_strict)
             .schema(&self.name)
@@ -108,7 +112,16 @@ impl<D: Driver> Fixture for Schema<D> {
     type Store = PostgresInbox<D>;
 
     async fn connect(&self) -> Result<PostgresInbox<D>> {
-        self.open("inbox_events").await
+        self.open(&self.url(), "inbox_events").await
+    }
+
+    fn server_address(&self) -> Option<SocketAddr> {
+        let options = PgConnectOptions::from_str(&self.url()).unwrap();
+        (options.get_host(), options.get_port()).to_socket_addrs().unwrap().next()
+    }
+
+    async fn connect_through(&self, proxy: SocketAddr) -> Result<PostgresInbox<D>> {
+        self.open(&with_address(&self.url(), proxy), "inbox_events").await
     }
 
     async fn write_effect(&self, _store: &PostgresInbox<D>, tx: &mut PostgresTx<D>, name: &str) -> Result<()> {
@@ -169,6 +182,6 @@ impl<D: Driver> Fixture for Schema<D> {
     }
 
     async fn connect_named(&self, name: &str) -> Option<Result<PostgresInbox<D>>> {
-        Some(self.open(name).await)
+        Some(self.open(&self.url(), name).await)
     }
 }

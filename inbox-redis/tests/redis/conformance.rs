@@ -1,9 +1,12 @@
+use std::net::{SocketAddr, ToSocketAddrs};
+
 use inbox_conformance::{Fixture, Law};
 use inbox_core::{Result, async_trait};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
+use inbox_test_servers::with_address;
 
-use crate::Database;
+use crate::{Database, address};
 
 #[async_trait]
 impl Fixture for Database {
@@ -14,6 +17,15 @@ impl Fixture for Database {
             .prefix(&self.prefix)
             .connect(self.url.as_str())
             .await
+    }
+
+    fn server_address(&self) -> Option<SocketAddr> {
+        address(&self.url).to_socket_addrs().unwrap().next()
+    }
+
+    async fn connect_through(&self, proxy: SocketAddr) -> Result<RedisInbox> {
+        let url = with_address(&self.url, proxy);
+        RedisInbox::builder().prefix(&self.prefix).connect(url.as_str()).await
     }
 
     async fn write_effect(&self, _store: &RedisInbox, tx: &mut RedisTx, name: &str) -> Result<()> {

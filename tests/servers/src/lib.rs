@@ -87,3 +87,10 @@ pub fn unique_name() -> String {
 fn url_from(variable: &str) -> Option<String> {
     std::env::var(variable).ok().filter(|url| !url.is_empty())
 }
+
+/// Returns a URL with `address` in the place of its hosts and ports.
+pub fn with_address(url: &str, address: std::net::SocketAddr) -> String {
+    let start = url.find('@').or_else(|| Some(url.find("//")? + 1)).map_or(0, |before| before + 1);
+    let rest = url[start..].trim_start_matches(|letter| !matches!(letter, '/' | '?'));
+    format!("{}{address}{rest}", &url[..start])
+}

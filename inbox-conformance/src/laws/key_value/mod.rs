@@ -2,7 +2,7 @@
 
 mod faults;
 mod handlers;
-mod rules;
+pub(crate) mod rules;
 mod takes;
 mod upkeep;
 

@@ -6,10 +6,11 @@ use inbox_key_value::{Entry, KeyValue, Scan};
 use super::{Store, open};
 use crate::any_database::{AnyDatabase, AnyTx as Tx};
 use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
-use crate::key_value::OWN_KEYS;
+use crate::key_value::{OWN_KEYS, WRONG_ROLE};
 
-pub(super) async fn check(cx: &Context) -> Check {
+pub(crate) async fn check(cx: &Context) -> Check {
     let (one, other) = (open(cx).await?, open(cx).await?);
+    role(cx, one.database())?;
     order(cx, one.database()).await?;
     own_writes(cx, one.database()).await?;
     for (number, exists) in [(1, true), (2, false)] {
@@ -17,6 +18,12 @@ pub(super) async fn check(cx: &Context) -> Check {
         crossed_keys(cx, [&one, &other], [key(&[number, 0]), key(&[number, 1])], exists).await?;
     }
     long_transaction(cx, [&one, &other]).await
+}
+
+fn role(cx: &Context, database: &AnyDatabase) -> Check {
+    cx.case("a database whose fixture names a server", WRONG_ROLE);
+    let is_wrong = database.is_embedded() && cx.fixture().server_address().is_some();
+    expect(!is_wrong, "`is_embedded` returns false", true)
 }
 
 /// With one writer, the two cannot overlap.

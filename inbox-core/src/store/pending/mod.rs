@@ -39,15 +39,22 @@ use crate::{
 /// 2. **Tokens grow.** Each lease has a greater token than all earlier leases of the message, even if its row was
 ///    deleted in between. For example, use the clock in microseconds, or the row's last token plus one if that is
 ///    greater.
-/// 3. **Only the holder.** [`settle`](Self::settle), [`renew`](Self::renew), [`fail`](Self::fail) and
-///    [`release`](Self::release) change nothing if their token is not the message's current one. An expired lease stays
-///    valid until someone else leases the message, or another one with its ordering key. `fail` and `release`
-///    invalidate the lease.
+/// 3. **Only the holder.** [`settle`](Self::settle), [`renew`](Self::renew), [`fail`](Self::fail),
+///    [`release`](Self::release) and all other methods with a lease change nothing unless it is the message's current one. An
+///    expired lease stays valid until someone else leases the message, or another one with its ordering key. Each method that
+///    ends a lease invalidates it.
 /// 4. **The record stays.** [`Upkeep::purge`](crate::Upkeep::purge) and [`Upkeep::forget`](crate::Upkeep::forget) skip
 ///    the records of pending messages. Otherwise, a redelivery would be new, and the message would be processed twice.
 ///    They delete [discarded](PendingState::Discarded) messages with their records.
 /// 5. **The store's clock** decides which messages are due and which leases have expired.
 /// 6. **Immediate commits.** Methods without the parameter `tx` commit their changes before they return.
+/// 7. **Nothing else changes.** A method changes only what its documentation names. Above all, a message keeps its content, its
+///    error, its attempts and its place among those with its ordering key, and a record keeps its fingerprint and its answer.
+/// 8. **One after the other.** Two calls that overlap on a message have the result of one after the other. One of them may
+///    instead change nothing, and say so.
+/// 9. **Nothing is cut.** A store accepts at least payloads of 1 MiB, headers of 100 KB, texts of 20 KB and delays of 50 years.
+///    It may replace or omit NUL in texts, and keep an ordering key in its [stored form](crate::stored_ordering_key). A delay
+///    or a lease counts from its call, and may be rounded up to a second, unless it is zero.
 #[async_trait]
 pub trait Pending: InboxStore {
     /// Takes a message over from the broker: stores it as pending in `tx`, in which the caller has claimed the message.
@@ -60,8 +67,8 @@ pub trait Pending: InboxStore {
     /// - [`Dead`](PendingState::Dead): nothing. The store ignores `delay`. If it [can block keys](Self::can_block_keys),
     ///   it keeps [`blocks_key`](PendingMessage::blocks_key), which means nothing in the other states.
     ///
-    /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces an expired
-    /// lease.
+    /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces a lease that
+    /// has expired or ended. Until the `retry_after` of a [failed](Self::fail) lease has passed, the store may do either.
     ///
     /// # Errors
     ///
@@ -75,7 +82,8 @@ pub trait Pending: InboxStore {
     /// [`Running`](PendingState::Running) and its lease has expired. A message with an expired lease may have crashed
     /// its process, so it is returned **alone**, and before the others. The returned messages have their previous
     /// state, so that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is the
-    /// end of the new lease.
+    /// end of the new lease. If only a few small messages can be returned, and no other call is at work, it returns them all, up
+    /// to `limit`. The rest would wait for the next poll.
     ///
     /// Of the messages with the same ordering key, only the one that was parked first can be returned. Discarded
     /// messages do not block their key, and dead letters only after [`block`](Self::block).
@@ -92,6 +100,9 @@ pub trait Pending: InboxStore {
     ///
     /// Implementations look for a record **after** they write the lease, in a statement that sees concurrent commits.
     /// If there is a record, they remove the lease.
+    ///
+    /// After [`fail`](Self::fail) or [`release`](Self::release), the message stays [`Leased`](PendingState::Leased), so that it
+    /// keeps its attempts. It can be acquired again when it is due.
     ///
     /// # Errors
     ///
@@ -113,7 +124,8 @@ pub trait Pending: InboxStore {
     /// Implementations return the same errors as [`InboxStore::try_claim`].
     async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>>;
 
-    /// Renews a lease, which then expires after `lease` from now. Returns whether the lease is still valid.
+    /// Renews a lease, which then expires after `lease` from now. Returns whether the lease is still valid. A store need not
+    /// shorten a lease.
     ///
     /// Does not wait for other transactions, or for a pool whose connections they use. A lease stays valid while an open
     /// transaction has [settled](Self::settle) its message.
@@ -143,6 +155,7 @@ pub trait Pending: InboxStore {
 
     /// Returns which of the ordering `keys` have waiting or running messages, or a dead letter that
     /// [blocks](Self::block) them. Later messages with these keys must wait, so the caller [parks](Self::park) them in `tx`.
+    /// The messages that `tx` has parked count too.
     ///
     /// # Errors
     ///

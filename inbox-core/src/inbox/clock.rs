@@ -1,0 +1,107 @@
+//! Compares the store's clock with this machine's.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use super::checkpoints::Shards;
+use crate::{Checkpoints, ConsumerGroup, Health, Inbox, InboxStore};
+
+/// Clocks that are synchronized differ by far less.
+const NOTABLE_OFFSET: Duration = Duration::from_secs(60);
+
+/// Less than any time zone differs from UTC.
+const WRONG_OFFSET: Duration = Duration::from_secs(10 * 60);
+
+/// The time between two readings.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// For clocks that move in ticks.
+const SLACK: Duration = Duration::from_millis(20);
+
+impl<S: InboxStore> Inbox<S> {
+    /// The part of [`check`](Self::check) that concerns the clock. It leaves out one that it cannot read, because the
+    /// store's own check says why. Cancel safe.
+    #[doc(hidden)]
+    pub async fn check_clock(&self, health: &mut Health) {
+        let shards = Shards::of(self.store());
+        let mut readings = Vec::new();
+        for shard in shards.each() {
+            readings.extend(Reading::of(shard, &self.group).await);
+        }
+        if let Some(worst) = readings.iter().max_by_key(|reading| reading.offset) {
+            worst.report_offset(health);
+        }
+        for reading in readings {
+            if reading.has_wrong_speed(&self.group).await {
+                health.warning(
+                    "the store's clock runs at another speed than this machine's, or in coarse steps, so delays and \
+                     leases have the wrong length",
+                    "let the store read a real clock each time, in milliseconds or finer",
+                );
+                return;
+            }
+        }
+    }
+}
+
+/// The store has read its clock at some moment between the question and the answer, so a slow call causes no finding.
+struct Reading<'s> {
+    shard: &'s dyn Checkpoints,
+    time: SystemTime,
+    asked: Instant,
+    answered: Instant,
+    /// The least by which the clocks differ.
+    offset: Duration,
+    is_ahead: bool,
+}
+
+impl<'s> Reading<'s> {
+    async fn of(shard: &'s dyn Checkpoints, group: &ConsumerGroup) -> Option<Self> {
+        let (asked, before) = (Instant::now(), SystemTime::now());
+        let rows = shard.read_checkpoints(group, "clock").await.ok()?;
+        if rows.simulated_time == Some(rows.now) {
+            return None;
+        }
+        let ahead = rows.now.duration_since(SystemTime::now()).ok();
+        let behind = before.duration_since(rows.now).ok();
+        Some(Self {
+            shard,
+            time: rows.now,
+            asked,
+            answered: Instant::now(),
+            offset: ahead.or(behind).unwrap_or_default(),
+            is_ahead: ahead.is_some(),
+        })
+    }
+
+    fn report_offset(&self, health: &mut Health) {
+        let (side, result) = if self.is_ahead { ("ahead of", "early") } else { ("behind", "late") };
+        let minutes = (self.offset.as_secs_f64() / 60.0).round();
+        let problem = format!(
+            "the store's clock is {minutes} min {side} this machine's, so a timer for a given time fires that much too {result}"
+        );
+        let remedy = "synchronize both clocks, and let the store use UTC instead of local time";
+        if self.offset > WRONG_OFFSET {
+            health.fault(problem, remedy);
+        } else if self.offset > NOTABLE_OFFSET {
+            health.warning(problem, remedy);
+        }
+    }
+
+    /// Measures up to three times, because somebody may just have set the clock.
+    async fn has_wrong_speed(mut self, group: &ConsumerGroup) -> bool {
+        for _ in 0..3 {
+            tokio::time::sleep(PAUSE.saturating_sub(self.answered.elapsed())).await;
+            let Some(next) = Self::of(self.shard, group).await else {
+                return false;
+            };
+            let passed = next.time.duration_since(self.time).unwrap_or_default();
+            let least = (next.asked - self.answered).saturating_sub(SLACK);
+            let most = next.answered - self.asked + SLACK;
+            if (least..=most).contains(&passed) {
+                return false;
+            }
+            self = next;
+        }
+        true
+    }
+}
