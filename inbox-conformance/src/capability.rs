@@ -49,7 +49,8 @@ capabilities! {
     /// The store implements [`Pending`](inbox_core::Pending).
     PendingMessages "pending messages" [
         Park, Take, Settle, DeadLetters, OrderingKeys, Leases, Retention, TakeBatch, PendingBatches, Scan, Changes,
-        Enqueue, BusyKeys, LongPurge, RandomTakes, EnqueueBatch, Replace, Timers, Limits, Races, Model
+        Enqueue, BusyKeys, LongPurge, RandomTakes, EnqueueBatch, Replace, Timers, Limits, Races, Model, Tokens,
+        Durations, Sizes, Backlogs
     ]
         "failed messages return to the broker forever, and there are no dead letters, leases, ordering keys or outbox";
     /// No commit stores the record of a failed enqueue without its message.

@@ -14,8 +14,8 @@ pub(crate) struct Consumer {
     pub(crate) cx: Context,
     pub(crate) store: Store,
     pub(crate) group: ConsumerGroup,
-    /// Whether to claim messages with `try_claim_batch` instead of `try_claim`.
-    in_batches: bool,
+    /// Whether to claim messages with `try_claim_batch` instead of `try_claim`, and to do the same in other operations.
+    pub(crate) in_batches: bool,
     isolation: Option<String>,
 }
 

@@ -79,11 +79,15 @@ macro_rules! __each_law {
                            committed cancel.";
             Limits limits "Long keys, similar ids, long texts and long queues work like short ones.";
             Races races "Two operations that overlap on one message have the result of one after the other.";
-            Model model "Random sequences of all operations give the same answers, and store the same, as a model.";
+            Model model "Sequences of all operations give the same answers, and store the same, as a model.";
             KeyValue key_value "A database for the small trait orders its keys as bytes, its locks take turns, and the engine works on it.";
             Time time "The store's clock shows UTC, and runs as fast as this machine's.";
             Network network "If a connection breaks, all or nothing of its transaction is stored, and the result of \
                              the commit is true.";
+            Tokens tokens "No method accepts a token that is out of date, however it has become so.";
+            Durations durations "Each delay and lease counts from its call, and lasts as long as it was asked to.";
+            Sizes sizes "Each method stores long texts and large payloads whole.";
+            Backlogs backlogs "No method stops at a round number of messages.";
         }
     };
 }

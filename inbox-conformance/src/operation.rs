@@ -1,18 +1,20 @@
 //! [`Operation`]: a call for one message, which the laws make on the store and on a model.
 
-use std::time::Duration;
+use std::mem::discriminant;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use inbox_core::store::change_one;
+use inbox_core::store::{Due, change_one};
 use inbox_core::{
-    Acquired, Error, ErrorKind, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange, PendingState, Purge,
+    Acquired, Enqueued, PendingMessage, Take, Error, ErrorKind, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange, PendingState, Purge,
     Result,
 };
 
 use crate::consumer::Consumer;
 use crate::context::{Check, Context};
 use crate::erased::Tx;
-use crate::pending::{ENDED, HOUR, LONG};
+use crate::laws::can_test;
+use crate::pending::{HOUR, LONG, leases_of};
 use crate::{Fixture, Law};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,16 +22,24 @@ pub(crate) enum Operation {
     Process,
     /// With an ordering key or without.
     Park(PendingState, bool),
+    /// Parks a waiting message that is due after this time.
+    Delay(Duration),
+    /// With an ordering key.
+    Enqueue(Duration),
+    /// Replaces the message with a new one, as a timer does.
+    Set(Duration),
     /// Takes until nothing is due.
     Take,
-    /// Takes one message, whose lease ends at once.
-    Interrupt,
+    /// Takes once.
+ TakeFor(Duration),
     Acquire(Duration),
     Settle,
-    Renew,
+/// It has no answer, so it never counts as having worked.
+Finish,
+Renew(Duration),
     Fail(Option<Duration>),
     Release,
-    Postpone,
+Postpone(Duration),
     Block,
     Retry,
     Discard,
@@ -67,6 +77,19 @@ pub(crate) struct Stored {
     is_repaired: bool,
 }
 
+/// The operations that a store lacks, or does in another permitted way than the model.
+pub(crate) struct Lacking(Vec<Operation>);
+
+impl Lacking {
+    /// The arguments of the operation do not matter.
+    pub(crate) fn contains(&self, operation: Operation) -> bool {
+        self.0.iter().any(|lacking| discriminant(lacking) == discriminant(&operation))
+    }
+}
+
+/// The ordering key of the messages that have one.
+pub(crate) const KEY: &str = "key";
+
 const REPAIRED: &[u8] = b"repaired";
 
 /// A consumer of a new [`MemoryInbox`].
@@ -96,8 +119,7 @@ pub(crate) async fn model(group: &str) -> Check<Consumer> {
 }
 
 impl Consumer {
-    /// Returns the operations that the store lacks, or does in another permitted way than the model.
-    pub(crate) async fn lacking(&self) -> Check<Vec<Operation>> {
+    pub(crate) async fn lacking(&self) -> Check<Lacking> {
         let (probe, id) = (self.of_group("probe"), self.cx.new_id());
         let (store, message) = (probe.pending()?, probe.message(id, PendingState::Waiting));
         probe.park(std::slice::from_ref(&message), Duration::ZERO).await?;
@@ -105,9 +127,12 @@ impl Consumer {
         probe.postpone_batch(&[lease], HOUR, &[true]).await?;
         let is_unsupported = |result: Result<bool>| result.is_err_and(|error| error.kind() == ErrorKind::Unsupported);
         let lacking = [
-            (Operation::Postpone, probe.stored(id).await?.attempts > 0),
+            (Operation::Postpone(HOUR), probe.stored(id).await?.attempts > 0),
             (Operation::Block, !store.can_block_keys()),
             (Operation::Cancel, !store.can_replace()),
+(Operation::Set(HOUR), !store.can_replace() || !can_test(Law::Replace, &self.cx)),
+(Operation::Enqueue(HOUR), !can_test(Law::EnqueueBatch, &self.cx)),
+(Operation::Finish, !can_test(Law::PendingBatches, &self.cx)),
             (Operation::Repair, is_unsupported(store.repair(&message).await)),
             (
                 Operation::Restore,
@@ -115,11 +140,10 @@ impl Consumer {
             ),
             (Operation::Purge, self.cx.fixture().cannot(Law::Purge).is_some()),
         ];
-        Ok(lacking
+        Ok(Lacking(lacking
             .into_iter()
             .filter(|(_, lacks)| *lacks)
-            .map(|(operation, _)| operation)
-            .collect())
+            .map(|(operation, _)| operation).collect()))
     }
 
     pub(crate) async fn stored(&self, id: MessageId) -> Check<Stored> {
@@ -133,15 +157,65 @@ impl Consumer {
         })
     }
 
+    /// Like [`with_both_methods`](Self::with_both_methods), unless the fixture cannot test batches of pending messages.
+    pub(crate) fn with_both_forms(&self) -> [Self; 2] {
+        let laws = [Law::Batches, Law::PendingBatches, Law::Changes];
+        let mut forms = self.with_both_methods();
+        forms[1].in_batches = laws.into_iter().all(|law| can_test(law, &self.cx));
+        forms
+    }
+
+    /// Returns the name of the method that this consumer calls for an operation.
+    pub(crate) fn method_for(&self, operation: Operation) -> &'static str {
+        let either = |single, batch| if self.in_batches { batch } else { single };
+        match operation {
+            Operation::Process => self.method(),
+            Operation::Park(..) | Operation::Delay(_) => either("park", "park_batch"),
+            Operation::Enqueue(_) => either("enqueue", "enqueue_batch"),
+            Operation::Set(_) | Operation::Cancel => "replace",
+            Operation::Take | Operation::TakeFor(_) => either("take", "take_batch"),
+            Operation::Acquire(_) => "acquire",
+            Operation::Settle => either("settle", "settle_batch"),
+            Operation::Finish => "finish_batch",
+            Operation::Renew(_) => either("renew", "renew_batch"),
+            Operation::Fail(_) => "fail",
+            Operation::Release => either("release", "release_batch"),
+            Operation::Postpone(_) => "postpone_batch",
+            Operation::Block => "block",
+            Operation::Retry => either("retry", "change_batch"),
+            Operation::Discard => either("discard", "change_batch"),
+            Operation::Restore => "change_batch",
+            Operation::Repair => "repair",
+            Operation::Forget => "forget",
+            Operation::Purge => "purge",
+        }
+    }
+
+    pub(crate) fn try_pending(&self) -> Result<&dyn Pending<Tx = Tx>> {
+        let unsupported = || Error::new(ErrorKind::Unsupported, "no pending messages");
+        self.store.pending().ok_or_else(unsupported)
+    }
+
+    /// Performs each operation with the latest lease, and returns that.
+    pub(crate) async fn go_through(&self, history: &[Operation], mut lease: Lease) -> Check<Lease> {
+        for &operation in history {
+            let answer = self.complete(operation, lease).await?;
+            lease = answer.leases.first().copied().unwrap_or(lease);
+        }
+        Ok(lease)
+    }
+
+    /// Performs an operation, again after each retryable error.
+    pub(crate) async fn complete(&self, operation: Operation, lease: Lease) -> Check<Answer> {
+        self.cx.retry(|| Box::pin(self.perform(operation, lease, Duration::ZERO))).await
+    }
+
     /// Makes one attempt for the message and the token of `lease`. A transaction stays open for `pause`.
     pub(crate) async fn perform(&self, operation: Operation, lease: Lease, pause: Duration) -> Result<Answer> {
-        let store = self
-            .store
-            .pending()
-            .ok_or_else(|| Error::new(ErrorKind::Unsupported, "no pending messages"))?;
+        let store = self.try_pending()?;
         let (key, token, mut leases) = (self.key(lease.id), lease.token, Vec::new());
         let has_worked = match operation {
-            Operation::Process | Operation::Park(..) | Operation::Settle | Operation::Cancel => {
+            Operation::Process | Operation::Park(..) | Operation::Delay(_) | Operation::Enqueue(_) | Operation::Set(_) | Operation::Settle | Operation::Cancel => {
                 let mut tx = self.store.begin().await?;
                 let has_worked = self.write(store, &mut tx, operation, lease).await;
                 if !matches!(has_worked, Ok(true)) {
@@ -154,8 +228,12 @@ impl Consumer {
                 }
                 self.store.commit(tx).await.map(|()| true)?
             }
-            Operation::Take | Operation::Interrupt => {
-                leases = self.take_all(store, operation == Operation::Interrupt).await?;
+            Operation::TakeFor(duration) => {
+                leases = self.take_once(store, duration).await?;
+                !leases.is_empty()
+            }
+            Operation::Take => {
+                leases = self.take_all(store).await?;
                 !leases.is_empty()
             }
             Operation::Acquire(duration) => {
@@ -164,17 +242,23 @@ impl Consumer {
                 }
                 !leases.is_empty()
             }
-            Operation::Renew => store.renew(&key, token, LONG).await?,
+Operation::Finish => self.store.finish_batch(&self.group, &[lease]).await.map(|()| false)?,
+Operation::Renew(duration) if self.in_batches => store.renew_batch(&self.group, &[lease], duration).await? == [true],
+Operation::Release if self.in_batches => store.release_batch(&self.group, &[lease]).await? == [true],
+Operation::Retry if self.in_batches => change_one(store, &key, PendingChange::Retry).await?,
+Operation::Discard if self.in_batches => change_one(store, &key, PendingChange::Discard).await?,
+Operation::Renew(duration) => store.renew(&key, token, duration).await?,
             Operation::Fail(retry_after) => store.fail(&key, token, "it failed", retry_after).await?,
             Operation::Release => store.release(&key, token).await?,
-            Operation::Postpone => store.postpone_batch(&self.group, &[lease], "not yet", HOUR).await? == [true],
-            Operation::Block => store.block(&key, token, "it failed").await?,
+            Operation::Postpone(delay) => store.postpone_batch(&self.group, &[lease], "not yet", delay).await? == [true],
+            Operation::Block => store.block(&key, token, "it blocks").await?,
             Operation::Retry => store.retry(&key).await?,
             Operation::Discard => store.discard(&key).await?,
             Operation::Restore => change_one(store, &key, PendingChange::Restore).await?,
             Operation::Repair => match store.find_pending(&key).await? {
                 Some(mut seen) if PendingChange::Retry.applies_to(&seen) => {
                     seen.message.payload = REPAIRED.into();
+seen.message.headers.push("repaired", "once more");
                     store.repair(&seen).await?
                 }
                 _ => false,
@@ -205,31 +289,95 @@ impl Consumer {
         let (id, key) = (lease.id, self.key(lease.id));
         Ok(match operation {
             Operation::Cancel => store.replace(tx, &key, None).await?.is_some(),
-            Operation::Settle => match store.settle(tx, &key, lease.token).await? {
-                Some(PendingState::Leased) => self.try_claim(tx, id.into()).await?.is_new(),
-                settled => settled.is_some(),
-            },
-            Operation::Park(state, has_key) => {
-                let mut message = self.message(id, state);
-                message.ordering_key = has_key.then(|| "key".into());
-                self.try_claim(tx, id.into()).await?.is_new() && store.park(tx, &message, Duration::ZERO).await?
+            Operation::Set(delay) => {
+                let message = self.whole_message(id, PendingState::Waiting, false);
+                store.replace(tx, &key, Some((&message, Due::After(delay)))).await?;
+                true
             }
-            _ => self.try_claim(tx, id.into()).await?.is_new(),
+            Operation::Settle => {
+                let settled = if self.in_batches {
+                    store.settle_batch(tx, &self.group, &[lease]).await?.pop().flatten()
+                } else {
+                    store.settle(tx, &key, lease.token).await?
+                };
+                match settled {
+                    Some(PendingState::Leased) => self.is_new(tx, id).await?,
+                    settled => settled.is_some(),
+                }
+            }
+            Operation::Park(state, has_key) => {
+                let mut message = self.whole_message(id, state, has_key);
+                message.error = "it was parked".into();
+                self.claim_and_park(tx, &message, Duration::ZERO).await?
+            }
+            Operation::Delay(delay) => self.claim_and_park(tx, &self.message(id, PendingState::Waiting), delay).await?,
+            Operation::Enqueue(delay) => {
+                let message = self.whole_message(id, PendingState::Waiting, true);
+                if self.in_batches {
+                    matches!(self.store.enqueue_batch(tx, &[(&message, delay)]).await?[..], [Ok(Enqueued::New)])
+                } else {
+                    self.store.enqueue(tx, &message, delay).await? == Enqueued::New
+                }
+            }
+            _ => self.claim_and_answer(tx, id).await?,
         })
     }
 
-    async fn take_all(&self, store: &dyn Pending<Tx = Tx>, is_interrupted: bool) -> Result<Vec<Lease>> {
+    /// Each field has a value of its own, so that a law sees which one is lost.
+    fn whole_message(&self, id: MessageId, state: PendingState, has_key: bool) -> PendingMessage {
+        let mut pending = self.message(id, state);
+        pending.ordering_key = has_key.then(|| KEY.into());
+        let message = &mut pending.message;
+        [message.original_id, message.subject, message.origin] = ["id", "subject", "origin"].map(String::from);
+        message.headers.push("group", self.group.as_str());
+        message.published_at = Some(SystemTime::UNIX_EPOCH + LONG);
+        pending
+    }
+
+    async fn is_new(&self, tx: &mut Tx, id: MessageId) -> Result<bool> {
+        Ok(self.try_claim(tx, id.with_payload(self.group.as_str())).await?.is_new())
+    }
+
+    async fn claim_and_answer(&self, tx: &mut Tx, id: MessageId) -> Result<bool> {
+        let is_new = self.is_new(tx, id).await?;
+        if is_new && can_test(Law::Answers, &self.cx) {
+            match self.store.write_answer(tx, &self.key(id), self.group.as_str().as_bytes()).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => {}
+                written => written?,
+            }
+        }
+        Ok(is_new)
+    }
+
+    async fn claim_and_park(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
+        let store = self.try_pending()?;
+        if !self.is_new(tx, message.message.id).await? {
+            Ok(false)
+        } else if self.in_batches {
+            Ok(store.park_batch(tx, &[(message, delay)]).await? == [true])
+        } else {
+            store.park(tx, message, delay).await
+        }
+    }
+
+    async fn take_once(&self, store: &dyn Pending<Tx = Tx>, lease: Duration) -> Result<Vec<Lease>> {
+        let taken = if self.in_batches {
+            store.take_batch(&self.group, Take::new(10, lease)).await?
+        } else {
+            store.take(&self.group, 10, lease).await?
+        };
+        Ok(leases_of(&taken))
+    }
+
+    async fn take_all(&self, store: &dyn Pending<Tx = Tx>) -> Result<Vec<Lease>> {
         let mut leases: Vec<Lease> = Vec::new();
         loop {
-            let taken = match store
-                .take(&self.group, 10, if is_interrupted { ENDED } else { LONG })
-                .await
-            {
+            let taken = match self.take_once(store, LONG).await {
                 Err(error) if error.is_retryable() && !leases.is_empty() => continue,
                 taken => taken?,
             };
-            leases.extend(taken.iter().map(|taken| taken.message.lease()));
-            if taken.is_empty() || is_interrupted || leases.len() > 100 {
+            leases.extend(&taken);
+            if taken.is_empty() || leases.len() > 100 {
                 leases.sort_by_key(|lease| lease.id);
                 return Ok(leases);
             }

@@ -53,8 +53,8 @@ impl Options {
         self
     }
 
-    /// Sets how long a law may run before it fails. After the same time, the suite gives up measuring. The laws `timers`,
-    /// `races`, `model`, `random_takes` and `bad_input` have many steps, and get four times as long.
+    /// Sets how long a law may run before it fails. After the same time, the suite gives up measuring. Laws with many
+    /// steps, such as `races` and `model`, get four or ten times as long.
     pub const fn time_limit(mut self, limit: Duration) -> Self {
         self.time_limit = limit;
         self

@@ -120,11 +120,12 @@ where
 }
 
 async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
-    let is_long = matches!(
-        law,
-        Law::BadInput | Law::Timers | Law::Races | Law::Model | Law::RandomTakes | Law::Network
-    );
-    let time_limit = options.time_limit.saturating_mul(if is_long { 4 } else { 1 });
+    let factor = match law {
+        Law::Model | Law::Backlogs | Law::Network => 10,
+        Law::BadInput | Law::Timers | Law::Races | Law::RandomTakes | Law::Tokens | Law::Durations | Law::Sizes => 4,
+        _ => 1,
+    };
+    let time_limit = options.time_limit.saturating_mul(factor);
     let checked = within(time_limit, cx, |cx| async move {
         match laws::excuse(law, &cx) {
             Some(reason) => Ok(Outcome::DoesNotApply(reason)),

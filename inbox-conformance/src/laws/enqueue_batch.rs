@@ -218,7 +218,7 @@ async fn expect_waiting(consumer: &Consumer, count: usize) -> Check {
     expect(waiting == count as u64, format!("{count} waiting messages"), waiting)
 }
 
-fn due(messages: &[PendingMessage]) -> Vec<(&PendingMessage, Duration)> {
+pub(super) fn due(messages: &[PendingMessage]) -> Vec<(&PendingMessage, Duration)> {
     messages.iter().map(|message| (message, NOW)).collect()
 }
 

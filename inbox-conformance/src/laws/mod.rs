@@ -4,6 +4,10 @@ use crate::Law;
 use crate::context::{Check, Context};
 
 mod answers;
+mod backlogs;
+mod durations;
+mod sizes;
+mod tokens;
 mod bad_input;
 mod batches;
 mod blocking;
@@ -132,6 +136,10 @@ async fn run(law: Law, cx: &Context) -> Check {
         Law::Races => races::law(cx).await,
         Law::Model => model::law(cx).await,
         Law::KeyValue => key_value::law(cx).await,
+Law::Tokens => tokens::law(cx).await,
+Law::Durations => durations::law(cx).await,
+Law::Sizes => sizes::law(cx).await,
+Law::Backlogs => backlogs::law(cx).await,
 Law::Time => time::law(cx).await,
 Law::Network => network::law(cx).await,
     }
@@ -145,12 +153,16 @@ pub(crate) fn excuse(law: Law, cx: &Context) -> Option<String> {
         .or_else(|| bases.find_map(|&base| excuse(base, cx)))
 }
 
+pub(crate) fn can_test(law: Law, cx: &Context) -> bool {
+    excuse(law, cx).is_none()
+}
+
 /// Returns whether the store must have what the law tests. A fixture that promises all laws but some cannot mean those that
 /// were added after it, or that need a method of the fixture.
 pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
     !matches!(
         law,
-        Law::Replace | Law::Timers | Law::KeyValue | Law::Upgrade | Law::EarlyEnd | Law::Network
+        Law::Tokens | Law::Durations | Law::Sizes | Law::Backlogs | Law::Replace | Law::Timers | Law::KeyValue | Law::Upgrade | Law::EarlyEnd | Law::Network
     ) && cx.fixture().promises(law)
 }
 
@@ -202,6 +214,8 @@ const fn builds_on(law: Law) -> &'static [Law] {
         | Law::Listen => &[Law::TakeBatch, Law::Enqueue, Law::BusyKeys],
         Law::Restore => &[Law::Changes],
         Law::Races | Law::Model => &[Law::TakeBatch, Law::BusyKeys, Law::Retention],
+Law::Tokens | Law::Durations => &[Law::Model],
+Law::Sizes | Law::Backlogs => &[Law::Limits],
         Law::Timers => &[Law::Replace],
         Law::CountOld => &[Law::Purge],
         _ => &[],

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use inbox_core::PendingState::{Dead, Waiting};
-use inbox_core::{ErrorKind, Lease, MessageId};
+use inbox_core::{ErrorKind, MessageId};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, describe, expect};
 use crate::operation::Operation::{
-    self, Acquire, Block, Cancel, Discard, Fail, Forget, Interrupt, Park, Postpone, Purge, Release, Renew, Repair,
-    Restore, Retry, Settle, Take,
+    self, Acquire, Block, Cancel, Discard, Fail, Forget, Park, Postpone, Purge, Release, Renew, Repair,
+    Restore, Retry, Settle, Take, TakeFor,
 };
 use crate::operation::{Stored, model, no_lease};
 use crate::pending::{ENDED, HOUR, LONG};
@@ -21,16 +21,16 @@ const STATES: [(&[Operation], &[Operation]); 6] = [
     (&[], &[Park(Waiting, true), Acquire(LONG)]),
     (&[Park(Waiting, true)], &[Cancel, Take, Retry, Discard, Repair]),
     (
-        &[Park(Waiting, true), Interrupt],
+        &[Park(Waiting, true), TakeFor(ENDED)],
         &[
             Settle,
             Cancel,
             Take,
-            Renew,
+Renew(LONG),
             Fail(Some(HOUR)),
             Fail(None),
             Release,
-            Postpone,
+Postpone(HOUR),
             Block,
         ],
     ),
@@ -45,7 +45,7 @@ const STATES: [(&[Operation], &[Operation]); 6] = [
             Settle,
             Park(Waiting, true),
             Acquire(LONG),
-            Renew,
+Renew(LONG),
             Fail(Some(HOUR)),
             Release,
             Purge,
@@ -64,7 +64,7 @@ pub(super) async fn law(cx: &Context) -> Check {
         let operations: Vec<Operation> = operations
             .iter()
             .copied()
-            .filter(|one| !lacking.contains(one))
+            .filter(|one| !lacking.contains(*one))
             .collect();
         for (place, &first) in operations.iter().enumerate() {
             for &second in &operations[place..] {
@@ -100,7 +100,7 @@ async fn race(
         ),
         "one of the two reads the message and writes it in two steps, without a lock and without a condition",
     );
-    let lease = prepare(&one, history, id).await?;
+    let lease = one.go_through(history, no_lease(id)).await?;
     // The first one's transaction, if it has one, is open while the second runs.
     let has_transaction = matches!(pair[0], Settle | Cancel | Park(..));
     let tasks = consumers.into_iter().enumerate().map(|(place, consumer)| {
@@ -141,6 +141,10 @@ async fn race(
     for places in [&[0, 1][..], &[1, 0], &[0], &[1]] {
         allowed.push(in_order(history, pair, places, id).await?);
     }
+    // A park may replace a failed lease before it is due, as if it had failed without a delay.
+    if let [park @ Park(..), Fail(Some(_))] = pair {
+        allowed.push(in_order(history, [park, Fail(Some(Duration::ZERO))], &[1, 0], id).await?);
+    }
     expect(
         allowed.contains(&outcome),
         format!("one of {allowed:?}"),
@@ -148,21 +152,9 @@ async fn race(
     )
 }
 
-async fn prepare(consumer: &Consumer, history: &[Operation], id: MessageId) -> Check<Lease> {
-    let mut lease = no_lease(id);
-    for &operation in history {
-        let answer = consumer
-            .cx
-            .retry(|| consumer.perform(operation, lease, Duration::ZERO))
-            .await?;
-        lease = answer.leases.first().copied().unwrap_or(lease);
-    }
-    Ok(lease)
-}
-
 async fn in_order(history: &[Operation], pair: [Operation; 2], places: &[usize], id: MessageId) -> Check<Outcome> {
     let (model, mut answers) = (model("races").await?, [false; 2]);
-    let lease = prepare(&model, history, id).await?;
+    let lease = model.go_through(history, no_lease(id)).await?;
     for &place in places {
         answers[place] = model.perform(pair[place], lease, Duration::ZERO).await?.has_worked;
     }
@@ -172,7 +164,7 @@ async fn in_order(history: &[Operation], pair: [Operation; 2], places: &[usize],
 /// A renewal does not wait to see who has a lock, and a purge has no answer for one message.
 fn comparable(pair: [Operation; 2], answers: [bool; 2], stored: Stored) -> Outcome {
     (
-        [0, 1].map(|place| answers[place] && !matches!(pair[place], Renew | Purge)),
+        [0, 1].map(|place| answers[place] && !matches!(pair[place], Renew(_) | Purge)),
         stored,
     )
 }

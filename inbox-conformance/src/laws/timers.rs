@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::timers::{Content, Rest, Slot, TimerChange};
 use inbox_core::store::Due;
-use inbox_core::{Cancellation, Error, ErrorKind, Lease, MessageId, Pending, PendingMessage, Result, Timer};
+use inbox_core::{Cancellation, Lease, MessageId, Pending, PendingMessage, Result, Timer};
 
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Tasks, describe, effect_of, expect};
@@ -195,10 +195,7 @@ async fn act(one: &Consumer, action: &Action) -> Check<Answer> {
 
 /// Does all but the commit.
 async fn begin(one: &Consumer, action: &Action) -> Result<(Option<Tx>, Answer)> {
-    let store = one
-        .store
-        .pending()
-        .ok_or_else(|| Error::new(ErrorKind::Unsupported, "no pending messages"))?;
+    let store = one.try_pending()?;
     if matches!(action, Action::Take) {
         let taken = store.take(&one.group, 1, LONG).await?.pop();
         return Ok((
