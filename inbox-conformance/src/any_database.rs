@@ -124,7 +124,9 @@ impl KeyValue for AnyDatabase {
         self.inner.is_embedded()
     }
 
-fn transaction_limit(&self) -> Option<TransactionLimit> { self.inner.transaction_limit() }
+    fn transaction_limit(&self) -> Option<TransactionLimit> {
+        self.inner.transaction_limit()
+    }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         self.controls().calls.classifications += 1;
@@ -184,7 +186,9 @@ impl<K: KeyValue> KeyValue for Boxed<K> {
         self.0.is_embedded()
     }
 
-fn transaction_limit(&self) -> Option<TransactionLimit> { self.0.transaction_limit() }
+    fn transaction_limit(&self) -> Option<TransactionLimit> {
+        self.0.transaction_limit()
+    }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         self.0.classify(error)

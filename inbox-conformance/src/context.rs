@@ -41,7 +41,7 @@ impl Problem {
             expected: expected.into(),
             got: got.to_string(),
             likely_cause: None,
-is_general: false,
+            is_general: false,
             lack: None,
         }
     }
@@ -137,7 +137,7 @@ impl Context {
             heavy,
             log: Mutex::default(),
             last_id: AtomicU64::new(0),
-largest_batch: OnceLock::new(),
+            largest_batch: OnceLock::new(),
             bystander: OnceCell::new(),
         }))
     }
@@ -215,7 +215,8 @@ largest_batch: OnceLock::new(),
 
     /// Returns how many of so many messages fit in one transaction.
     pub(crate) fn fit(&self, messages: usize) -> usize {
-        self.largest_batch().map_or(messages, |largest| messages.min(largest.get()))
+        self.largest_batch()
+            .map_or(messages, |largest| messages.min(largest.get()))
     }
 
     /// Splits messages into as few transactions as the store allows.

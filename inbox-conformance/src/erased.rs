@@ -483,7 +483,12 @@ impl<F: Fixture> Pending for Erased<F> {
         self.inner()?.scan_pending(group, page).await
     }
 
-    async fn visit_pending(&self, group: &ConsumerGroup, since: SystemTime, visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send)) -> Result<()> {
+    async fn visit_pending(
+        &self,
+        group: &ConsumerGroup,
+        since: SystemTime,
+        visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send),
+    ) -> Result<()> {
         self.inner()?.visit_pending(group, since, visit).await
     }
 

@@ -57,14 +57,20 @@ impl KeyValueFixture {
     /// [cuts connections](Law::Network), and checks that the database does not call itself embedded.
     ///
     /// `open` gets the address of the server, or of a proxy for it on 127.0.0.1. It must connect to no other.
-    pub fn on_server<K: KeyValue, F>(address: SocketAddr, open: impl Fn(SocketAddr) -> F + Send + Sync + 'static) -> Self
+    pub fn on_server<K: KeyValue, F>(
+        address: SocketAddr,
+        open: impl Fn(SocketAddr) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = Result<K>> + Send + 'static,
     {
         Self::with(Some(address), move |proxy| open(proxy.unwrap_or(address)))
     }
 
-    fn with<K: KeyValue, F>(server: Option<SocketAddr>, open: impl Fn(Option<SocketAddr>) -> F + Send + Sync + 'static) -> Self
+    fn with<K: KeyValue, F>(
+        server: Option<SocketAddr>,
+        open: impl Fn(Option<SocketAddr>) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = Result<K>> + Send + 'static,
     {
@@ -76,7 +82,7 @@ impl KeyValueFixture {
         Self {
             embedded: Mutex::default(),
             observer: tokio::sync::OnceCell::new(),
-server,
+            server,
             open: Box::new(open),
         }
     }

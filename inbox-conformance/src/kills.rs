@@ -67,11 +67,10 @@ pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
     let last = acknowledged.into_inner();
     let verdict = block_on(async {
         let consumer = consumer(&place).await?;
-        judge(&consumer, last).await?;
         let store = consumer.cx.fixture().key_value().await.transpose()?;
         let is_embedded = store.is_some_and(|store| store.database().is_embedded());
         assert!(!(is_embedded && admits_second_process(test, &place)), "{WRONG_ROLE}");
-        Check::Ok(())
+        judge(&consumer, last).await
     });
     if let Err(problem) = verdict {
         panic!("after kills, expected {}, but got {}", problem.expected, problem.got);
@@ -85,7 +84,11 @@ fn start(test: &str, place: &str, first: u64, errors: Stdio) -> (Child, impl Ite
         command
             .args([test, "--exact", "--nocapture", "--include-ignored"])
             .env(WORKER, format!("{place} {first}"));
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors).spawn()
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(errors)
+            .spawn()
     };
     let mut child = spawn().unwrap_or_else(|error| panic!("cannot start the test again: {error}"));
     let lines = child

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use inbox_core::store::{Due, change_one};
 use inbox_core::{
-    Acquired, Enqueued, PendingMessage, Take, Error, ErrorKind, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange, PendingState, Purge,
-    Result,
+    Acquired, Enqueued, Error, ErrorKind, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange,
+    PendingMessage, PendingState, Purge, Result, Take,
 };
 
 use crate::consumer::Consumer;
@@ -31,15 +31,15 @@ pub(crate) enum Operation {
     /// Takes until nothing is due.
     Take,
     /// Takes once.
- TakeFor(Duration),
+    TakeFor(Duration),
     Acquire(Duration),
     Settle,
-/// It has no answer, so it never counts as having worked.
-Finish,
-Renew(Duration),
+    /// It has no answer, so it never counts as having worked.
+    Finish,
+    Renew(Duration),
     Fail(Option<Duration>),
     Release,
-Postpone(Duration),
+    Postpone(Duration),
     Block,
     Retry,
     Discard,
@@ -83,7 +83,9 @@ pub(crate) struct Lacking(Vec<Operation>);
 impl Lacking {
     /// The arguments of the operation do not matter.
     pub(crate) fn contains(&self, operation: Operation) -> bool {
-        self.0.iter().any(|lacking| discriminant(lacking) == discriminant(&operation))
+        self.0
+            .iter()
+            .any(|lacking| discriminant(lacking) == discriminant(&operation))
     }
 }
 
@@ -130,9 +132,12 @@ impl Consumer {
             (Operation::Postpone(HOUR), probe.stored(id).await?.attempts > 0),
             (Operation::Block, !store.can_block_keys()),
             (Operation::Cancel, !store.can_replace()),
-(Operation::Set(HOUR), !store.can_replace() || !can_test(Law::Replace, &self.cx)),
-(Operation::Enqueue(HOUR), !can_test(Law::EnqueueBatch, &self.cx)),
-(Operation::Finish, !can_test(Law::PendingBatches, &self.cx)),
+            (
+                Operation::Set(HOUR),
+                !store.can_replace() || !can_test(Law::Replace, &self.cx),
+            ),
+            (Operation::Enqueue(HOUR), !can_test(Law::EnqueueBatch, &self.cx)),
+            (Operation::Finish, !can_test(Law::PendingBatches, &self.cx)),
             (Operation::Repair, is_unsupported(store.repair(&message).await)),
             (
                 Operation::Restore,
@@ -140,10 +145,13 @@ impl Consumer {
             ),
             (Operation::Purge, self.cx.fixture().cannot(Law::Purge).is_some()),
         ];
-        Ok(Lacking(lacking
-            .into_iter()
-            .filter(|(_, lacks)| *lacks)
-            .map(|(operation, _)| operation).collect()))
+        Ok(Lacking(
+            lacking
+                .into_iter()
+                .filter(|(_, lacks)| *lacks)
+                .map(|(operation, _)| operation)
+                .collect(),
+        ))
     }
 
     pub(crate) async fn stored(&self, id: MessageId) -> Check<Stored> {
@@ -207,7 +215,9 @@ impl Consumer {
 
     /// Performs an operation, again after each retryable error.
     pub(crate) async fn complete(&self, operation: Operation, lease: Lease) -> Check<Answer> {
-        self.cx.retry(|| Box::pin(self.perform(operation, lease, Duration::ZERO))).await
+        self.cx
+            .retry(|| Box::pin(self.perform(operation, lease, Duration::ZERO)))
+            .await
     }
 
     /// Makes one attempt for the message and the token of `lease`. A transaction stays open for `pause`.
@@ -215,7 +225,13 @@ impl Consumer {
         let store = self.try_pending()?;
         let (key, token, mut leases) = (self.key(lease.id), lease.token, Vec::new());
         let has_worked = match operation {
-            Operation::Process | Operation::Park(..) | Operation::Delay(_) | Operation::Enqueue(_) | Operation::Set(_) | Operation::Settle | Operation::Cancel => {
+            Operation::Process
+            | Operation::Park(..)
+            | Operation::Delay(_)
+            | Operation::Enqueue(_)
+            | Operation::Set(_)
+            | Operation::Settle
+            | Operation::Cancel => {
                 let mut tx = self.store.begin().await?;
                 let has_worked = self.write(store, &mut tx, operation, lease).await;
                 if !matches!(has_worked, Ok(true)) {
@@ -242,15 +258,19 @@ impl Consumer {
                 }
                 !leases.is_empty()
             }
-Operation::Finish => self.store.finish_batch(&self.group, &[lease]).await.map(|()| false)?,
-Operation::Renew(duration) if self.in_batches => store.renew_batch(&self.group, &[lease], duration).await? == [true],
-Operation::Release if self.in_batches => store.release_batch(&self.group, &[lease]).await? == [true],
-Operation::Retry if self.in_batches => change_one(store, &key, PendingChange::Retry).await?,
-Operation::Discard if self.in_batches => change_one(store, &key, PendingChange::Discard).await?,
-Operation::Renew(duration) => store.renew(&key, token, duration).await?,
+            Operation::Finish => self.store.finish_batch(&self.group, &[lease]).await.map(|()| false)?,
+            Operation::Renew(duration) if self.in_batches => {
+                store.renew_batch(&self.group, &[lease], duration).await? == [true]
+            }
+            Operation::Release if self.in_batches => store.release_batch(&self.group, &[lease]).await? == [true],
+            Operation::Retry if self.in_batches => change_one(store, &key, PendingChange::Retry).await?,
+            Operation::Discard if self.in_batches => change_one(store, &key, PendingChange::Discard).await?,
+            Operation::Renew(duration) => store.renew(&key, token, duration).await?,
             Operation::Fail(retry_after) => store.fail(&key, token, "it failed", retry_after).await?,
             Operation::Release => store.release(&key, token).await?,
-            Operation::Postpone(delay) => store.postpone_batch(&self.group, &[lease], "not yet", delay).await? == [true],
+            Operation::Postpone(delay) => {
+                store.postpone_batch(&self.group, &[lease], "not yet", delay).await? == [true]
+            }
             Operation::Block => store.block(&key, token, "it blocks").await?,
             Operation::Retry => store.retry(&key).await?,
             Operation::Discard => store.discard(&key).await?,
@@ -258,7 +278,7 @@ Operation::Renew(duration) => store.renew(&key, token, duration).await?,
             Operation::Repair => match store.find_pending(&key).await? {
                 Some(mut seen) if PendingChange::Retry.applies_to(&seen) => {
                     seen.message.payload = REPAIRED.into();
-seen.message.headers.push("repaired", "once more");
+                    seen.message.headers.push("repaired", "once more");
                     store.repair(&seen).await?
                 }
                 _ => false,
@@ -310,11 +330,17 @@ seen.message.headers.push("repaired", "once more");
                 message.error = "it was parked".into();
                 self.claim_and_park(tx, &message, Duration::ZERO).await?
             }
-            Operation::Delay(delay) => self.claim_and_park(tx, &self.message(id, PendingState::Waiting), delay).await?,
+            Operation::Delay(delay) => {
+                self.claim_and_park(tx, &self.message(id, PendingState::Waiting), delay)
+                    .await?
+            }
             Operation::Enqueue(delay) => {
                 let message = self.whole_message(id, PendingState::Waiting, true);
                 if self.in_batches {
-                    matches!(self.store.enqueue_batch(tx, &[(&message, delay)]).await?[..], [Ok(Enqueued::New)])
+                    matches!(
+                        self.store.enqueue_batch(tx, &[(&message, delay)]).await?[..],
+                        [Ok(Enqueued::New)]
+                    )
                 } else {
                     self.store.enqueue(tx, &message, delay).await? == Enqueued::New
                 }
@@ -341,7 +367,11 @@ seen.message.headers.push("repaired", "once more");
     async fn claim_and_answer(&self, tx: &mut Tx, id: MessageId) -> Result<bool> {
         let is_new = self.is_new(tx, id).await?;
         if is_new && can_test(Law::Answers, &self.cx) {
-            match self.store.write_answer(tx, &self.key(id), self.group.as_str().as_bytes()).await {
+            match self
+                .store
+                .write_answer(tx, &self.key(id), self.group.as_str().as_bytes())
+                .await
+            {
                 Err(error) if error.kind() == ErrorKind::Unsupported => {}
                 written => written?,
             }

@@ -43,13 +43,14 @@ async fn report<F>(options: &Options, fixture: impl AsyncFn() -> F, erase: fn(F)
     for &law in Law::ALL.iter().filter(|law| options.includes(**law)) {
         let start = Instant::now();
         let cx = Context::new(erase(fixture().await), options.heavy);
-let outcome = run_on(law, options, &cx).await;
-largest_batch = largest_batch.or(cx.largest_batch());
+        let outcome = run_on(law, options, &cx).await;
+        largest_batch = largest_batch.or(cx.largest_batch());
         let took = start.elapsed();
         laws.push(LawReport { law, outcome, took });
     }
     let mut report = Report {
-        laws, largest_batch,
+        laws,
+        largest_batch,
         timings: Ok(Vec::new()),
     };
     if let Some(backlogs) = options.measured_backlogs() {
@@ -100,10 +101,8 @@ where
     let mut task = tokio::spawn(work(cx.clone()));
     match tokio::time::timeout(time_limit, &mut task).await {
         Ok(Ok(checked)) => checked,
-        Ok(Err(error)) => {
-            Err(Problem::new("no panic", error)
-                .in_any_store_because("the store or the fixture panicked; the panic message says why"))
-        }
+        Ok(Err(error)) => Err(Problem::new("no panic", error)
+            .in_any_store_because("the store or the fixture panicked; the panic message says why")),
         Err(_elapsed) => {
             task.abort();
             let _ = tokio::time::timeout(Duration::from_secs(1), task).await;
@@ -140,7 +139,9 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
         Err(problem) => problem,
     };
     let log = std::mem::take(&mut *cx.log());
-    let diagnosis = within(options.time_limit.min(DIAGNOSIS), cx, |cx| async move { Ok(diagnosis::root_cause(law, &cx).await) });
+    let diagnosis = within(options.time_limit.min(DIAGNOSIS), cx, |cx| async move {
+        Ok(diagnosis::root_cause(law, &cx).await)
+    });
     // The other laws name mistakes in the large traits, which the author of such a store has not written.
     let is_about_database = problem.is_general || matches!(law, Law::KeyValue | Law::Time | Law::Network | Law::Setup);
     let likely_cause = match diagnosis.await {

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use database::{Kind, fixture};
 use inbox_conformance::{Law, Options, Outcome, run_law};
 
-const SLOW: [Law; 6] = [
+const SLOW: [Law; 8] = [
+    Law::Time,
+    Law::Backlogs,
     Law::Model,
     Law::Limits,
     Law::LongPurge,
@@ -34,6 +36,7 @@ async fn main() {
             run(law, &options, Kind::Server),
             run(law, &options, Kind::OneWriter),
             run(law, &options, Kind::Locking),
+            run(law, &options, Kind::Limited),
         );
         println!("{law} passed in {:?}", start.elapsed());
     }

@@ -7,9 +7,13 @@ from pathlib import Path
 from build import packages, program_name
 from table import PARTS, rows_of_program
 
-# `scripts/release/old-programs` runs the first, once for each released commit. The second is no test, but the judge of
+# `scripts/release/old-programs` runs the first, once for each released commit. The others are no tests, but the judges of
 # `scripts/mutants`.
-STARTED_BY_SCRIPTS = {("inbox-system-tests", "released"), ("inbox-conformance", "first_failure")}
+STARTED_BY_SCRIPTS = {
+    ("inbox-system-tests", "released"),
+    ("inbox-conformance", "first_failure"),
+    ("inbox-sqlite", "first_failure"),
+}
 
 # Further to the right, `#[test]` is part of a macro that creates tests in other crates.
 UNIT_TEST = re.compile(r"^ *#\[cfg\((all\()?test\b|^ {0,4}#\[(\w+::)?test\b", re.MULTILINE)

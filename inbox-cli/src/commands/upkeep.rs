@@ -85,7 +85,7 @@ async fn health<S: Store>(session: &Session<S>) -> inbox::Result<Health> {
         let mut health = inbox.store().check().await?;
         if health.is_healthy() {
             inbox.check_consumers(&mut health).await?;
-inbox.check_clock(&mut health).await;
+            inbox.check_clock(&mut health).await;
         }
         health
     } else {

@@ -36,7 +36,11 @@ pub(super) async fn law(cx: &Context) -> Check {
 /// Checks a result that is too long to print.
 fn expect_all<T: PartialEq>(consumer: &Consumer, method: &str, got: &[T], expected: &[T]) -> Check {
     consumer.cx.step(format!("called `{method}`"));
-    let right = got.iter().zip(expected).take_while(|(got, expected)| got == expected).count();
+    let right = got
+        .iter()
+        .zip(expected)
+        .take_while(|(got, expected)| got == expected)
+        .count();
     let found = format!("{}, of which the first {right} are right", got.len());
     expect(got == expected, format!("{} results", expected.len()), found).because(&stops(method))
 }
@@ -46,7 +50,12 @@ fn expect_count(method: &str, got: Result<u64>, expected: usize) -> Check {
         Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
         got => {
             let got = got?;
-            expect(got == expected as u64, format!("{expected} messages after `{method}`"), got).because(&stops(method))
+            expect(
+                got == expected as u64,
+                format!("{expected} messages after `{method}`"),
+                got,
+            )
+            .because(&stops(method))
         }
     }
 }
@@ -64,7 +73,12 @@ fn sorted<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
 async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
     let (store, group) = (consumer.pending()?, &consumer.group);
     let length = cx.scale(MANY, 10_030);
-    let announce = || cx.case(format!("{length} messages of a key whose first is not due, and one of another key"), UNKNOWN);
+    let announce = || {
+        cx.case(
+            format!("{length} messages of a key whose first is not due, and one of another key"),
+            UNKNOWN,
+        );
+    };
     announce();
     let mut messages = consumer.messages(&vec![Some("busy"); length]);
     messages.extend(consumer.messages(&[Some("free")]));
@@ -80,13 +94,26 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
     expect_count("count_pending", Ok(waiting), ids.len())?;
     pages(consumer, &sorted(ids.clone())).await?;
     if can_test(Law::Scan, cx) {
-        let queue = KeyQueue { first: ids[0], length: length as u64 };
-        expect_all(consumer, "queues", &cx.retry(|| store.queues(group, None, 9)).await?, &[queue])?;
+        let queue = KeyQueue {
+            first: ids[0],
+            length: length as u64,
+        };
+        expect_all(
+            consumer,
+            "queues",
+            &cx.retry(|| store.queues(group, None, 9)).await?,
+            &[queue],
+        )?;
     }
     let mut keys: Vec<String> = (1..cx.fit(MANY)).map(|number| number.to_string()).collect();
     keys.push("free".into());
     let mut tx = consumer.begin().await?;
-    expect_all(consumer, "blocked_keys", &store.blocked_keys(&mut tx, group, &keys).await?, &["free".into()])?;
+    expect_all(
+        consumer,
+        "blocked_keys",
+        &store.blocked_keys(&mut tx, group, &keys).await?,
+        &["free".into()],
+    )?;
     consumer.rollback(tx).await?;
     let taken = consumer.take_batch(Take::new(2, LONG).per_key(2)).await?;
     expect_all(consumer, "take_batch", &ids_of(&taken), &ids[length..])?;
@@ -100,7 +127,9 @@ async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
     let (cx, store, group) = (&consumer.cx, consumer.pending()?, &consumer.group);
     let mut listed = Vec::new();
     while listed.len() <= ids.len() {
-        let page = cx.retry(|| store.list_pending(group, Some(Waiting), listed.last(), 1_000)).await?;
+        let page = cx
+            .retry(|| store.list_pending(group, Some(Waiting), listed.last(), 1_000))
+            .await?;
         if page.is_empty() {
             break;
         }
@@ -112,11 +141,22 @@ async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
     }
     let mut scanned = Vec::new();
     for _ in 0..ids.len().div_ceil(1_025) {
-        let page = cx.retry(|| store.scan_pending(group, ScanPage::new(None, scanned.last(), 1_025))).await?;
-        expect_count("scan_pending", Ok(page.len() as u64), (ids.len() - scanned.len()).min(1_025))?;
+        let page = cx
+            .retry(|| store.scan_pending(group, ScanPage::new(None, scanned.last(), 1_025)))
+            .await?;
+        expect_count(
+            "scan_pending",
+            Ok(page.len() as u64),
+            (ids.len() - scanned.len()).min(1_025),
+        )?;
         scanned.extend(page);
     }
-    expect_all(consumer, "scan_pending", &sorted(scanned.iter().map(|one| one.pending.message.id)), ids)?;
+    expect_all(
+        consumer,
+        "scan_pending",
+        &sorted(scanned.iter().map(|one| one.pending.message.id)),
+        ids,
+    )?;
     let mut visited = Vec::new();
     let mut visit = |pending: &PendingMessage| visited.push(pending.message.id);
     store.visit_pending(group, SystemTime::UNIX_EPOCH, &mut visit).await?;
@@ -132,7 +172,10 @@ async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
         consumer.claim_batch(&mut tx, batch).await?;
         consumer.commit(tx).await?;
     }
-    cx.case(format!("{MANY} records behind those of {} pending messages", pending.len()), stops("purge"));
+    cx.case(
+        format!("{MANY} records behind those of {} pending messages", pending.len()),
+        stops("purge"),
+    );
     tokio::time::sleep(Duration::from_millis(2)).await;
     if can_test(Law::CountOld, cx) {
         expect_count("count_old", store.count_old(group, NOW).await, MANY)?;
@@ -144,7 +187,7 @@ async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
         }
     }
     purge(consumer, Purge::everything()).await?;
-    let sample = |ids: &[MessageId]| Vec::from_iter(places().map(|place| ids[place]));
+    let sample = |ids: &[MessageId]| places().map(|place| ids[place]).collect::<Vec<_>>();
     consumer.expect_records(&sample(&done), 0).await?;
     consumer.expect_records(&sample(pending), places().count()).await
 }
@@ -166,20 +209,37 @@ fn spread<T: Copy>(real: &[T], absent: impl FnMut() -> T) -> Vec<T> {
 async fn batches(cx: &Context, consumer: &Consumer) -> Check {
     let (store, group) = (consumer.pending()?, &consumer.group);
     let count = places().count();
-    cx.case(format!("batches of {MANY}, of which the {count} at round numbers exist"), UNKNOWN);
+    cx.case(
+        format!("batches of {MANY}, of which the {count} at round numbers exist"),
+        UNKNOWN,
+    );
     let messages = consumer.messages(&vec![None; count]);
     let answers = spread(&vec![true; count], || false);
     consumer.park_all(&due(&messages)).await?;
 
     let leases = take_all(consumer, "park_batch").await?;
-    expect_all(consumer, "renew_batch", &cx.retry(|| store.renew_batch(group, &leases, LONG)).await?, &answers)?;
-    expect_all(consumer, "release_batch", &cx.retry(|| store.release_batch(group, &leases)).await?, &answers)?;
+    expect_all(
+        consumer,
+        "renew_batch",
+        &cx.retry(|| store.renew_batch(group, &leases, LONG)).await?,
+        &answers,
+    )?;
+    expect_all(
+        consumer,
+        "release_batch",
+        &cx.retry(|| store.release_batch(group, &leases)).await?,
+        &answers,
+    )?;
     let leases = take_all(consumer, "release_batch").await?;
-    let postponed = cx.retry(|| store.postpone_batch(group, &leases, POSTPONED, HOUR)).await?;
+    let postponed = cx
+        .retry(|| store.postpone_batch(group, &leases, POSTPONED, HOUR))
+        .await?;
     expect_all(consumer, "postpone_batch", &postponed, &answers)?;
     let shown: Vec<Revision> = messages.iter().map(Revision::from).collect();
     let shown = spread(&shown, || Revision::from(&consumer.message(cx.new_id(), Waiting)));
-    let retried = cx.retry(|| store.change_batch(group, PendingChange::Retry, &shown)).await?;
+    let retried = cx
+        .retry(|| store.change_batch(group, PendingChange::Retry, &shown))
+        .await?;
     expect_all(consumer, "change_batch", &retried, &answers)?;
 
     let leases = take_all(consumer, "change_batch").await?;
@@ -193,7 +253,11 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
     };
     expect_all(consumer, "settle_batch", &settled, &answers[..fitting])?;
     cx.retry(|| consumer.store.finish_batch(group, &leases)).await?;
-    expect_count("finish_batch", Ok(cx.retry(|| store.count_pending(group)).await?.running), 0)
+    expect_count(
+        "finish_batch",
+        Ok(cx.retry(|| store.count_pending(group)).await?.running),
+        0,
+    )
 }
 
 /// Takes the messages that `method` has made due, and [spreads](spread) their leases.

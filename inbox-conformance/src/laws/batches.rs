@@ -24,7 +24,10 @@ async fn empty(cx: &Context, consumer: &Consumer) -> Check {
 async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
     let ids = cx.new_ids(cx.fit(20));
     cx.case(
-        format!("a batch of {} messages, of which every third was processed before", ids.len()),
+        format!(
+            "a batch of {} messages, of which every third was processed before",
+            ids.len()
+        ),
         "the answers are in the database's order instead of the batch's, so the wrong messages are skipped",
     );
     let done: Vec<MessageId> = ids.iter().copied().step_by(3).collect();
@@ -72,7 +75,10 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
 /// Two consumers process the same batch at the same time.
 async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
-        format!("two consumers that process the same batches of {} messages at once", cx.fit(30)),
+        format!(
+            "two consumers that process the same batches of {} messages at once",
+            cx.fit(30)
+        ),
         "the store locks messages in a different order than the batch's, or looks for records before it inserts them",
     );
     for _ in 0..cx.scale(10, 300) {

@@ -64,7 +64,13 @@ pub(super) async fn law(cx: &Context) -> Check {
                 let consumer = form.of_group(&format!("durations {}", cases.len()));
                 cx.case(format!("a message that goes through {history:?}"), UNKNOWN);
                 let lease = consumer.go_through(&history, no_lease(cx.new_id())).await?;
-                cases.push(Case { consumer, history: history.clone(), operation, duration, lease });
+                cases.push(Case {
+                    consumer,
+                    history: history.clone(),
+                    operation,
+                    duration,
+                    lease,
+                });
             }
         }
     }
@@ -100,7 +106,10 @@ impl Case {
     fn announce(&self) {
         let method = self.consumer.method_for(self.operation);
         self.consumer.cx.case(
-            format!("message {}, after {:?} and {:?}", self.lease.id, self.history, self.operation),
+            format!(
+                "message {}, after {:?} and {:?}",
+                self.lease.id, self.history, self.operation
+            ),
             format!("`{method}` counts from another time than now, such as the old end, or cuts its duration"),
         );
     }
@@ -112,7 +121,10 @@ impl Case {
         let has_worked = consumer.complete(self.operation, self.lease).await?.has_worked;
         expect(has_worked, "that the call changes the message", "a refusal").because(UNKNOWN)?;
         let after = consumer.now().await?;
-        let end = consumer.find_pending(self.lease.id).await?.and_then(|found| found.available_at);
+        let end = consumer
+            .find_pending(self.lease.id)
+            .await?
+            .and_then(|found| found.available_at);
         let allowed = before + self.duration - EARLY..after + self.duration + LATE;
         let got = end.map(|end| end.duration_since(before).unwrap_or_default());
         expect(
@@ -125,7 +137,9 @@ impl Case {
     async fn expect_over(&self, is_over: bool) -> Check {
         self.announce();
         let (consumer, side) = (&self.consumer, if is_over { "after" } else { "before" });
-        consumer.cx.step(format!("advanced the clock to shortly {side} the end, and asked for the message"));
+        consumer.cx.step(format!(
+            "advanced the clock to shortly {side} the end, and asked for the message"
+        ));
         let found = consumer.find_pending(self.lease.id).await?;
         let is_leased = found.is_some_and(|found| found.state == Leased);
         let request = if is_leased { Acquire(LONG) } else { Take };
@@ -137,7 +151,10 @@ impl Case {
 async fn ages(consumer: &Consumer) -> Check {
     for age in DURATIONS.into_iter().filter(|age| *age > MARGIN) {
         let (cx, id) = (&consumer.cx, consumer.cx.new_id());
-        cx.case(format!("a record shortly before and after the age of {age:?}"), "`purge` cuts or rounds the age");
+        cx.case(
+            format!("a record shortly before and after the age of {age:?}"),
+            "`purge` cuts or rounds the age",
+        );
         consumer.process_all(&[id]).await?;
         for (time, records) in [(age.saturating_sub(MARGIN), 1), (2 * MARGIN, 0)] {
             consumer.try_advance_clock(time).await?;

@@ -184,12 +184,14 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
 
 async fn large(cx: &Context, consumer: &Consumer) -> Check {
     let count = cx.fit(cx.scale(1_100, 20_000));
-let gap = count.div_ceil(2).min(100);
+    let gap = count.div_ceil(2).min(100);
     cx.case(
         format!("a batch of {count} messages, of which one in {gap} is due and has one ordering key"),
         "the statement has a limit, or the parts of a batch are stored in another order",
     );
-    let keys: Vec<_> = (0..count).map(|place| (place % gap == gap - 1).then_some("a")).collect();
+    let keys: Vec<_> = (0..count)
+        .map(|place| (place % gap == gap - 1).then_some("a"))
+        .collect();
     let messages = consumer.messages(&keys);
     let delay = |message: &PendingMessage| if message.ordering_key.is_some() { NOW } else { HOUR };
     let batch: Vec<_> = messages.iter().map(|message| (message, delay(message))).collect();

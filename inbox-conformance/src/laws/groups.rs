@@ -86,18 +86,19 @@ async fn distinct(cx: &Context, case: String, keys: Vec<(Consumer, MessageId)>) 
     );
     let store = &keys[0].0;
     for expected in ["New", "Duplicate"] {
-for batch in cx.batches(&keys) {
-        let mut tx = store.begin().await?;
-        cx.step(format!("claimed {} of them", batch.len()));
-        for (consumer, id) in batch {
-            let claim = answer(&consumer.try_claim(&mut tx, (*id).into()).await?);
-            expect(
-                claim == expected,
-                format!("{expected} for {}", consumer.key(*id)),
-                claim,
-            )?;
+        for batch in cx.batches(&keys) {
+            let mut tx = store.begin().await?;
+            cx.step(format!("claimed {} of them", batch.len()));
+            for (consumer, id) in batch {
+                let claim = answer(&consumer.try_claim(&mut tx, (*id).into()).await?);
+                expect(
+                    claim == expected,
+                    format!("{expected} for {}", consumer.key(*id)),
+                    claim,
+                )?;
+            }
+            store.commit(tx).await?;
         }
-        store.commit(tx).await?;}
     }
     cx.step("looked up each record");
     for (consumer, id) in &keys {

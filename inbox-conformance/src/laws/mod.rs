@@ -5,9 +5,6 @@ use crate::context::{Check, Context};
 
 mod answers;
 mod backlogs;
-mod durations;
-mod sizes;
-mod tokens;
 mod bad_input;
 mod batches;
 mod blocking;
@@ -17,6 +14,7 @@ mod checkpoints;
 mod clock;
 mod count_old;
 mod dead_letters;
+mod durations;
 mod early_end;
 mod enqueue;
 mod enqueue_batch;
@@ -53,6 +51,7 @@ mod same_transaction;
 mod scan;
 mod settle;
 mod setup;
+mod sizes;
 mod statistics;
 mod take;
 mod take_batch;
@@ -61,6 +60,7 @@ mod take_together;
 pub(crate) mod time;
 mod timers;
 mod together;
+mod tokens;
 mod upgrade;
 mod usable;
 
@@ -136,12 +136,12 @@ async fn run(law: Law, cx: &Context) -> Check {
         Law::Races => races::law(cx).await,
         Law::Model => model::law(cx).await,
         Law::KeyValue => key_value::law(cx).await,
-Law::Tokens => tokens::law(cx).await,
-Law::Durations => durations::law(cx).await,
-Law::Sizes => sizes::law(cx).await,
-Law::Backlogs => backlogs::law(cx).await,
-Law::Time => time::law(cx).await,
-Law::Network => network::law(cx).await,
+        Law::Tokens => tokens::law(cx).await,
+        Law::Durations => durations::law(cx).await,
+        Law::Sizes => sizes::law(cx).await,
+        Law::Backlogs => backlogs::law(cx).await,
+        Law::Time => time::law(cx).await,
+        Law::Network => network::law(cx).await,
     }
 }
 
@@ -162,7 +162,16 @@ pub(crate) fn can_test(law: Law, cx: &Context) -> bool {
 pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
     !matches!(
         law,
-        Law::Tokens | Law::Durations | Law::Sizes | Law::Backlogs | Law::Replace | Law::Timers | Law::KeyValue | Law::Upgrade | Law::EarlyEnd | Law::Network
+        Law::Tokens
+            | Law::Durations
+            | Law::Sizes
+            | Law::Backlogs
+            | Law::Replace
+            | Law::Timers
+            | Law::KeyValue
+            | Law::Upgrade
+            | Law::EarlyEnd
+            | Law::Network
     ) && cx.fixture().promises(law)
 }
 
@@ -214,8 +223,8 @@ const fn builds_on(law: Law) -> &'static [Law] {
         | Law::Listen => &[Law::TakeBatch, Law::Enqueue, Law::BusyKeys],
         Law::Restore => &[Law::Changes],
         Law::Races | Law::Model => &[Law::TakeBatch, Law::BusyKeys, Law::Retention],
-Law::Tokens | Law::Durations => &[Law::Model],
-Law::Sizes | Law::Backlogs => &[Law::Limits],
+        Law::Tokens | Law::Durations => &[Law::Model],
+        Law::Sizes | Law::Backlogs => &[Law::Limits],
         Law::Timers => &[Law::Replace],
         Law::CountOld => &[Law::Purge],
         _ => &[],

@@ -98,7 +98,10 @@ impl Network {
         };
         for after_requests in 0..shape.most_requests {
             let (ids, number) = (cx.new_ids(shape.messages), after_requests + 1);
-            cx.case(format!("a transaction of {} message(s), whose connection breaks", ids.len()), UNKNOWN);
+            cx.case(
+                format!("a transaction of {} message(s), whose connection breaks", ids.len()),
+                UNKNOWN,
+            );
             cx.step(format!("claimed them, and wrote {} effect(s)", shape.early_effects));
             let tx = cx.retry(|| self.begin(shape, &ids)).await?;
             cx.step(format!(
@@ -123,7 +126,10 @@ impl Network {
     async fn begin(&self, shape: Shape, ids: &[MessageId]) -> Result<Tx> {
         let (mut tx, _) = claim(&self.behind_proxy, ids).await?;
         for _ in 0..shape.early_effects {
-            self.behind_proxy.store.write_effect(&mut tx, &effect_of(ids[0])).await?;
+            self.behind_proxy
+                .store
+                .write_effect(&mut tx, &effect_of(ids[0]))
+                .await?;
         }
         Ok(tx)
     }
@@ -158,8 +164,12 @@ impl Network {
         match result {
             Ok(()) => expect(is_stored, "all, after Ok", found)
                 .because("commit returns Ok although its outcome is unknown; return `OutcomeUnknown`"),
-            Err(error) if is_stored => expect(error.kind() == ErrorKind::OutcomeUnknown, "nothing, after that error", found)
-                .because("a commit without an answer counts as rolled back; return `OutcomeUnknown`"),
+            Err(error) if is_stored => expect(
+                error.kind() == ErrorKind::OutcomeUnknown,
+                "nothing, after that error",
+                found,
+            )
+            .because("a commit without an answer counts as rolled back; return `OutcomeUnknown`"),
             Err(error) => expect(error.is_retryable(), "a retryable error", answer)
                 .because("a broken connection is neither `Unavailable` nor `OutcomeUnknown`, so it uses an attempt"),
         }
@@ -177,10 +187,16 @@ impl Network {
 async fn claim(consumer: &Consumer, ids: &[MessageId]) -> Result<(Tx, Vec<Claim>)> {
     let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
     let mut tx = consumer.store.begin().await?;
-    let claims = consumer.store.try_claim_batch(&mut tx, &consumer.group, &deliveries).await?;
+    let claims = consumer
+        .store
+        .try_claim_batch(&mut tx, &consumer.group, &deliveries)
+        .await?;
     if claims.iter().any(Claim::is_in_flight) {
         consumer.store.rollback(tx).await?;
-        return Err(Error::new(ErrorKind::InFlight, "the broken transaction still has its claims"));
+        return Err(Error::new(
+            ErrorKind::InFlight,
+            "the broken transaction still has its claims",
+        ));
     }
     Ok((tx, claims))
 }

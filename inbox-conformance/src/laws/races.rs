@@ -10,8 +10,8 @@ use inbox_core::{ErrorKind, MessageId};
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, describe, expect};
 use crate::operation::Operation::{
-    self, Acquire, Block, Cancel, Discard, Fail, Forget, Park, Postpone, Purge, Release, Renew, Repair,
-    Restore, Retry, Settle, Take, TakeFor,
+    self, Acquire, Block, Cancel, Discard, Fail, Forget, Park, Postpone, Purge, Release, Renew, Repair, Restore, Retry,
+    Settle, Take, TakeFor,
 };
 use crate::operation::{Stored, model, no_lease};
 use crate::pending::{ENDED, HOUR, LONG};
@@ -26,11 +26,11 @@ const STATES: [(&[Operation], &[Operation]); 6] = [
             Settle,
             Cancel,
             Take,
-Renew(LONG),
+            Renew(LONG),
             Fail(Some(HOUR)),
             Fail(None),
             Release,
-Postpone(HOUR),
+            Postpone(HOUR),
             Block,
         ],
     ),
@@ -45,7 +45,7 @@ Postpone(HOUR),
             Settle,
             Park(Waiting, true),
             Acquire(LONG),
-Renew(LONG),
+            Renew(LONG),
             Fail(Some(HOUR)),
             Release,
             Purge,

@@ -67,8 +67,15 @@ async fn ages(consumer: &Consumer) -> Check<RecordAges> {
 async fn expect_hours(consumer: &Consumer, oldest: u32, newest: u32) -> Check {
     let ages = ages(consumer).await?;
     let is_near = |age: Duration, hours: u32| age.abs_diff(hours * HOUR) < HOUR / 2;
-    let age = consumer.cx.retry(|| consumer.store.newest_record_age(&consumer.group)).await?;
-    expect(is_near(age, newest), format!("{newest} h from `newest_record_age`"), format!("{age:?}"))?;
+    let age = consumer
+        .cx
+        .retry(|| consumer.store.newest_record_age(&consumer.group))
+        .await?;
+    expect(
+        is_near(age, newest),
+        format!("{newest} h from `newest_record_age`"),
+        format!("{age:?}"),
+    )?;
     expect(
         is_near(ages.oldest, oldest) && is_near(ages.newest, newest),
         format!("the oldest is {oldest} h old, and the newest {newest} h"),

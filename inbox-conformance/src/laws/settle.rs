@@ -13,6 +13,9 @@ pub(super) async fn law(cx: &Context) -> Check {
     with_the_effects(cx, &one).await?;
     while_others_take(cx, &one, &other).await?;
     by_the_holder(cx, &one, &other).await?;
+    for commits in [true, false] {
+        renewed_beside_a_handler(cx, &one.of_group(&format!("beside {commits}")), commits).await?;
+    }
     renewed_in_time(cx, &one.of_group("renewed")).await
 }
 
@@ -115,6 +118,32 @@ async fn by_the_holder(cx: &Context, one: &Consumer, other: &Consumer) -> Check 
     other.change(Change::Fail(lease, Some(HOUR)), true).await?;
     other.expect_lost(lease).await?;
     other.expect_pending(id, PendingState::Waiting, 2).await.map(drop)
+}
+
+async fn renewed_beside_a_handler(cx: &Context, consumer: &Consumer, commits: bool) -> Check {
+    cx.case(
+        "a valid and a lost lease, which are renewed while the transaction of another message is open",
+        "a renewal that is left to the open transaction is never written, or its token is not compared",
+    );
+    let lost = taken(consumer, cx.new_id(), ENDED).await?;
+    consumer.take_only(lost.id, LONG).await?;
+    let valid = taken(consumer, cx.new_id(), HOUR).await?;
+    let mut tx = consumer.begin().await?;
+    consumer.claim_new(&mut tx, cx.new_id()).await?;
+    let holder = consumer.clone();
+    let mut renewals = Tasks::start([async move {
+        holder.change(Change::Renew(valid), true).await?;
+        holder.change(Change::Renew(lost), false).await
+    }]);
+    renewals.within(5 * cx.head_start()).await?;
+    if commits {
+        consumer.try_commit(tx).await?;
+    } else {
+        consumer.rollback(tx).await?;
+    }
+    renewals.join().await?;
+    consumer.try_advance_clock(2 * HOUR).await?;
+    consumer.take_these(&[], LONG).await.map(drop)
 }
 
 async fn renewed_in_time(cx: &Context, consumer: &Consumer) -> Check {

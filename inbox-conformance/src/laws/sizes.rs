@@ -27,7 +27,13 @@ pub(super) async fn law(cx: &Context) -> Check {
             }
         }
     }
-    let writers = [(&batch, Delay(NOW)), (&single, Enqueue(NOW)), (&batch, Enqueue(NOW)), (&single, Set(NOW)), (&single, Repair)];
+    let writers = [
+        (&batch, Delay(NOW)),
+        (&single, Enqueue(NOW)),
+        (&batch, Enqueue(NOW)),
+        (&single, Set(NOW)),
+        (&single, Repair),
+    ];
     for bytes in [256, 65_535, 65_536, 262_145] {
         for (consumer, operation) in writers {
             if !lacking.contains(operation) {
@@ -55,13 +61,20 @@ async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check
     let call = || async {
         match operation {
             Fail(retry_after) => store.fail(&key, lease.token, &text, retry_after).await.map(drop),
-            Postpone(delay) => store.postpone_batch(&consumer.group, &[lease], &text, delay).await.map(drop),
+            Postpone(delay) => store
+                .postpone_batch(&consumer.group, &[lease], &text, delay)
+                .await
+                .map(drop),
             _ => store.block(&key, lease.token, &text).await.map(drop),
         }
     };
     consumer.cx.retry(call).await?;
     let found = find(consumer, id).await?.error;
-    expect(found == text, "the same error", format!("another one, of {} bytes", found.len()))
+    expect(
+        found == text,
+        "the same error",
+        format!("another one, of {} bytes", found.len()),
+    )
 }
 
 async fn content(consumer: &Consumer, operation: Operation, bytes: usize) -> Check {
@@ -80,16 +93,25 @@ async fn content(consumer: &Consumer, operation: Operation, bytes: usize) -> Che
         Repair => drop(cx.retry(|| store.repair(&sent[0])).await?),
         Set(delay) => {
             let mut tx = consumer.begin().await?;
-            store.replace(&mut tx, &sent[0].key(), Some((&sent[0], Due::After(delay)))).await?;
+            store
+                .replace(&mut tx, &sent[0].key(), Some((&sent[0], Due::After(delay))))
+                .await?;
             consumer.commit(tx).await?;
         }
         _ => consumer.park_all(&[(&sent[0], NOW)]).await?,
     }
     cx.step("stored it, and took it");
     let taken = consumer.take_batch(inbox_core::Take::new(1, LONG)).await?.pop();
-    let (sent, got) = (&sent[0].message, taken.ok_or_else(|| Problem::new("a due message", "none"))?.message);
+    let (sent, got) = (
+        &sent[0].message,
+        taken.ok_or_else(|| Problem::new("a due message", "none"))?.message,
+    );
     let is_same = (&got.payload, &got.headers) == (&sent.payload, &sent.headers);
-    expect(is_same, "the same payload and headers", format!("others, with a payload of {} bytes", got.payload.len()))
+    expect(
+        is_same,
+        "the same payload and headers",
+        format!("others, with a payload of {} bytes", got.payload.len()),
+    )
 }
 
 async fn find(consumer: &Consumer, id: MessageId) -> Check<PendingMessage> {

@@ -37,7 +37,11 @@ pub(super) async fn law(cx: &Context) -> Check {
         .collect();
     let is_in_order = groups.is_sorted() || groups.is_sorted_by_key(|name| name.to_lowercase());
     let is_complete = groups.len() == expected.len() && expected.iter().all(|name| groups.contains(name));
-    expect(is_in_order && is_complete, format!("{expected:?}"), format!("{groups:?}"))?;
+    expect(
+        is_in_order && is_complete,
+        format!("{expected:?}"),
+        format!("{groups:?}"),
+    )?;
 
     cx.case(
         "7 records of a group, and later 3 more",

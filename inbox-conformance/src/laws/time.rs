@@ -37,8 +37,12 @@ async fn offset(consumer: &Consumer) -> Check {
     let time = consumer.now().await?;
     let is_near = (before - MOST_OFFSET..SystemTime::now() + MOST_OFFSET).contains(&time);
     let seconds = to_ticks(time, SECOND).saturating_sub(to_ticks(before, SECOND));
-    expect(is_near, "a difference of at most ten minutes", format!("{seconds:+} seconds"))
-        .because("the store's clock shows local time instead of UTC, is read in the wrong unit, or is not set")
+    expect(
+        is_near,
+        "a difference of at most ten minutes",
+        format!("{seconds:+} seconds"),
+    )
+    .because("the store's clock shows local time instead of UTC, is read in the wrong unit, or is not set")
 }
 
 async fn speed(consumer: &Consumer, tick: Duration) -> Check {
@@ -49,8 +53,12 @@ async fn speed(consumer: &Consumer, tick: Duration) -> Check {
     let least = inner.elapsed();
     let passed = consumer.now().await?.duration_since(first).unwrap_or_default();
     let allowed = least.mul_f64(0.95).saturating_sub(tick)..outer.elapsed().mul_f64(1.05) + tick;
-    expect(allowed.contains(&passed), format!("{allowed:.2?} between two records"), format!("{passed:.2?}"))
-        .because("the store's clock runs at the wrong speed, or stands still because it is read only once")
+    expect(
+        allowed.contains(&passed),
+        format!("{allowed:.2?} between two records"),
+        format!("{passed:.2?}"),
+    )
+    .because("the store's clock runs at the wrong speed, or stands still because it is read only once")
 }
 
 pub(crate) async fn is_coarse(consumer: &Consumer) -> Check<bool> {

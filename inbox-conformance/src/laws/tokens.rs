@@ -11,8 +11,8 @@ use crate::Law;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, UNKNOWN, expect};
 use crate::operation::Operation::{
-    self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Park, Postpone, Release, Renew, Repair, Restore, Retry,
-    Set, Settle, Take, TakeFor,
+    self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Park, Postpone, Release, Renew, Repair, Restore,
+    Retry, Set, Settle, Take, TakeFor,
 };
 use crate::operation::{Lacking, no_lease};
 use crate::pending::{ENDED, HOUR, LONG};
@@ -48,7 +48,10 @@ pub(super) async fn law(cx: &Context) -> Check {
             continue;
         }
         let (consumer, id) = (consumer.of_group(&format!("tokens {number}")), cx.new_id());
-        cx.case(format!("message {id} with its lease from {gain:?}, after {loss:?}"), UNKNOWN);
+        cx.case(
+            format!("message {id} with its lease from {gain:?}, after {loss:?}"),
+            UNKNOWN,
+        );
         let lost = consumer.go_through(gain, no_lease(id)).await?;
         consumer.go_through(loss, lost).await?;
         expect_refused(&consumer, lost, &lacking, "accepts a token that is out of date").await?;
@@ -57,7 +60,13 @@ pub(super) async fn law(cx: &Context) -> Check {
     cx.case("a running message, and tokens that it has never had", UNKNOWN);
     let lease = consumer.go_through(&[PARK, Take], no_lease(cx.new_id())).await?;
     for token in [lease.token + 1, lease.token ^ (1 << 32)] {
-        expect_refused(&consumer, Lease { token, ..lease }, &lacking, "does not compare tokens exactly").await?;
+        expect_refused(
+            &consumer,
+            Lease { token, ..lease },
+            &lacking,
+            "does not compare tokens exactly",
+        )
+        .await?;
     }
     expect_refused(&consumer.of_group("Tokens"), lease, &lacking, "ignores the group").await?;
     let id = cx.new_id();
@@ -86,7 +95,10 @@ async fn expect_refused(consumer: &Consumer, lease: Lease, lacking: &Lacking, mi
         }
         let method = consumer.method_for(operation);
         let cause = format!("`{method}` {mistake}");
-        cx.step(format!("{operation:?} with `{method}` for {key}, with the token {}", lease.token));
+        cx.step(format!(
+            "{operation:?} with `{method}` for {key}, with the token {}",
+            lease.token
+        ));
         let has_worked = consumer.complete(operation, lease).await?.has_worked;
         expect(!has_worked, "that the lease is not valid", "that it is").because(&cause)?;
         let after = cx.retry(read).await?;
@@ -98,7 +110,10 @@ async fn expect_refused(consumer: &Consumer, lease: Lease, lacking: &Lacking, mi
 /// An operator sees a message, which then runs and gets into the same state again.
 async fn revisions(consumer: &Consumer, round: &[Operation], lacking: &Lacking) -> Check {
     let (cx, lease) = (&consumer.cx, no_lease(consumer.cx.new_id()));
-    cx.case(format!("a message that was shown after {round:?}, and has done the same again"), UNKNOWN);
+    cx.case(
+        format!("a message that was shown after {round:?}, and has done the same again"),
+        UNKNOWN,
+    );
     consumer.go_through(&[&[PARK], round].concat(), lease).await?;
     let shown = consumer.find_pending(lease.id).await?;
     let shown = shown.ok_or_else(|| Problem::new("a pending message", "none"))?;

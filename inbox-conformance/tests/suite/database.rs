@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use inbox_conformance::KeyValueFixture;
-use inbox_key_value::{Entry, Error, ErrorKind, KeyValue, Result, Scan, Write, async_trait};
+use inbox_key_value::{Clock, Entry, Error, ErrorKind, KeyValue, Result, Scan, TransactionLimit, Write, async_trait};
 
 use crate::locks::{Locks, Owner};
 
@@ -19,31 +20,57 @@ pub(crate) enum Kind {
     OneWriter,
     /// A server that locks single keys.
     Locking,
+    /// It refuses transactions above its [`LIMIT`].
+    Limited,
     ReadCommitted,
     SnapshotIsolation,
     MissesAbsentKeys,
     SwallowsConflicts,
     CallsConflictsOutages,
     OrdersWithSign,
+    /// Scans miss the latest commit.
+    StaleScans,
+    /// By so many seconds.
+    ClockAhead(i64),
+    /// Of the real speed.
+    ClockPercent(u32),
+    ClockInSeconds,
 }
+
+/// Half as many keys as etcd allows.
+const LIMIT: TransactionLimit = TransactionLimit::new(64, 1_500_000);
 
 /// For each key, the number of the commit that has last written it, and its value.
 type Map = BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>;
 
 #[derive(Clone)]
-struct Database(Arc<Mutex<(u64, Map)>>, Kind, Arc<tokio::sync::Mutex<()>>);
+pub(crate) struct Database {
+    state: Arc<Mutex<(u64, Map)>>,
+    kind: Kind,
+    turn: Arc<tokio::sync::Mutex<()>>,
+    started: SystemTime,
+}
 
 #[derive(Default)]
-struct Tx {
+pub(crate) struct Tx {
     _turn: Option<tokio::sync::OwnedMutexGuard<()>>,
     /// The commit that each lock has seen.
     reads: BTreeMap<Vec<u8>, Option<u64>>,
-    writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    pub(crate) writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 impl Database {
+    pub(crate) fn new(kind: Kind) -> Self {
+        Self {
+            state: Arc::default(),
+            kind,
+            turn: Arc::default(),
+            started: SystemTime::now(),
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, (u64, Map)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -52,8 +79,8 @@ impl KeyValue for Database {
     type Tx = Tx;
 
     async fn begin(&self) -> Result<Tx> {
-        let turn = if matches!(self.1, Kind::OneWriter | Kind::EmbeddedOneWriter) {
-            Some(Arc::clone(&self.2).lock_owned().await)
+        let turn = if matches!(self.kind, Kind::OneWriter | Kind::EmbeddedOneWriter) {
+            Some(Arc::clone(&self.turn).lock_owned().await)
         } else {
             None
         };
@@ -82,18 +109,21 @@ impl KeyValue for Database {
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {
+        if self.kind == Kind::Limited && tx.reads.len().max(tx.writes.len()) > LIMIT.keys {
+            return Err(Error::new(ErrorKind::InvalidInput, "too many keys"));
+        }
         let (commits, map) = &mut *self.state();
         let mut changed = tx
             .reads
             .iter()
             .filter(|(key, seen)| map.get(*key).map(|(commit, _)| *commit) != **seen);
-        let has_conflict = changed.any(|(key, seen)| match self.1 {
+        let has_conflict = changed.any(|(key, seen)| match self.kind {
             Kind::ReadCommitted => false,
             Kind::SnapshotIsolation => tx.writes.contains_key(key),
             Kind::MissesAbsentKeys => seen.is_some(),
             _ => true,
         });
-        match self.1 {
+        match self.kind {
             _ if !has_conflict => {}
             Kind::SwallowsConflicts => return Ok(()),
             Kind::CallsConflictsOutages => return Err(Error::new(ErrorKind::Unavailable, "a conflict")),
@@ -108,15 +138,35 @@ impl KeyValue for Database {
         tokio::task::yield_now().await;
         let state = self.state();
         let entries = state.1.range(scan.keys.clone());
+        let entries = entries.filter(|(_, (commit, _))| self.kind != Kind::StaleScans || *commit < state.0);
         let mut entries = scan.select(entries.filter_map(|(key, (_, value))| Some((key.clone(), value.clone()?))));
-        if self.1 == Kind::OrdersWithSign && !scan.is_descending {
+        if self.kind == Kind::OrdersWithSign && !scan.is_descending {
             entries.sort_by_key(|(key, _)| key.iter().map(|byte| byte ^ 128).collect::<Vec<_>>());
         }
         Ok(entries)
     }
 
+    async fn clock(&self, _: Option<&mut Tx>) -> Result<Clock> {
+        let now = SystemTime::now();
+        let since = |start| now.duration_since(start).unwrap_or_default();
+        let time = match self.kind {
+            Kind::ClockAhead(seconds @ 0..) => now + Duration::from_secs(seconds.unsigned_abs()),
+            Kind::ClockAhead(seconds) => now - Duration::from_secs(seconds.unsigned_abs()),
+            Kind::ClockPercent(percent) => self.started + since(self.started) * percent / 100,
+            Kind::ClockInSeconds => {
+                SystemTime::UNIX_EPOCH + Duration::from_secs(since(SystemTime::UNIX_EPOCH).as_secs())
+            }
+            _ => now,
+        };
+        Ok(Clock::new(time, String::new()))
+    }
+
+    fn transaction_limit(&self) -> Option<TransactionLimit> {
+        (self.kind == Kind::Limited).then_some(LIMIT)
+    }
+
     fn is_embedded(&self) -> bool {
-        matches!(self.1, Kind::Embedded | Kind::EmbeddedOneWriter)
+        matches!(self.kind, Kind::Embedded | Kind::EmbeddedOneWriter)
     }
 }
 
@@ -157,7 +207,7 @@ impl KeyValue for Locking {
 }
 
 pub(crate) fn fixture(kind: Kind) -> KeyValueFixture {
-    let database = Database(Arc::default(), kind, Arc::default());
+    let database = Database::new(kind);
     if kind == Kind::Locking {
         let locks = Arc::default();
         return KeyValueFixture::new(move || ready(Ok(Locking(database.clone(), Arc::clone(&locks)))));

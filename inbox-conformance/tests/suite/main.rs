@@ -1,10 +1,13 @@
 //! Tests of the suite itself: it accepts correct stores, and finds the mistakes of broken ones.
 
 mod checkpoints;
+mod clocks;
 mod database;
 mod key_value;
+mod kinds;
 mod locks;
 mod memory;
+mod network;
 mod pending;
 mod report;
 mod store;
@@ -19,6 +22,10 @@ async fn failure_of(law: Law, mistake: Mistake, options: Options) -> Failure {
         Outcome::Failed(failure) => failure,
         other => panic!("`{law}` does not find {mistake:?}: {other:?}"),
     }
+}
+
+fn says_why(outcome: &Outcome, cause: &str) -> bool {
+    matches!(outcome, Outcome::Failed(failure) if failure.likely_cause.contains(cause))
 }
 
 macro_rules! broken_stores {
@@ -133,7 +140,11 @@ broken_stores! {
     settle_in_every_group: SettleIgnoresGroup breaks Settle, "ignores the group";
     fail_that_looks_first: FailLooksFirst breaks Races, "in two steps";
     postponed_with_a_stale_token: PostponeIgnoresToken breaks Postpone, "ignores a token";
-    stale_tokens_in_a_sequence: TokensAreNotCompared breaks Model, "not known";
+    stale_tokens_in_any_method: TokensAreNotCompared breaks Tokens, "a token that is out of date";
+    renewal_that_adds_to_the_old_end: RenewalAddsToOldEnd breaks Durations, "`renew` counts from another time";
+    settle_that_drops_the_fingerprint: SettleDropsFingerprint breaks Model, "leaves the wrong fingerprint";
+    retry_in_every_group: RetryIgnoresGroup breaks Model, "ignores the group";
+    release_that_changes_more: ReleaseCountsAttempt breaks Model, "leaves the wrong attempts";
     take_that_gives_up: TakeLooksAtFewRows breaks Limits, "starves";
     keys_that_are_cut: KeysAreCut breaks Limits, "keys are cut";
     promised_ages: LacksWhatItPromises breaks RecordAges, "not implemented or not forwarded";
@@ -141,11 +152,13 @@ broken_stores! {
 
 #[test]
 fn each_law_finds_a_mistake() {
-    // The module `key_value` has broken databases for these.
-    for law in Law::ALL
-        .iter()
-        .filter(|law| !matches!(law, Law::KeyValue | Law::Timers))
-    {
+    // The modules `key_value`, `clocks`, `network` and `kinds` have broken stores for these.
+    for law in Law::ALL.iter().filter(|law| {
+        !matches!(
+            law,
+            Law::KeyValue | Law::Timers | Law::Time | Law::Network | Law::Sizes | Law::Backlogs
+        )
+    }) {
         assert!(BROKEN.contains(law), "no broken store for `{law}`");
     }
 }

@@ -5,22 +5,11 @@ use std::time::Duration;
 use inbox_conformance::async_trait;
 use inbox_core::store::Due;
 use inbox_core::{
-    Acquired, ConsumerGroup, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
-    Transactions, Upkeep,
+    Acquired, Checkpoints, ConsumerGroup, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result,
+    Take, Transactions, Upkeep,
 };
 
 use crate::store::{Mistake, Store, Tx};
-
-impl Store {
-    /// Returns the token that the store compares with the message's current one.
-    async fn token(&self, key: &Key, token: i64) -> Result<i64> {
-        if self.mistake != Mistake::TokensAreNotCompared {
-            return Ok(token);
-        }
-        let current = self.memory.find_pending(key).await?;
-        Ok(current.map_or(token, |current| current.message.token))
-    }
-}
 
 #[async_trait]
 impl Pending for Store {
@@ -39,6 +28,16 @@ impl Pending for Store {
                     self.memory.settle(tx.open()?, &message.key(), token).await?;
                 }
             }
+            Mistake::ParksAfterFailedLease => {
+                // So that a `fail` at the same time comes first.
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                let current = self.memory.find_pending(&message.key()).await?;
+                if let Some(failed) = current.filter(|current| !current.error.is_empty()) {
+                    self.memory
+                        .settle(tx.open()?, &failed.key(), failed.message.token)
+                        .await?;
+                }
+            }
             Mistake::PayloadIsText => {
                 let text = String::from_utf8_lossy(&message.message.payload).into_owned();
                 message.message.payload = text.into_bytes();
@@ -47,13 +46,15 @@ impl Pending for Store {
             Mistake::KeysAreCut => message.ordering_key.iter_mut().for_each(|key| key.truncate(255)),
             _ => {}
         }
-        self.memory.park(tx.open()?, &message, delay).await
+        self.memory
+            .park(tx.open()?, &message, self.duration("park", delay))
+            .await
     }
 
     async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
         let lease = match self.mistake {
             Mistake::TakeDoesNotLease => Duration::ZERO,
-            _ => lease,
+            _ => self.duration("take", lease),
         };
         if self.mistake == Mistake::TakeLooksAtFewRows && self.memory.count_pending(group).await?.waiting > 100 {
             return Ok(Vec::new());
@@ -67,7 +68,7 @@ impl Pending for Store {
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
         let looked = self.memory.find(key).await?;
-        match self.memory.acquire(key, lease).await? {
+        match self.memory.acquire(key, self.duration("acquire", lease)).await? {
             Acquired::Duplicate(_) if looked.is_none() && self.mistake == Mistake::AcquireLooksFirst => {
                 let (id, token, attempt) = (key.id(), 1, 1);
                 Ok(Acquired::Leased(Lease { id, token, attempt }))
@@ -77,7 +78,7 @@ impl Pending for Store {
     }
 
     async fn settle(&self, tx: &mut Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        let token = self.token(key, token).await?;
+        let token = self.token("settle", key, token).await?;
         if self.mistake == Mistake::SettleCommitsAlone {
             let mut own = self.memory.begin().await?;
             let settled = self.memory.settle(&mut own, key, token).await?;
@@ -96,7 +97,11 @@ impl Pending for Store {
                     .await?;
             }
         }
-        self.memory.settle(tx.open()?, key, token).await
+        let settled = self.memory.settle(tx.open()?, key, token).await?;
+        if self.mistake == Mistake::SettleDropsFingerprint && settled == Some(PendingState::Running) {
+            self.without_fingerprint.lock().await.push(key.clone());
+        }
+        Ok(settled)
     }
 
     fn can_replace(&self) -> bool {
@@ -123,7 +128,7 @@ impl Pending for Store {
         delay: Duration,
     ) -> Result<Vec<bool>> {
         let mut postponed = Vec::new();
-        for &(mut lease) in leases {
+        for &(mut lease) in self.batch("postpone_batch", leases) {
             let key = Key::new(group.clone(), lease.id);
             if self.mistake == Mistake::PostponeIgnoresToken {
                 lease.token = self
@@ -143,9 +148,20 @@ impl Pending for Store {
     async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
         let lease = match self.mistake {
             Mistake::RenewalDoesNotExtend => Duration::ZERO,
-            _ => lease,
+            Mistake::RenewalAddsToOldEnd => {
+                let end = self
+                    .memory
+                    .find_pending(key)
+                    .await?
+                    .and_then(|found| found.available_at);
+                let now = self.memory.read_checkpoints(key.group(), "").await?.now;
+                lease + end.and_then(|end| end.duration_since(now).ok()).unwrap_or_default()
+            }
+            _ => self.duration("renew", lease),
         };
-        self.memory.renew(key, self.token(key, token).await?, lease).await
+        self.memory
+            .renew(key, self.token("renew", key, token).await?, lease)
+            .await
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
@@ -165,10 +181,15 @@ impl Pending for Store {
         }
         let retry_after = match self.mistake {
             Mistake::PostponeIgnoresDelay => Some(Duration::ZERO),
-            _ => retry_after,
+            _ => retry_after.map(|delay| self.duration("fail", delay)),
         };
         self.memory
-            .fail(key, self.token(key, token).await?, error, retry_after)
+            .fail(
+                key,
+                self.token("fail", key, token).await?,
+                self.error("fail", error),
+                retry_after,
+            )
             .await
     }
 
@@ -176,23 +197,35 @@ impl Pending for Store {
         match self.mistake {
             Mistake::ReleaseCountsAttempt => self.memory.fail(key, token, "", Some(Duration::ZERO)).await,
             Mistake::ReleaseStallsKey => self.memory.fail(key, token, "", Some(Duration::MAX)).await,
-            _ => self.memory.release(key, self.token(key, token).await?).await,
+            _ => self.memory.release(key, self.token("release", key, token).await?).await,
         }
     }
 
     fn can_block_keys(&self) -> bool {
-        matches!(self.mistake, Mistake::BlockOnlyFails | Mistake::BlockingCountsAsWaiting)
+        matches!(
+            self.mistake,
+            Mistake::BlockOnlyFails
+                | Mistake::BlockingCountsAsWaiting
+                | Mistake::IgnoresToken(_)
+                | Mistake::CutsError(_)
+        )
     }
 
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
         match self.mistake {
             Mistake::BlockOnlyFails => self.memory.fail(key, token, error, None).await,
-            _ => self.memory.block(key, token, error).await,
+            _ => {
+                self.memory
+                    .block(key, self.token("block", key, token).await?, self.error("block", error))
+                    .await
+            }
         }
     }
 
     async fn blocked_keys(&self, tx: &mut Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-        self.memory.blocked_keys(tx.open()?, group, keys).await
+        self.memory
+            .blocked_keys(tx.open()?, group, self.batch("blocked_keys", keys))
+            .await
     }
 
     async fn retry(&self, key: &Key) -> Result<bool> {
@@ -201,6 +234,11 @@ impl Pending for Store {
             let mut own = self.memory.begin().await?;
             self.memory.park(&mut own, &dead, Duration::ZERO).await?;
             self.memory.commit(own).await?;
+        }
+        if self.mistake == Mistake::RetryIgnoresGroup {
+            for other in self.memory.groups().await? {
+                self.memory.retry(&Key::new(other, key.id())).await?;
+            }
         }
         self.memory.retry(key).await
     }
@@ -223,7 +261,7 @@ impl Pending for Store {
 
     async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
         let mut repaired = repaired.clone();
-        repaired.message.token = self.token(&repaired.key(), repaired.message.token).await?;
+        repaired.message.token = self.token("repair", &repaired.key(), repaired.message.token).await?;
         self.memory.repair(&repaired).await
     }
 
@@ -290,7 +328,7 @@ impl Pending for Store {
         leases: &[Lease],
     ) -> Result<Vec<Option<PendingState>>> {
         let mut settled = Vec::new();
-        for lease in leases {
+        for lease in self.batch("settle_batch", leases) {
             settled.push(self.settle(tx, &Key::new(group.clone(), lease.id), lease.token).await?);
         }
         if self.mistake == Mistake::SettlesBackwards {

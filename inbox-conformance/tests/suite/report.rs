@@ -26,6 +26,10 @@ async fn correct_store_passes_on_one_thread() {
     let report = report_of(Mistake::None, Options::new().backlogs(1, 250)).await;
     assert!(report.is_conforming(), "{report}");
     assert_prints(&report, "\nbatches          passed in ");
+    assert_prints(
+        &report,
+        "\nnetwork          does not apply: the fixture names no server, so cut connections were not tested",
+    );
 
     assert_eq!(report.support(Capability::PendingMessages), Some(Support::Passed));
     assert_eq!(report.support(Capability::BlockingKeys), Some(Support::Absent));
@@ -60,7 +64,10 @@ async fn store_with_only_the_required_methods_conforms_and_lacks_every_capabilit
     assert_eq!(backlogs(&report), [(Work::ClaimAndCommit, 10, 20)]);
     // So every law that a store may skip belongs to a capability, or needs another fixture.
     let skipped = report.laws().iter().filter(|law| law.outcome != Outcome::Passed);
-    for law in skipped.map(|law| law.law).filter(|law| *law != Law::KeyValue) {
+    for law in skipped
+        .map(|law| law.law)
+        .filter(|law| !matches!(law, Law::KeyValue | Law::Network))
+    {
         assert!(!required_laws().contains(&law), "{law}");
     }
 }

@@ -90,6 +90,16 @@ pub(crate) enum Mistake {
     PostponeIgnoresToken,
     TakeLooksAtFewRows,
     KeysAreCut,
+    RenewalAddsToOldEnd,
+    SettleDropsFingerprint,
+    RetryIgnoresGroup,
+    /// This and the next three are in the method with this name.
+    IgnoresToken(&'static str),
+    CutsDuration(&'static str),
+    CutsError(&'static str),
+    CutsBatch(&'static str),
+    /// The contract allows this.
+    ParksAfterFailedLease,
     /// Promises what the laws recommend, but has only the default methods.
     BreaksPromises,
     /// Promises every law, but has neither checkpoints nor ages.
@@ -116,6 +126,7 @@ pub(crate) struct Store {
     pub(crate) memory: Memory,
     pub(crate) mistake: Mistake,
     is_set_up: Arc<AtomicBool>,
+    pub(crate) without_fingerprint: Arc<tokio::sync::Mutex<Vec<Key>>>,
 }
 
 impl Store {
@@ -128,6 +139,7 @@ impl Store {
             memory: MemoryInbox::with_state(Vec::new()).with_wait(wait),
             mistake,
             is_set_up: Arc::default(),
+            without_fingerprint: Arc::default(),
         }
     }
 
@@ -416,7 +428,13 @@ impl Upkeep for Store {
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
         let key = Key::new(self.group(key.group())?, key.id());
-        self.memory.find(&key).await
+        let Some(mut record) = self.memory.find(&key).await? else {
+            return Ok(None);
+        };
+        if self.without_fingerprint.lock().await.contains(&key) {
+            record.fingerprint = None;
+        }
+        Ok(Some(record))
     }
 
     async fn forget(&self, key: &Key) -> Result<bool> {

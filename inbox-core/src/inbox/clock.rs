@@ -74,7 +74,11 @@ impl<'s> Reading<'s> {
     }
 
     fn report_offset(&self, health: &mut Health) {
-        let (side, result) = if self.is_ahead { ("ahead of", "early") } else { ("behind", "late") };
+        let (side, result) = if self.is_ahead {
+            ("ahead of", "early")
+        } else {
+            ("behind", "late")
+        };
         let minutes = (self.offset.as_secs_f64() / 60.0).round();
         let problem = format!(
             "the store's clock is {minutes} min {side} this machine's, so a timer for a given time fires that much too {result}"

@@ -17,8 +17,8 @@ impl<W: Send + 'static> Checkpoints for MemoryInbox<W> {
         let mut rows = state.checkpoints.get(group).cloned().unwrap_or_default();
         rows.retain(|name, _| name.starts_with(prefix));
         let mut read = CheckpointRows::new(rows, state.now(), TIMELINE.into());
-read.simulated_time = Some(read.now);
-Ok(read)
+        read.simulated_time = Some(read.now);
+        Ok(read)
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {

@@ -101,7 +101,7 @@ impl CheckpointRows {
             rows: rows.into_iter().collect(),
             now,
             timeline,
-simulated_time: None,
+            simulated_time: None,
         }
     }
 

@@ -104,6 +104,7 @@ async fn message_commits_on_the_shard_of_its_tenant() {
         let (records, effects) = Place {
             database: open(&url).await,
             url,
+            writer: None,
         }
         .counts()
         .await;

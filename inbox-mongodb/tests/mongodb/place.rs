@@ -30,7 +30,11 @@ impl Place {
     pub(crate) async fn at(url: String) -> Self {
         let database = open(&url).await;
         database.create_collection("effects").await.unwrap();
-        Self { url, database, writer: None }
+        Self {
+            url,
+            database,
+            writer: None,
+        }
     }
 
     pub(crate) async fn new() -> Self {
@@ -46,7 +50,7 @@ impl Place {
     /// The records are on both shards.
     pub(crate) async fn in_cluster() -> Self {
         let mut place = Self::at(CLUSTER.url(&unique_name())).await;
-place.writer = Some(CLUSTER.router_addresses()[0].parse().unwrap());
+        place.writer = Some(CLUSTER.router_addresses()[0].parse().unwrap());
         place.shard("inbox_events", doc! { "_id.id": "hashed" }).await.unwrap();
         place
     }

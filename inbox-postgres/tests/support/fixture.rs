@@ -117,7 +117,10 @@ impl<D: Driver> Fixture for Schema<D> {
 
     fn server_address(&self) -> Option<SocketAddr> {
         let options = PgConnectOptions::from_str(&self.url()).unwrap();
-        (options.get_host(), options.get_port()).to_socket_addrs().unwrap().next()
+        (options.get_host(), options.get_port())
+            .to_socket_addrs()
+            .unwrap()
+            .next()
     }
 
     async fn connect_through(&self, proxy: SocketAddr) -> Result<PostgresInbox<D>> {

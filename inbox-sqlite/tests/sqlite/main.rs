@@ -4,8 +4,10 @@
 
 mod checkpoints;
 mod conformance;
+mod database;
 mod enqueue;
 mod faults;
+mod fixture;
 mod heads;
 mod locks;
 mod pending;
@@ -16,51 +18,9 @@ mod schema;
 mod timeouts;
 mod upgrade;
 
-use std::path::PathBuf;
-
+use database::Database;
 use inbox_core::{BoxError, Inbox, MessageId, Outcome, Result};
-use inbox_sqlite::rusqlite::Connection;
-use inbox_sqlite::{Builder, SqliteInbox};
-
-/// A database file with a table for effects.
-struct Database {
-    folder: tempfile::TempDir,
-}
-
-impl Database {
-    fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let database = Self { folder };
-        let create = "PRAGMA journal_mode = wal; CREATE TABLE effects (name TEXT NOT NULL)";
-        database.connect().execute_batch(create).unwrap();
-        database
-    }
-
-    fn path(&self) -> PathBuf {
-        self.folder.path().join("test.db")
-    }
-
-    /// Opens a connection that does not belong to the store.
-    fn connect(&self) -> Connection {
-        Connection::open(self.path()).unwrap()
-    }
-
-    async fn inbox(&self) -> Inbox<SqliteInbox> {
-        self.inbox_with(SqliteInbox::builder()).await
-    }
-
-    async fn inbox_with(&self, builder: Builder) -> Inbox<SqliteInbox> {
-        let inbox = Inbox::new(builder.open(self.path()).await.unwrap(), "group").unwrap();
-        inbox.setup().await.unwrap();
-        inbox
-    }
-
-    /// Returns the number of committed effects with this name.
-    fn effects(&self, name: &str) -> u32 {
-        let count = "SELECT count(*) FROM effects WHERE name = ?1";
-        self.connect().query_row(count, [name], |row| row.get(0)).unwrap()
-    }
-}
+use inbox_sqlite::SqliteInbox;
 
 fn id(text: &str) -> MessageId {
     MessageId::new(text).unwrap()

@@ -90,7 +90,10 @@ fn url_from(variable: &str) -> Option<String> {
 
 /// Returns a URL with `address` in the place of its hosts and ports.
 pub fn with_address(url: &str, address: std::net::SocketAddr) -> String {
-    let start = url.find('@').or_else(|| Some(url.find("//")? + 1)).map_or(0, |before| before + 1);
+    let start = url
+        .find('@')
+        .or_else(|| Some(url.find("//")? + 1))
+        .map_or(0, |before| before + 1);
     let rest = url[start..].trim_start_matches(|letter| !matches!(letter, '/' | '?'));
     format!("{}{address}{rest}", &url[..start])
 }

@@ -99,9 +99,11 @@ async fn changed_while_listed(cx: &Context, store: &Store, consumer: &Consumer) 
 async fn estimate(cx: &Context, consumer: &Consumer, thousands: usize) -> Check {
     for _ in 0..thousands {
         cx.case("more records than are counted, at a steady rate", ENGINE);
-for batch in cx.batches(&cx.new_ids(1_000)) {        let mut tx = consumer.begin().await?;
-        consumer.claim_batch(&mut tx, batch).await?;
-        consumer.commit(tx).await?;}
+        for batch in cx.batches(&cx.new_ids(1_000)) {
+            let mut tx = consumer.begin().await?;
+            consumer.claim_batch(&mut tx, batch).await?;
+            consumer.commit(tx).await?;
+        }
         consumer.try_advance_clock(Duration::from_secs(10)).await?;
     }
     let (counts, total) = (

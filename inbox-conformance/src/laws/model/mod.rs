@@ -59,7 +59,10 @@ impl Side {
     /// Uses the lease after which the message has had `age` others. Returns the answer as a text without tokens.
     async fn perform(&mut self, operation: Operation, id: MessageId, age: usize) -> Check<String> {
         let lease = self.leases.get(&id).and_then(|leases| leases.iter().nth_back(age));
-        let answer = self.consumer.complete(operation, lease.copied().unwrap_or(no_lease(id))).await?;
+        let answer = self
+            .consumer
+            .complete(operation, lease.copied().unwrap_or(no_lease(id)))
+            .await?;
         for &lease in &answer.leases {
             self.leases.entry(lease.id).or_default().push(lease);
         }
@@ -95,7 +98,12 @@ impl<'r> Run<'r> {
                 model: Side::new(model(&name).await?, ids).await?,
             });
         }
-        Ok(Self { cx: &consumer.cx, groups, ids, lacking })
+        Ok(Self {
+            cx: &consumer.cx,
+            groups,
+            ids,
+            lacking,
+        })
     }
 
     async fn at_random(&mut self, mut seed: u64, steps: usize) -> Check {
@@ -118,8 +126,15 @@ impl<'r> Run<'r> {
             return Ok(());
         }
         let method = store.consumer.method_for(operation);
-        let stale = if age == 0 { "" } else { ", with its lease before the last" };
-        self.cx.step(format!("{operation:?} with `{method}` for {}{stale}", store.consumer.key(id)));
+        let stale = if age == 0 {
+            ""
+        } else {
+            ", with its lease before the last"
+        };
+        self.cx.step(format!(
+            "{operation:?} with `{method}` for {}{stale}",
+            store.consumer.key(id)
+        ));
         // Some stores measure time in milliseconds.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let expected = model.perform(operation, id, age).await?;

@@ -61,7 +61,8 @@ impl View {
                 let Name { method, field, .. } = name;
                 let owner = name.message.map_or("the group".into(), |id| format!("message {id}"));
                 let expected = format!("as the {field} of {owner}, {}", expected.shown());
-                let cause = format!("`{changer}` leaves the wrong {field}, or `{method}` does not return what is stored");
+                let cause =
+                    format!("`{changer}` leaves the wrong {field}, or `{method}` does not return what is stored");
                 return Err(Problem::new(expected, got.shown()).because(cause));
             }
         }
@@ -80,7 +81,15 @@ struct Fields<'v> {
 impl Fields<'_> {
     fn add(&mut self, field: &'static str, value: Value) {
         let (method, message) = (self.method, self.message);
-        self.view.0.insert(Name { is_of_group: message.is_none(), method, message, field }, value);
+        self.view.0.insert(
+            Name {
+                is_of_group: message.is_none(),
+                method,
+                message,
+                field,
+            },
+            value,
+        );
     }
 
     fn text(&mut self, field: &'static str, value: impl Debug) {
@@ -108,7 +117,10 @@ impl Fields<'_> {
         self.text("error", &pending.error);
         self.text("ordering key", &pending.ordering_key);
         self.text("`blocks_key`", pending.blocks_key && pending.ordering_key.is_some());
-        self.text("original id, subject or origin", [&message.original_id, &message.subject, &message.origin]);
+        self.text(
+            "original id, subject or origin",
+            [&message.original_id, &message.subject, &message.origin],
+        );
         self.text("time of publication", message.published_at);
         if is_whole {
             self.text("headers", &message.headers);
@@ -127,7 +139,11 @@ pub(super) struct Reader {
 
 impl Reader {
     pub(super) async fn new(consumer: Consumer, ids: &[MessageId]) -> Check<Self> {
-        Ok(Self { start: consumer.now().await?, consumer, ids: ids.into() })
+        Ok(Self {
+            start: consumer.now().await?,
+            consumer,
+            ids: ids.into(),
+        })
     }
 
     pub(super) async fn read(&self) -> Check<View> {
@@ -144,7 +160,12 @@ impl Reader {
     }
 
     const fn fields<'v>(&self, view: &'v mut View, method: &'static str, message: Option<MessageId>) -> Fields<'v> {
-        Fields { view, start: self.start, method, message }
+        Fields {
+            view,
+            start: self.start,
+            method,
+            message,
+        }
     }
 
     /// Returns `None` if the store or its fixture lacks what `law` tests.
@@ -194,7 +215,11 @@ impl Reader {
         self.page(view, "list_pending", listed.iter().map(|pending| (pending, false)));
         let page = ScanPage::new(None, None, 10).whole_below(1_000);
         if let Some(page) = self.optional(Law::Scan, store.scan_pending(group, page)).await? {
-            self.page(view, "scan_pending", page.iter().map(|one| (&one.pending, one.is_whole)));
+            self.page(
+                view,
+                "scan_pending",
+                page.iter().map(|one| (&one.pending, one.is_whole)),
+            );
         }
         Ok(())
     }
@@ -202,7 +227,8 @@ impl Reader {
     fn page<'p>(&self, view: &mut View, method: &'static str, page: impl Iterator<Item = (&'p PendingMessage, bool)>) {
         let mut ids = Vec::new();
         for (pending, is_whole) in page {
-            self.fields(view, method, Some(pending.message.id)).pending(pending, is_whole);
+            self.fields(view, method, Some(pending.message.id))
+                .pending(pending, is_whole);
             ids.push(pending.message.id);
         }
         ids.sort_unstable();
@@ -214,8 +240,17 @@ impl Reader {
         let pending = self.consumer.try_pending()?;
         let counts = pending.count_pending(group).await?;
         let mut fields = self.fields(view, "count_pending", None);
-        let numbers = [counts.waiting, counts.running, counts.dead, counts.discarded, counts.leased];
-        fields.text("numbers", Vec::from_iter(PendingState::ALL.into_iter().zip(numbers)));
+        let numbers = [
+            counts.waiting,
+            counts.running,
+            counts.dead,
+            counts.discarded,
+            counts.leased,
+        ];
+        fields.text(
+            "numbers",
+            PendingState::ALL.into_iter().zip(numbers).collect::<Vec<_>>(),
+        );
         fields.time("oldest waiting message", counts.oldest_waiting);
         fields.time("oldest running message", counts.oldest_running);
         fields.time("oldest dead letter", counts.oldest_dead);
@@ -225,7 +260,8 @@ impl Reader {
         // A store whose records expire may have to read its whole server for this.
         if store.retention().is_none() {
             if let Some(counts) = self.optional(Law::Statistics, store.count_records(group)).await? {
-                self.fields(view, "count_records", None).text("number of records", counts.total);
+                self.fields(view, "count_records", None)
+                    .text("number of records", counts.total);
             }
         }
         let mut tx = store.begin().await?;
