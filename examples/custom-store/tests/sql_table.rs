@@ -3,6 +3,8 @@
 #![cfg(feature = "postgres")]
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+use std::net::{SocketAddr, ToSocketAddrs};
+
 use custom_store::SqlTable;
 use inbox_conformance::{KeyValueFixture, kill_test};
 use inbox_core::{Inbox, MessageId};
@@ -14,8 +16,18 @@ use sqlx::{AssertSqlSafe, raw_sql};
 /// The processes of a kill test use the server of the test's own.
 const URL: &str = "INBOX_KILL_TEST_URL";
 
-async fn open(schema: String) -> Result<SqlTable> {
-    let options: PgConnectOptions = std::env::var(URL).unwrap_or_else(|_| postgres_url()).parse().unwrap();
+fn options() -> PgConnectOptions {
+    std::env::var(URL).unwrap_or_else(|_| postgres_url()).parse().unwrap()
+}
+
+fn server() -> SocketAddr {
+    let options = options();
+    let addresses = (options.get_host(), options.get_port()).to_socket_addrs();
+    addresses.unwrap().next().unwrap()
+}
+
+async fn open(address: SocketAddr, schema: String) -> Result<SqlTable> {
+    let options = options().host(&address.ip().to_string()).port(address.port());
     let table = SqlTable::new(options.options([("search_path", &schema)]), 4);
     let create = format!("SELECT pg_advisory_xact_lock(2); CREATE SCHEMA IF NOT EXISTS {schema}");
     raw_sql(AssertSqlSafe(create)).execute(&table.pool).await.unwrap();
@@ -23,7 +35,7 @@ async fn open(schema: String) -> Result<SqlTable> {
 }
 
 fn fixture(schema: String) -> KeyValueFixture {
-    KeyValueFixture::new(move || open(schema.clone()))
+    KeyValueFixture::on_server(server(), move |address| open(address, schema.clone()))
 }
 
 mod laws {
@@ -33,7 +45,7 @@ mod laws {
 /// Otherwise, the laws would run in one process.
 #[tokio::test]
 async fn server_is_not_embedded() {
-    assert!(!open(unique_name()).await.unwrap().is_embedded());
+    assert!(!open(server(), unique_name()).await.unwrap().is_embedded());
 }
 
 #[test]
@@ -53,7 +65,7 @@ fn kills() {
 
 #[tokio::test]
 async fn handler_cannot_commit_without_its_record_unnoticed() {
-    let table = open(unique_name()).await.unwrap();
+    let table = open(server(), unique_name()).await.unwrap();
     let inbox = Inbox::new(KeyValueInbox::new(table), "billing").unwrap();
     inbox.setup().await.unwrap();
     for (statement, may_have_effects) in [("COMMIT", true), ("ROLLBACK", true), ("SELECT 1 / 0", false)] {

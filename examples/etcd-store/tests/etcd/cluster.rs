@@ -18,7 +18,7 @@ const CUSTOMERS: u64 = 20;
 const OLD_RECORDS: u64 = 500;
 const KILLS: u64 = 9;
 const MOMENT: Duration = Duration::from_millis(100);
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_effect_happens_once_while_nodes_are_killed() -> Result<(), BoxError> {
@@ -54,7 +54,7 @@ async fn each_effect_happens_once_while_nodes_are_killed() -> Result<(), BoxErro
         nodes
     });
     let _nodes = tokio::select! {
-        nodes = timeout(Duration::from_secs(1_800), story) => nodes??,
+        nodes = timeout(Duration::from_mins(30), story) => nodes??,
         ended = consumer.run(async |tx, message| handle(&inbox, tx, message).await) => panic!("{ended:?}"),
     };
 
