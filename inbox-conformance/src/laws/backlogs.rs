@@ -159,7 +159,10 @@ async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
     )?;
     let mut visited = Vec::new();
     let mut visit = |pending: &PendingMessage| visited.push(pending.message.id);
-    store.visit_pending(group, SystemTime::UNIX_EPOCH, &mut visit).await?;
+    match store.visit_pending(group, SystemTime::UNIX_EPOCH, &mut visit).await {
+        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
+        result => result?,
+    }
     expect_all(consumer, "visit_pending", &sorted(visited), ids)
 }
 

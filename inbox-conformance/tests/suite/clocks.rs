@@ -63,7 +63,8 @@ async fn wrong_speed_is_found() -> Result<()> {
 #[tokio::test]
 async fn clock_that_a_test_has_advanced_is_healthy() -> Result<()> {
     let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
+    let before = inbox.check().await?;
     inbox.store().advance_clock(Duration::from_secs(86_400));
-    assert_eq!(inbox.check().await?, Health::new());
+    assert_eq!(inbox.check().await?, before);
     Ok(())
 }

@@ -69,6 +69,13 @@ impl Database {
         }
     }
 
+    pub(crate) fn check_size(&self, tx: &Tx) -> Result<()> {
+        if self.kind == Kind::Limited && tx.reads.len().max(tx.writes.len()) > LIMIT.keys {
+            return Err(Error::new(ErrorKind::InvalidInput, "too many keys"));
+        }
+        Ok(())
+    }
+
     fn state(&self) -> MutexGuard<'_, (u64, Map)> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -109,9 +116,7 @@ impl KeyValue for Database {
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {
-        if self.kind == Kind::Limited && tx.reads.len().max(tx.writes.len()) > LIMIT.keys {
-            return Err(Error::new(ErrorKind::InvalidInput, "too many keys"));
-        }
+        self.check_size(&tx)?;
         let (commits, map) = &mut *self.state();
         let mut changed = tx
             .reads

@@ -35,6 +35,7 @@ struct Remote {
 
 impl Remote {
     async fn send(&self, tx: Tx) -> Result<()> {
+        self.database.check_size(&tx)?;
         let place = {
             let mut sent = self.sent.lock().unwrap();
             sent.push(tx);
