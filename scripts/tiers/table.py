@@ -64,7 +64,11 @@ PARTS: dict[str, list[Row]] = {
         Tests(QUICK, "inbox-key-value", "bounded"),
         Tests(CI, "custom-store", "sql_table", needs="postgresql"),
     ],
-    "etcd": [Command(ALL, "scripts/etcd-store", needs="etcd protoc", load=HEAVY)],
+    "etcd": [
+        # One after the other, because the laws have time limits.
+        Command(ALL, "scripts/etcd-store --skip cluster::", needs="etcd protoc", load=HEAVY),
+        Command(ALL, "scripts/etcd-store cluster::", needs="etcd protoc", load=HEAVY),
+    ],
     "sqlite": [
         Tests(QUICK, "inbox-sqlite", "lib"),
         Tests(QUICK, "inbox-sqlite", "sqlite"),
