@@ -35,7 +35,9 @@ pub(super) async fn law(cx: &Context) -> Check {
     let message = consumer.message(dead, PendingState::Dead);
     consumer.park(&[message], Duration::ZERO).await?;
     expect_old(&consumer, Duration::ZERO, 3).await?;
+    let has_aged = consumer.try_advance_clock(2 * HOUR).await?;
     consumer.change(Change::Discard(dead), true).await?;
+    expect_old(&consumer, HOUR, if has_aged { 3 } else { 0 }).await?;
     expect_old(&consumer, Duration::ZERO, 4).await
 }
 

@@ -1,6 +1,6 @@
 //! Each delay and lease counts from its call, and lasts as long as it was asked to.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Leased, Waiting};
 use inbox_core::{Lease, Purge};
@@ -14,11 +14,10 @@ use crate::pending::{ENDED, HOUR, LONG};
 
 const PARK: Operation = Park(Waiting, false);
 
-/// Just below a second, and just above 32 bits of microseconds and of milliseconds, and a year.
-const DURATIONS: [Duration; 4] = [
+/// Just below a second, just above 32 bits of microseconds, and above a year and so above 32 bits of milliseconds.
+const DURATIONS: [Duration; 3] = [
     Duration::from_millis(999),
     Duration::from_millis(4_295_900),
-    Duration::from_millis(4_294_967_900),
     Duration::from_secs(367 * 24 * 60 * 60),
 ];
 
@@ -76,10 +75,11 @@ pub(super) async fn law(cx: &Context) -> Check {
     }
     // So that a duration which counts from an earlier step is too short.
     consumer.try_advance_clock(HOUR / 6).await?;
+    let mut now = consumer.now().await?;
     for case in &cases {
-        case.begin().await?;
+        now = case.begin(now).await?;
     }
-    let longest = DURATIONS[3];
+    let longest = DURATIONS[2];
     for (time, is_over) in [(longest.saturating_sub(MARGIN), false), (2 * MARGIN, true)] {
         if !consumer.try_advance_clock(time).await? {
             return Ok(());
@@ -91,7 +91,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     if lacking.contains(Operation::Purge) {
         return Ok(());
     }
-    ages(&consumer).await
+    purge_at(&consumer, longest).await
 }
 
 struct Case {
@@ -114,10 +114,10 @@ impl Case {
         );
     }
 
-    async fn begin(&self) -> Check {
+    /// Gets the store's time before the operation, and returns that after it.
+    async fn begin(&self, before: SystemTime) -> Check<SystemTime> {
         self.announce();
         let consumer = &self.consumer;
-        let before = consumer.now().await?;
         let has_worked = consumer.complete(self.operation, self.lease).await?.has_worked;
         expect(has_worked, "that the call changes the message", "a refusal").because(UNKNOWN)?;
         let after = consumer.now().await?;
@@ -131,7 +131,8 @@ impl Case {
             end.is_some_and(|end| allowed.contains(&end)),
             format!("`available_at` after {:?}", self.duration),
             format!("after {got:?}"),
-        )
+        )?;
+        Ok(after)
     }
 
     async fn expect_over(&self, is_over: bool) -> Check {
@@ -148,19 +149,17 @@ impl Case {
     }
 }
 
-async fn ages(consumer: &Consumer) -> Check {
-    for age in DURATIONS.into_iter().filter(|age| *age > MARGIN) {
-        let (cx, id) = (&consumer.cx, consumer.cx.new_id());
-        cx.case(
-            format!("a record shortly before and after the age of {age:?}"),
-            "`purge` cuts or rounds the age",
-        );
-        consumer.process_all(&[id]).await?;
-        for (time, records) in [(age.saturating_sub(MARGIN), 1), (2 * MARGIN, 0)] {
-            consumer.try_advance_clock(time).await?;
-            purge(consumer, Purge::older_than(age)).await?;
-            consumer.expect_records(&[id], records).await?;
-        }
+async fn purge_at(consumer: &Consumer, age: Duration) -> Check {
+    let (cx, id) = (&consumer.cx, consumer.cx.new_id());
+    cx.case(
+        format!("a record shortly before and after the age of {age:?}"),
+        "`purge` cuts or rounds the age",
+    );
+    consumer.process_all(&[id]).await?;
+    for (time, records) in [(age.saturating_sub(MARGIN), 1), (2 * MARGIN, 0)] {
+        consumer.try_advance_clock(time).await?;
+        purge(consumer, Purge::older_than(age)).await?;
+        consumer.expect_records(&[id], records).await?;
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ const STEP: NonZeroU32 = NonZeroU32::MIN.saturating_add(2);
 pub(super) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("long_purge").await?;
     with_cursors(cx, &consumer).await?;
+    shared_step(cx, &consumer.of_group("shared_step")).await?;
     without_cursors(cx, &consumer.of_group("no_cursors")).await
 }
 
@@ -47,6 +48,22 @@ async fn with_cursors(cx: &Context, consumer: &Consumer) -> Check {
     let expected = (done.len() + discarded.len()) as u64;
     expect(removed == expected, format!("{expected} records removed"), removed)
         .because("`Purged::removed` counts other rows, or records that were only looked at")
+}
+
+async fn shared_step(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        format!("two processed messages before three discarded ones, and a purge in steps of {STEP}"),
+        "the purge ends after it has deleted one of the two kinds",
+    );
+    let [done, discarded] = [2, 3].map(|count| cx.new_ids(count));
+    consumer.process_all(&done).await?;
+    commit_together(consumer, &discarded, &discarded).await?;
+    for &id in &discarded {
+        consumer.change(Change::Discard(id), true).await?;
+    }
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    purge(consumer).await?;
+    consumer.expect_records(&[done, discarded].concat(), 0).await
 }
 
 async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::Waiting;
 
-use crate::context::{Check, Context, Problem, expect, recommend};
+use crate::context::{Because, Check, Context, Problem, expect, recommend};
 use crate::pending::{Change, HOUR, LONG, POSTPONED, expect_same, ids_of};
 
 pub(super) async fn law(cx: &Context) -> Check {
@@ -99,5 +99,11 @@ async fn bring_forward(cx: &Context) -> Check<usize> {
         let parked = parked.ok_or_else(|| Problem::new("only postponed messages", pending.message.id.to_string()))?;
         expect_same(&[pending.message.attempt], &[parked.message.attempt + 1])?;
     }
+    // The running messages still have the reason as their error, and a time in the future.
+    bring(&consumer.group, SystemTime::UNIX_EPOCH, 9).await?;
+    let again = ids_of(&consumer.take(9, LONG).await?);
+    let is_taken_twice = ids_of(&taken).iter().any(|id| again.contains(id));
+    expect(!is_taken_twice, "no message that is running", "one")
+        .because("`bring_forward` ignores the state, and ends a lease")?;
     Ok(taken.len())
 }

@@ -18,6 +18,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     without_a_gap(cx, &one.of_group("gap")).await?;
     after_a_failure(cx, &one.of_group("failure")).await?;
     interrupted(cx, &one.of_group("interrupted")).await?;
+    interrupted_follower(cx, &one.of_group("follower")).await?;
     concurrently(cx, &one.of_group("concurrently"), &other.of_group("concurrently")).await
 }
 
@@ -94,6 +95,21 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
         consumer.settle_all(&leases).await?;
     }
     drain(consumer, &ids[expired.len()..]).await
+}
+
+async fn interrupted_follower(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a waiting message, and behind it one that may crash its process",
+        "only the first message of a key is isolated if it was interrupted",
+    );
+    let mut messages = consumer.messages(&[Some("a"); 2]);
+    messages[1].state = PendingState::Running;
+    consumer.park(&messages, NOW).await?;
+    for parked in &messages {
+        let leases = take_start_of(consumer, &[parked.message.id], all(LONG)).await?;
+        consumer.settle_all(&leases).await?;
+    }
+    Ok(())
 }
 
 async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {

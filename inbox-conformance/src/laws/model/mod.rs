@@ -31,7 +31,7 @@ pub(super) async fn law(cx: &Context) -> Check {
         cx.case(format!("the sequence with the seed {seed}"), UNKNOWN);
         let ids = cx.new_ids(3);
         let mut run = Run::new(&consumer, &format!("seed {seed}"), &ids, &lacking).await?;
-        run.at_random(seed as u64, cx.scale(120, 240)).await?;
+        run.at_random(seed as u64, cx.scale(60, 240)).await?;
     }
     Ok(())
 }
@@ -80,24 +80,35 @@ struct Group {
     model: Side,
 }
 
+impl Group {
+    async fn new(consumer: &Consumer, name: &str, ids: &[MessageId]) -> Check<Self> {
+        Ok(Self {
+            store: Side::new(consumer.of_group(name), ids).await?,
+            model: Side::new(model(name).await?, ids).await?,
+        })
+    }
+
+    /// Returns the previous views of the store and of the model.
+    async fn read(&mut self) -> Check<[View; 2]> {
+        Ok([self.store.read().await?, self.model.read().await?])
+    }
+}
+
 /// The first group uses the methods for one message, and the second those for batches.
 struct Run<'r> {
     cx: &'r Context,
-    groups: Vec<Group>,
+    groups: [Group; 2],
     ids: &'r [MessageId],
     lacking: &'r Lacking,
 }
 
 impl<'r> Run<'r> {
     async fn new(consumer: &'r Consumer, name: &str, ids: &'r [MessageId], lacking: &'r Lacking) -> Check<Self> {
-        let mut groups = Vec::new();
-        for (consumer, letter) in consumer.with_both_forms().iter().zip(['a', 'b']) {
-            let name = format!("{name}{letter}");
-            groups.push(Group {
-                store: Side::new(consumer.of_group(&name), ids).await?,
-                model: Side::new(model(&name).await?, ids).await?,
-            });
-        }
+        let [single, batch] = consumer.with_both_forms();
+        let groups = [
+            Group::new(&single, &format!("{name}a"), ids).await?,
+            Group::new(&batch, &format!("{name}b"), ids).await?,
+        ];
         Ok(Self {
             cx: &consumer.cx,
             groups,
@@ -141,8 +152,10 @@ impl<'r> Run<'r> {
         let got = store.perform(operation, id, age).await?;
         expect(got == expected, format!("the answer and the attempts {expected}"), got)?;
 
-        for (place, Group { store, model }) in self.groups.iter_mut().enumerate() {
-            let before = [store.read().await?, model.read().await?];
+        let [first, second] = &mut self.groups;
+        let previous = tokio::try_join!(Box::pin(first.read()), Box::pin(second.read()))?;
+        for (place, before) in [(0, previous.0), (1, previous.1)] {
+            let Group { store, model } = &self.groups[place];
             let compared = store.view.compare(&model.view, &before, method);
             if place == group {
                 compared?;

@@ -38,7 +38,8 @@ pub(super) const TOURS: [&[(usize, Operation)]; 4] = [
     &[
         (0, Acquire(ENDED)), (0, Acquire(HOUR)), (0, Renew(LONG)), (0, Retry), (0, Discard), (0, Forget), (0, Purge),
         (0, Release), (0, Take), (0, Acquire(LONG)), (0, Settle), (0, Forget),
-        (0, Acquire(LONG)), (0, Fail(Some(NOW))), (0, Park(Dead, true)),
+        (0, Acquire(LONG)), (0, Fail(Some(NOW))), (0, Park(Dead, true)), (0, Discard), (0, Forget),
+        (0, Park(Dead, false)), (0, Discard), (0, Purge),
     ],
     // A timer, and a record with an answer.
     &[(0, Set(NOW)), (0, Take), (0, Fail(None)), (0, Set(HOUR)), (0, Cancel), (0, Process), (0, Forget)],

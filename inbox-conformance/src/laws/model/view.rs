@@ -109,7 +109,13 @@ impl Fields<'_> {
         self.text("state", Some(pending.state));
         self.text("group", &pending.group);
         self.text("attempts", message.attempt);
-        self.time("due time or end of the lease", pending.available_at);
+        // A store may give a due message a later turn, so that other keys come first.
+        let soon = self.start + Duration::from_millis(TOLERANCE_MILLIS);
+        let is_due = pending.state == PendingState::Waiting && pending.available_at.is_some_and(|at| at < soon);
+        self.time(
+            "due time or end of the lease",
+            if is_due { Some(self.start) } else { pending.available_at },
+        );
         if pending.state == PendingState::Leased {
             return;
         }
