@@ -14,6 +14,7 @@ const STEP: NonZeroU32 = NonZeroU32::MIN.saturating_add(2);
 pub(super) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("long_purge").await?;
     with_cursors(cx, &consumer).await?;
+    shared_step(cx, &consumer.of_group("shared_step")).await?;
     without_cursors(cx, &consumer.of_group("no_cursors")).await
 }
 
@@ -49,6 +50,22 @@ async fn with_cursors(cx: &Context, consumer: &Consumer) -> Check {
         .because("`Purged::removed` counts other rows, or records that were only looked at")
 }
 
+async fn shared_step(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        format!("two processed messages before three discarded ones, and a purge in steps of {STEP}"),
+        "the purge ends after it has deleted one of the two kinds",
+    );
+    let [done, discarded] = [2, 3].map(|count| cx.new_ids(count));
+    consumer.process_all(&done).await?;
+    commit_together(consumer, &discarded, &discarded).await?;
+    for &id in &discarded {
+        consumer.change(Change::Discard(id), true).await?;
+    }
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    purge(consumer).await?;
+    consumer.expect_records(&[done, discarded].concat(), 0).await
+}
+
 async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {
     const ENOUGH_STEPS: usize = 10;
     cx.case(
@@ -70,18 +87,19 @@ async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {
     Err(Problem::new("the purge ends", "`more` is still true"))
 }
 
-/// Claims messages in one transaction, so that many stores give them the same time. Some become dead letters.
+/// Claims messages in one transaction if they fit, so that many stores give them the same time. Some become dead letters.
 async fn commit_together(consumer: &Consumer, ids: &[MessageId], dead: &[MessageId]) -> Check {
-    let mut tx = consumer.begin().await?;
-    consumer.claim_batch(&mut tx, ids).await?;
-    consumer
-        .cx
-        .step(format!("parked {} of them as dead letters", dead.len()));
-    for &id in dead {
-        let message = consumer.message(id, PendingState::Dead);
-        consumer.pending()?.park(&mut tx, &message, Duration::ZERO).await?;
+    for batch in consumer.cx.batches(ids) {
+        let mut tx = consumer.begin().await?;
+        consumer.claim_batch(&mut tx, batch).await?;
+        consumer.cx.step("parked the dead letters among them");
+        for &id in batch.iter().filter(|id| dead.contains(id)) {
+            let message = consumer.message(id, PendingState::Dead);
+            consumer.pending()?.park(&mut tx, &message, Duration::ZERO).await?;
+        }
+        consumer.commit(tx).await?;
     }
-    consumer.commit(tx).await
+    Ok(())
 }
 
 /// Purges as [`Inbox`](inbox_core::Inbox) does, which stops after a step without progress.

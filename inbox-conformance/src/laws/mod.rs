@@ -4,6 +4,7 @@ use crate::Law;
 use crate::context::{Check, Context};
 
 mod answers;
+mod backlogs;
 mod bad_input;
 mod batches;
 mod blocking;
@@ -13,6 +14,7 @@ mod checkpoints;
 mod clock;
 mod count_old;
 mod dead_letters;
+mod durations;
 mod early_end;
 mod enqueue;
 mod enqueue_batch;
@@ -24,12 +26,13 @@ mod first;
 mod groups;
 mod handover;
 mod isolation;
-mod key_value;
+pub(crate) mod key_value;
 mod leases;
 mod limits;
 mod listen;
 mod long_purge;
 mod model;
+mod network;
 mod once;
 mod ordering_keys;
 mod park;
@@ -48,13 +51,16 @@ mod same_transaction;
 mod scan;
 mod settle;
 mod setup;
+mod sizes;
 mod statistics;
 mod take;
 mod take_batch;
 mod take_bytes;
 mod take_together;
+pub(crate) mod time;
 mod timers;
 mod together;
+mod tokens;
 mod upgrade;
 mod usable;
 
@@ -130,6 +136,12 @@ async fn run(law: Law, cx: &Context) -> Check {
         Law::Races => races::law(cx).await,
         Law::Model => model::law(cx).await,
         Law::KeyValue => key_value::law(cx).await,
+        Law::Tokens => tokens::law(cx).await,
+        Law::Durations => durations::law(cx).await,
+        Law::Sizes => sizes::law(cx).await,
+        Law::Backlogs => backlogs::law(cx).await,
+        Law::Time => time::law(cx).await,
+        Law::Network => network::law(cx).await,
     }
 }
 
@@ -141,12 +153,25 @@ pub(crate) fn excuse(law: Law, cx: &Context) -> Option<String> {
         .or_else(|| bases.find_map(|&base| excuse(base, cx)))
 }
 
+pub(crate) fn can_test(law: Law, cx: &Context) -> bool {
+    excuse(law, cx).is_none()
+}
+
 /// Returns whether the store must have what the law tests. A fixture that promises all laws but some cannot mean those that
 /// were added after it, or that need a method of the fixture.
 pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
     !matches!(
         law,
-        Law::Replace | Law::Timers | Law::KeyValue | Law::Upgrade | Law::EarlyEnd
+        Law::Tokens
+            | Law::Durations
+            | Law::Sizes
+            | Law::Backlogs
+            | Law::Replace
+            | Law::Timers
+            | Law::KeyValue
+            | Law::Upgrade
+            | Law::EarlyEnd
+            | Law::Network
     ) && cx.fixture().promises(law)
 }
 
@@ -160,7 +185,7 @@ const PENDING: &[Law] = &[
     Law::Leases,
 ];
 
-fn needs_pending(law: Law) -> bool {
+pub(crate) fn needs_pending(law: Law) -> bool {
     PENDING.contains(&law) || law == Law::Retention || builds_on(law).iter().copied().any(needs_pending)
 }
 
@@ -198,6 +223,8 @@ const fn builds_on(law: Law) -> &'static [Law] {
         | Law::Listen => &[Law::TakeBatch, Law::Enqueue, Law::BusyKeys],
         Law::Restore => &[Law::Changes],
         Law::Races | Law::Model => &[Law::TakeBatch, Law::BusyKeys, Law::Retention],
+        Law::Tokens | Law::Durations => &[Law::Model],
+        Law::Sizes | Law::Backlogs => &[Law::Limits],
         Law::Timers => &[Law::Replace],
         Law::CountOld => &[Law::Purge],
         _ => &[],

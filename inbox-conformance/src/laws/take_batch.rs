@@ -18,6 +18,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     without_a_gap(cx, &one.of_group("gap")).await?;
     after_a_failure(cx, &one.of_group("failure")).await?;
     interrupted(cx, &one.of_group("interrupted")).await?;
+    interrupted_follower(cx, &one.of_group("follower")).await?;
     concurrently(cx, &one.of_group("concurrently"), &other.of_group("concurrently")).await
 }
 
@@ -96,6 +97,21 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
     drain(consumer, &ids[expired.len()..]).await
 }
 
+async fn interrupted_follower(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a waiting message, and behind it one that may crash its process",
+        "only the first message of a key is isolated if it was interrupted",
+    );
+    let mut messages = consumer.messages(&[Some("a"); 2]);
+    messages[1].state = PendingState::Running;
+    consumer.park(&messages, NOW).await?;
+    for parked in &messages {
+        let leases = take_start_of(consumer, &[parked.message.id], all(LONG)).await?;
+        consumer.settle_all(&leases).await?;
+    }
+    Ok(())
+}
+
 async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "several ordering keys with four messages each, and 6 consumers that take them at the same time",
@@ -147,9 +163,7 @@ async fn park(consumer: &Consumer, key: &str, delays: &[Duration]) -> Check<Vec<
     };
     let messages: Vec<PendingMessage> = delays.iter().map(message).collect();
     let batch: Vec<_> = messages.iter().zip(delays.iter().copied()).collect();
-    let mut tx = consumer.begin().await?;
-    consumer.park_batch(&mut tx, &batch, &vec![true; batch.len()]).await?;
-    consumer.commit(tx).await?;
+    consumer.park_all(&batch).await?;
     Ok(messages.iter().map(|parked| parked.message.id).collect())
 }
 

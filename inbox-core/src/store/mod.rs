@@ -5,7 +5,7 @@
 //! | for | implement |
 //! | --- | --- |
 //! | **required** | [`InboxStore::try_claim`]; [`begin`](Transactions::begin), [`commit`](Transactions::commit) and [`rollback`](Transactions::rollback); [`setup`](Upkeep::setup), [`find`](Upkeep::find), [`forget`](Upkeep::forget) and [`purge`](Upkeep::purge) |
-//! | a remote server | [`classify`](Transactions::classify), [`ready`](Transactions::ready), [`longest_wait`](Transactions::longest_wait), [`pool_size`](Transactions::pool_size) |
+//! | a remote server | [`classify`](Transactions::classify), [`ready`](Transactions::ready), [`longest_wait`](Transactions::longest_wait), [`pool_size`](Transactions::pool_size), [`largest_batch`](Transactions::largest_batch) |
 //! | the caller's own transactions | [`ClaimIn`], [`EnqueueIn`] |
 //! | stored answers | [`write_answer`](InboxStore::write_answer), [`find_answer`](InboxStore::find_answer) |
 //! | retries, dead letters, leases, order and the outbox | [`Pending`], returned by [`Transactions::pending`] |
@@ -15,7 +15,7 @@
 //! | records that expire | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) |
 //! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
 //! | **operators** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
-//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen) |
+//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
 
 pub(crate) mod blocking;
 pub(crate) mod checkpoints;
@@ -33,6 +33,7 @@ mod unfinished_enqueues;
 pub(crate) mod upkeep;
 
 use std::error::Error as StdError;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -68,10 +69,14 @@ use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lea
 ///    ends without a commit (a rollback, a drop, a lost connection), the claim is undone, and the next claim is `New`.
 /// 4. **Harmless.** After any answer except an error, the caller can continue to use `tx`.
 /// 5. **Exact.** Ids and groups are compared byte for byte. The record contains the delivery's fingerprint and the time
-///    of the claim, by the store's clock and never the consumer's. [`Claim::Duplicate`] reports both.
+///    of the claim, by the store's clock and never the consumer's. [`Claim::Duplicate`] reports both, and changes neither.
 /// 6. **Commit means stored.** [`Transactions::commit`] returns `Ok` only if the database has stored everything.
 /// 7. **Cancel safe.** The caller can drop any future, and then rolls back `tx`. Outside `tx`, nothing may be left half
 ///    done.
+/// 8. **Fresh.** Each call sees every commit that has returned before it, or before its transaction began. So no read goes to
+///    a replica that lags.
+/// 9. **Real time.** The store's clock shows UTC, within ten minutes of the consumers' clocks, and runs at their speed. A store
+///    with any optional capability keeps its times in milliseconds or finer.
 ///
 /// # Skeleton
 ///
@@ -125,7 +130,7 @@ pub trait InboxStore: Send + Sync + 'static {
     /// Implementations return:
     ///
     /// - [`ErrorKind::Busy`], [`ErrorKind::Conflict`] or [`ErrorKind::Unavailable`] if running the whole transaction
-    ///   again may succeed.
+    ///   again may succeed. A lost race is never `Unavailable`, in any method, because consumers then wait for the server.
     /// - [`ErrorKind::Schema`] if the table is missing. The error message must mention [`setup`](crate::Upkeep::setup).
     /// - [`ErrorKind::TransactionEnded`] if `tx` can no longer be used.
     async fn try_claim(&self, tx: &mut Self::Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim>;
@@ -155,7 +160,7 @@ pub trait InboxStore: Send + Sync + 'static {
     /// Stores an answer in the record of a message that the caller has claimed in `tx`. Replaces an earlier answer.
     ///
     /// The answer is part of the record: both are committed together, and deleted together. An empty answer is also an
-    /// answer.
+    /// answer. It can contain any bytes, and the store accepts at least 1 MiB of them.
     ///
     /// [`Inbox::process_with_answer`](crate::Inbox::process_with_answer) needs this method and
     /// [`find_answer`](Self::find_answer). The default implementations return [`ErrorKind::Unsupported`].
@@ -221,7 +226,8 @@ pub trait Transactions: InboxStore {
 
     /// Commits the transaction. If this method returns `Ok`, the message is acknowledged, so everything must be stored.
     ///
-    /// If the future is dropped, the transaction must be either committed or rolled back as a whole.
+    /// If the future is dropped or the connection breaks, the transaction must be either committed or rolled back as a whole.
+    /// So never commit a large one in pieces. Later calls replace a broken connection.
     ///
     /// # Errors
     ///
@@ -233,6 +239,8 @@ pub trait Transactions: InboxStore {
     ///   if it has left an enqueue [unfinished](UnfinishedEnqueues).
     /// - [`ErrorKind::OutcomeUnknown`] if the commit may have succeeded, for example if the connection broke after the
     ///   commit was sent.
+    /// - [`ErrorKind::Unavailable`] if the connection broke before that, and [`ErrorKind::Conflict`] after a lost race.
+    /// - [`ErrorKind::InvalidInput`] if the transaction is too large for the database.
     ///
     /// After any other error, the transaction must be rolled back.
     async fn commit(&self, tx: Self::Tx) -> Result<()>;
@@ -309,7 +317,7 @@ pub trait Transactions: InboxStore {
     /// Deletes distinct messages that the caller has [taken](Pending::take) and finished outside the store, as a relay
     /// does. Skips those whose lease is lost, keeps all records, and commits before it returns.
     ///
-    /// The default implementation [settles](Pending::settle_batch) them in a transaction. A store can do less: it may
+    /// The default implementation [settles](Pending::settle_batch) them in transactions. A store can do less: it may
     /// leave the times of the records as they are, and a crash of its server may bring the messages back.
     ///
     /// # Errors
@@ -317,9 +325,12 @@ pub trait Transactions: InboxStore {
     /// Returns driver errors. The call can then be repeated.
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         let Some(pending) = self.pending() else { return Ok(()) };
-        let mut tx = self.begin().await?;
-        pending.settle_batch(&mut tx, group, leases).await?;
-        self.commit(tx).await
+        for part in leases.chunks(internal::fitting(self, usize::MAX)) {
+            let mut tx = self.begin().await?;
+            pending.settle_batch(&mut tx, group, part).await?;
+            self.commit(tx).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether a busy consumer should call [`begin`](Self::begin) while its previous transaction still commits,
@@ -340,9 +351,20 @@ pub trait Transactions: InboxStore {
         None
     }
 
+    /// Returns how many messages fit into one transaction, if the database limits its size. The default is `None`.
+    ///
+    /// Leave room to claim, park, settle and replace each of them, and for a few writes of its handler. Batches, timers and
+    /// schedules then use no more, and a [take](Pending::take) need not return more. Methods without a parameter `tx` must still
+    /// accept any number of messages, and may commit them in parts.
+    ///
+    /// A transaction that is too large must fail with [`ErrorKind::InvalidInput`], at its commit or earlier.
+    fn largest_batch(&self) -> Option<NonZeroUsize> {
+        None
+    }
+
     /// Returns how many transactions can be open at once. The default implementation returns `None`, for unknown.
     #[deprecated(note = "the library no longer calls this method; ask your pool for its size")]
-    fn max_transactions(&self) -> Option<std::num::NonZeroUsize> {
+    fn max_transactions(&self) -> Option<NonZeroUsize> {
         None
     }
 

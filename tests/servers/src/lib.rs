@@ -17,6 +17,7 @@ mod aws;
 mod backup;
 mod browser;
 mod cancel;
+mod etcd;
 mod galera;
 mod gauge;
 mod kafka;
@@ -48,6 +49,7 @@ pub use aws::{ElasticMq, Moto, aws_environment};
 pub use backup::Backup;
 pub use browser::Browser;
 pub use cancel::cancel_at;
+pub use etcd::EtcdNode;
 pub use galera::Galera;
 pub use gauge::OutageGauge;
 pub use kafka::{Kafka, shared_kafka};
@@ -86,4 +88,14 @@ pub fn unique_name() -> String {
 /// Returns the URL in an environment variable, if it is set.
 fn url_from(variable: &str) -> Option<String> {
     std::env::var(variable).ok().filter(|url| !url.is_empty())
+}
+
+/// Returns a URL with `address` in the place of its hosts and ports.
+pub fn with_address(url: &str, address: std::net::SocketAddr) -> String {
+    let start = url
+        .find('@')
+        .or_else(|| Some(url.find("//")? + 1))
+        .map_or(0, |before| before + 1);
+    let rest = url[start..].trim_start_matches(|letter| !matches!(letter, '/' | '?'));
+    format!("{}{address}{rest}", &url[..start])
 }
