@@ -1,5 +1,6 @@
 //! [`Proxy`], which cuts a connection at a chosen request. It knows no protocol, so it also works with TLS.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,51 +31,64 @@ pub(crate) struct Cut {
     pub(crate) loss: Loss,
 }
 
-/// The cut that has not happened yet.
-#[derive(Clone, Default)]
-struct Plan(Arc<Mutex<Option<Cut>>>);
+#[derive(Default)]
+struct Plan {
+    /// The cut that has not happened yet.
+    cut: Option<Cut>,
+    /// The clients that have spoken last on their connection, and what they lose.
+    asking: HashMap<SocketAddr, Option<Loss>>,
+}
 
 impl Plan {
-    fn lock(&self) -> MutexGuard<'_, Option<Cut>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn on_request(&mut self, client: SocketAddr) -> Option<Loss> {
+        *self.asking.entry(client).or_insert_with(|| {
+            let cut = self.cut.as_mut()?;
+            if cut.after_requests > 0 {
+                cut.after_requests -= 1;
+                return None;
+            }
+            self.cut.take().map(|cut| cut.loss)
+        })
     }
 
-    fn count_request(&self) -> Option<Loss> {
-        let mut plan = self.lock();
-        let cut = plan.as_mut()?;
-        if cut.after_requests > 0 {
-            cut.after_requests -= 1;
-            return None;
-        }
-        plan.take().map(|cut| cut.loss)
+    fn on_answer(&mut self, client: SocketAddr) -> Option<Loss> {
+        self.asking.remove(&client).flatten()
     }
+}
+
+fn lock(plan: &Mutex<Plan>) -> MutexGuard<'_, Plan> {
+    plan.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Listens on 127.0.0.1. Dropping it closes all connections.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
-    plan: Plan,
+    plan: Arc<Mutex<Plan>>,
     task: JoinHandle<()>,
 }
 
 impl Proxy {
     pub(crate) async fn before(server: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let plan = Plan::default();
+        let plan = Arc::default();
         Ok(Self {
             address: listener.local_addr()?,
-            task: tokio::spawn(accept(listener, server, plan.clone())),
+            task: tokio::spawn(accept(listener, server, Arc::clone(&plan))),
             plan,
         })
     }
 
     pub(crate) fn plan(&self, cut: Cut) {
-        *self.plan.lock() = Some(cut);
+        // Some protocols end a call with data that gets no answer. What follows it is still a new request.
+        *lock(&self.plan) = Plan {
+            cut: Some(cut),
+            asking: HashMap::new(),
+        };
     }
 
     /// Returns the planned cut if there were too few requests for it.
     pub(crate) fn call_off(&self) -> Option<Cut> {
-        self.plan.lock().take()
+        std::mem::take(&mut *lock(&self.plan)).cut
     }
 }
 
@@ -84,26 +98,25 @@ impl Drop for Proxy {
     }
 }
 
-async fn accept(listener: TcpListener, server: SocketAddr, plan: Plan) {
+async fn accept(listener: TcpListener, server: SocketAddr, plan: Arc<Mutex<Plan>>) {
     let mut connections = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {
-        connections.spawn(forward(client, server, plan.clone()));
+        connections.spawn(forward(client, server, Arc::clone(&plan)));
     }
 }
 
-async fn forward(mut client: TcpStream, server: SocketAddr, plan: Plan) -> io::Result<()> {
+async fn forward(mut client: TcpStream, server: SocketAddr, plan: Arc<Mutex<Plan>>) -> io::Result<()> {
     let mut server = TcpStream::connect(server).await?;
+    let address = client.peer_addr()?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let (mut from_client, mut to_client) = client.split();
     let (mut from_server, mut to_server) = server.split();
-    let turn = Mutex::new(Turn::Answered);
-    let turn = || turn.lock().unwrap_or_else(PoisonError::into_inner);
 
     let requests = async {
         let mut data = vec![0; BUFFER];
         while let length @ 1.. = from_client.read(&mut data).await? {
-            let loss = turn().request(&plan);
+            let loss = lock(&plan).on_request(address);
             match loss {
                 None | Some(Loss::Answer) => to_server.write_all(&data[..length]).await?,
                 Some(Loss::EndOfRequest) => return to_server.write_all(&data[..length / 2]).await,
@@ -115,7 +128,7 @@ async fn forward(mut client: TcpStream, server: SocketAddr, plan: Plan) -> io::R
     let answers = async {
         let mut data = vec![0; BUFFER];
         while let length @ 1.. = from_server.read(&mut data).await? {
-            if !turn().may_answer() {
+            if lock(&plan).on_answer(address).is_some() {
                 tokio::time::sleep(GRACE).await;
                 break;
             }
@@ -126,31 +139,5 @@ async fn forward(mut client: TcpStream, server: SocketAddr, plan: Plan) -> io::R
     tokio::select! {
         ended = requests => ended,
         ended = answers => ended,
-    }
-}
-
-/// Who has spoken last on a connection.
-#[derive(Clone, Copy)]
-enum Turn {
-    Answered,
-    Asked(Option<Loss>),
-}
-
-impl Turn {
-    fn request(&mut self, plan: &Plan) -> Option<Loss> {
-        let loss = match *self {
-            Self::Answered => plan.count_request(),
-            Self::Asked(loss) => loss,
-        };
-        *self = Self::Asked(loss);
-        loss
-    }
-
-    fn may_answer(&mut self) -> bool {
-        if matches!(self, Self::Asked(Some(_))) {
-            return false;
-        }
-        *self = Self::Answered;
-        true
     }
 }
