@@ -60,7 +60,14 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "custom-store", "store", "^command::", needs_everything=True),
         Tests(QUICK, "custom-store", "store"),
         Tests(QUICK, "inbox-key-value", "stored_data"),
+        Tests(ALL, "inbox-key-value", "bounded", "^calls::statistics"),
+        Tests(QUICK, "inbox-key-value", "bounded"),
         Tests(CI, "custom-store", "sql_table", needs="postgresql"),
+    ],
+    "etcd": [
+        # One after the other, because the laws have time limits.
+        Command(ALL, "scripts/etcd-store --skip cluster::", needs="etcd protoc", load=HEAVY),
+        Command(ALL, "scripts/etcd-store cluster::", needs="etcd protoc", load=HEAVY),
     ],
     "sqlite": [
         Tests(QUICK, "inbox-sqlite", "lib"),
@@ -173,6 +180,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "lint": [
         Command(QUICK, "cargo fmt --all --check", load=COMPUTES),
+        Command(QUICK, "cargo fmt --check --manifest-path examples/etcd-store/Cargo.toml", load=COMPUTES),
         Command(QUICK, "python3 scripts/tiers/complete.py"),
         Command(CI, "scripts/lint-scripts", needs="pip", load=COMPUTES),
         Command(CI, "python3 scripts/tiers/lint.py", needs_everything=True, load=COMPUTES),
