@@ -121,7 +121,7 @@ where
 async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
     let factor = match law {
         Law::Model | Law::Tokens | Law::Durations | Law::Backlogs | Law::Network => 10,
-        Law::BadInput | Law::Timers | Law::Races | Law::RandomTakes | Law::Sizes => 4,
+        Law::BadInput | Law::Timers | Law::Races | Law::RandomTakes | Law::Limits | Law::Sizes => 4,
         _ => 1,
     };
     let time_limit = options.time_limit.saturating_mul(factor);

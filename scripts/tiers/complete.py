@@ -7,8 +7,8 @@ from pathlib import Path
 from build import packages, program_name
 from table import PARTS, rows_of_program
 
-# `scripts/release/old-programs` runs the first, once for each released commit. The others are no tests, but the judges of
-# `scripts/mutants`.
+# `scripts/release/old-programs` runs the first, once for each released commit. The others are no tests, but
+# the judges of `scripts/mutants`.
 STARTED_BY_SCRIPTS = {
     ("inbox-system-tests", "released"),
     ("inbox-conformance", "first_failure"),

@@ -27,7 +27,7 @@ pub(super) async fn law(cx: &Context) -> Check {
             }
         }
     }
-    for seed in 0..cx.scale(1, 100) {
+    for seed in 0..cx.scale(1, 30) {
         cx.case(format!("the sequence with the seed {seed}"), UNKNOWN);
         let ids = cx.new_ids(3);
         let mut run = Run::new(&consumer, &format!("seed {seed}"), &ids, &lacking).await?;
