@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::for_consumers::{self, CheckpointParts, CheckpointTable, answer};
+use inbox_core::store::internal::fitting;
 use inbox_core::{
     CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, Key,
     MessageId, Processed, Result, Transactions,
@@ -62,7 +63,7 @@ impl<S: Transactions> Store<S> {
     async fn look_up(&self, ids: BTreeSet<MessageId>) -> Result<BTreeMap<MessageId, Claim>> {
         let sorted: Vec<Delivery> = ids.into_iter().map(Delivery::new).collect();
         let mut claims = BTreeMap::new();
-        for chunk in sorted.chunks(CHUNK) {
+        for chunk in sorted.chunks(fitting(self.inbox.store(), CHUNK)) {
             let (tx, answers) = self.claim(chunk).await?;
             for_consumers::roll_back(&self.inbox, tx).await?;
             claims.extend(chunk.iter().map(Delivery::id).zip(answers));
