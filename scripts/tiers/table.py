@@ -184,6 +184,7 @@ PARTS: dict[str, list[Row]] = {
         Command(QUICK, "cargo fmt --all --check", load=COMPUTES),
         Command(QUICK, "cargo fmt --check --manifest-path examples/etcd-store/Cargo.toml", load=COMPUTES),
         Command(QUICK, "python3 scripts/tiers/complete.py"),
+        Command(CI, "scripts/etcd-store --lint", needs="protoc", load=COMPUTES),
         Command(CI, "scripts/lint-scripts", needs="pip", load=COMPUTES),
         Command(CI, "python3 scripts/tiers/lint.py", needs_everything=True, load=COMPUTES),
     ],
