@@ -50,6 +50,7 @@ use crate::{
 /// 6. **Immediate commits.** Methods without the parameter `tx` commit their changes before they return.
 /// 7. **Nothing else changes.** A method changes only what its documentation names. Above all, a message keeps its content, its
 ///    error, its attempts and its place among those with its ordering key, and a record keeps its fingerprint and its answer.
+///    A due message may get a later due time that has passed too, so that other keys come first.
 /// 8. **One after the other.** Two calls that overlap on a message have the result of one after the other. One of them may
 ///    instead change nothing, and say so.
 /// 9. **Nothing is cut.** A store accepts at least payloads of 1 MiB, headers of 100 KB, texts of 20 KB and delays of 50 years.
