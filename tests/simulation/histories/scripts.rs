@@ -1,5 +1,7 @@
 //! Histories that random seeds have found once, or find too rarely. The laws judge them, and a seed only varies their timing.
 
+use std::ops::Range;
+
 use inbox_consumer::Checkpointing;
 use inbox_core::{Checkpoint, Inbox};
 use tokio::time::Instant;
@@ -24,10 +26,15 @@ const PLAIN: Setting = Setting {
     hides_start: false,
 };
 
+/// Returns the seed in `INBOX_TEST_SEED`, or else the first `count`.
+fn seeds_or(count: u64) -> Range<u64> {
+    number("INBOX_TEST_SEED").map_or(0..count, |seed| seed..seed + 1)
+}
+
 /// Runs a script and the end of each history, which purges and replays everything.
 fn check(setting: Setting, seeds: u64, script: impl AsyncFn(&mut World) + Copy) -> Tally {
     let mut tally = Tally::default();
-    for seed in 0..seeds {
+    for seed in seeds_or(seeds) {
         let verdict = simulate(seed, async {
             World::with(setting, Random::new(seed)).await.follow(script).await
         });
@@ -207,7 +214,7 @@ fn many_distant_partitions_start_soon_and_close() {
             world.pass(5 * SECOND).await;
         }
     };
-    for seed in 0..number("INBOX_TEST_SEEDS").unwrap_or(3) {
+    for seed in seeds_or(3) {
         simulate(seed, history(seed));
     }
 }

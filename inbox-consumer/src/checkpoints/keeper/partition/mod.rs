@@ -304,6 +304,8 @@ impl<'c, 's> Partition<'c, 's> {
 
         let is_written = self.write(visit, &mut ledger, &recognized, commits).await?;
         if !is_written {
+            // On a slow database, most writes lose against those of other processes. The next one that wins must have findings.
+            self.plan_survey(look, &recognized);
             return Ok(Outcome::Contended((!has_gap).then(|| Box::new(recognized))));
         }
         if let Some(watch) = self.watch.as_mut().filter(|_| asks_log) {
@@ -359,15 +361,19 @@ impl<'c, 's> Partition<'c, 's> {
         Ok(true)
     }
 
+    fn plan_survey(&mut self, look: &Look<'_>, row: &Checkpoint) {
+        if let Some(watch) = self.watch.as_mut().filter(|watch| watch.recognized_at.is_some()) {
+            let end = watch.track.undecided_from(look);
+            watch.survey = Survey::plan(watch.survey.take(), row, end, self.crew.shards);
+        }
+    }
+
     /// Says what follows from a checkpoint that is written.
     fn conclude(&mut self, Visit { look, .. }: &Visit<'_, 's>, ledger: Ledger, rest: Rest) -> Outcome {
-        let Some(watch) = &mut self.watch else {
+        self.plan_survey(look, ledger.row());
+        let Some(watch) = &self.watch else {
             return Outcome::Behind;
         };
-        if watch.recognized_at.is_some() {
-            let end = watch.track.undecided_from(look);
-            watch.survey = Survey::plan(watch.survey.take(), ledger.row(), end, self.crew.shards);
-        }
         if rest == Rest::AtOnce && ledger.gap(look, &watch.track).is_some() {
             return Outcome::Behind;
         }
