@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::{self, answer};
 use inbox_core::{Inbox, Result, Transactions};
+use tokio::time::Instant;
 
 use crate::decision::{Again, Decision};
 use crate::job::{Job, Origin, Task};
 use crate::limits::Limits;
+use crate::parts::Shard;
 
 /// A message in the line of a cap is due after this time if nobody calls it, as after a deployment has removed the cap.
 const HINT: Duration = Duration::from_secs(10 * 60);
@@ -20,17 +22,18 @@ const HINT_WITHOUT_CALLS: Duration = Duration::from_secs(5);
 /// Removes the jobs of a shard's batch that have to wait, and returns what happens to them.
 pub(super) async fn admit<S: Transactions, T>(
     limits: Option<&Limits<S>>,
-    shard: &Inbox<S>,
+    shard: &Shard<S>,
     jobs: &mut Vec<Job<T>>,
 ) -> Vec<(Job<T>, Decision)> {
     let keys = keys_to_check(jobs);
-    let blocked = blocked_keys(shard, &keys).await.unwrap_or(keys);
+    let blocked = blocked_keys(&shard.inbox, &keys).await.unwrap_or(keys);
     let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
     for job in std::mem::take(jobs) {
         let decision = match (&job.task, limits) {
             _ if job.key().is_some_and(|key| waiting_keys.contains(key)) => Some(Decision::Again(Again::Unchanged)),
-            (Task::JoinLine(reason), _) => Some(Decision::Defer(reason.clone(), hint(shard, &job))),
+            (Task::JoinLine(reason), _) => Some(Decision::Defer(reason.clone(), hint(&shard.inbox, &job))),
             (Task::Handle, _) if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::Queue),
+            (Task::Handle, Some(_)) if cannot_begin_its_step(shard, &job) => Some(Decision::Abandon),
             (Task::Handle, Some(limits)) => limits.decide(job.applicant()).await,
             _ => None,
         };
@@ -42,6 +45,12 @@ pub(super) async fn admit<S: Transactions, T>(
         }
     }
     waiting
+}
+
+/// A message can lose its lease while it waits for its turn. It must not use up a run, because none of a step is given back.
+fn cannot_begin_its_step<S: Transactions, T>(shard: &Shard<S>, job: &Job<T>) -> bool {
+    let needs_step = job.prepared.is_none() && job.policy.as_ref().is_some_and(|policy| policy.has_step);
+    needs_step && job.origin == Origin::Store && shard.leases.ends(job.message().lease(), Instant::now()).is_none()
 }
 
 fn hint<S: Transactions, T>(shard: &Inbox<S>, job: &Job<T>) -> Duration {

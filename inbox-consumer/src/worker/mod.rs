@@ -40,7 +40,7 @@ pub(crate) async fn process<B: Broker, S: Transactions, T, A: Application<S::Tx,
     let Batch { mut jobs, mut turn } = batch;
     let shard = &parts.shards[turn.shard];
     let waiting = if parts.limits.is_some() || !parts.options.policies.caps.is_empty() {
-        Box::pin(admission::admit(parts.limits.as_deref(), &shard.inbox, &mut jobs)).await
+        Box::pin(admission::admit(parts.limits.as_deref(), shard, &mut jobs)).await
     } else {
         Vec::new()
     };
