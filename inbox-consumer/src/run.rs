@@ -218,11 +218,12 @@ impl Background {
                 .push(tokio::spawn(timers.keep_visiting(stop.clone())));
         }
         let own = Arc::clone(parts);
-        let is_working =
-            move |position: usize| own.shards[position].health.is_available() && !own.shards[position].pause.is_on();
+        let is_available = move |position: usize| own.shards[position].health.is_available();
+        let own = Arc::clone(parts);
+        let is_paused = move |position: usize| own.shards[position].pause.is_on();
         self.until(
             &stop,
-            limits::keep_tending(Arc::clone(&parts.home), parts.limits.clone(), is_working),
+            limits::keep_tending(Arc::clone(&parts.home), parts.limits.clone(), is_available, is_paused),
         );
         self.timers = Some(stop.drop_guard());
     }

@@ -31,12 +31,14 @@ const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
 /// So many messages of a limit that is gone become due at a time.
 const PAGE: u32 = 500;
 
-/// Works in an endless loop. `is_working` says whether a shard is available and not paused.
+/// Works in an endless loop. The functions take the position of a shard.
 pub(crate) async fn keep_tending<S: Transactions>(
     home: Arc<Home<S>>,
     limits: Option<Arc<Limits<S>>>,
-    is_working: impl Fn(usize) -> bool + Send + Sync,
+    is_available: impl Fn(usize) -> bool + Send + Sync,
+    is_paused: impl Fn(usize) -> bool + Send + Sync,
 ) {
+    let is_working = |position| is_available(position) && !is_paused(position);
     let declared: Vec<&Limit> = limits.iter().flat_map(|limits| limits.all()).collect();
     let (home, is_working) = (&*home, &is_working);
     let calling: Vec<_> = declared
@@ -44,7 +46,7 @@ pub(crate) async fn keep_tending<S: Transactions>(
         .map(|limit| keep_calling(home, limit, is_working))
         .collect();
     let sweeping: Vec<_> = (0..home.shards.len())
-        .map(|shard| keep_sweeping(home, shard, &declared, is_working))
+        .map(|shard| keep_sweeping(home, shard, &declared, &is_available))
         .collect();
     join(
         keep_following(home, &declared, is_working),
@@ -119,18 +121,19 @@ async fn keep_calling<S: Transactions>(home: &Home<S>, limit: &Limit, is_working
 }
 
 /// Frees the messages of limits that a deployment has removed. Every consumer does this, because none may have a limit anymore.
+/// It goes on in a pause, as do the signs of life of the limits that remain.
 async fn keep_sweeping<S: Transactions>(
     home: &Home<S>,
     position: usize,
     declared: &[&Limit],
-    is_working: &(impl Fn(usize) -> bool + Sync),
+    is_available: &(impl Fn(usize) -> bool + Sync),
 ) {
     let inbox = &home.shards[position];
     let mut before = BTreeMap::new();
     loop {
         sleep(SILENCE).await;
         let earlier = std::mem::take(&mut before);
-        if !is_working(position) {
+        if !is_available(position) {
             continue;
         }
         let read = match rows::read(inbox, PREFIX).await {

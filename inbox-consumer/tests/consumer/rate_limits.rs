@@ -190,6 +190,19 @@ async fn backlog_follows_a_higher_rate_and_the_removal_of_its_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn limit_that_is_removed_in_a_pause_is_gone_at_its_end() {
+    let slow = Group::deploy(billing(), Scope::Route, 10 * MINUTE);
+    slow.publish(20);
+    assert_eq!(slow.calls_in(10 * SECOND).await, 1);
+    slow.processes.iter().for_each(JoinHandle::abort);
+    slow.inbox.pause().await.unwrap();
+    let free = Group::deploy(slow.inbox, Scope::Nothing, SECOND);
+    assert_eq!(free.calls_in(65 * SECOND).await, 0);
+    free.inbox.resume().await.unwrap();
+    assert_eq!(free.calls_in(10 * SECOND).await, 19);
+}
+
+#[tokio::test(start_paused = true)]
 async fn operator_sees_a_long_hold_and_ends_it() {
     for scope in [Scope::Route, Scope::Consumer] {
         let logged = warnings("holds a rate limit back for a long time", async {
