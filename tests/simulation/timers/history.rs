@@ -58,6 +58,18 @@ pub(crate) struct History {
     pub(crate) verdict: Verdict,
 }
 
+impl History {
+    /// A process that has just started may not have read the clock yet, so it cannot tell this from a step before its start.
+    pub(crate) fn clock_stepped(&mut self, from: Time, to: Time) {
+        const FIRST_READING: Time = 500;
+        for life in &mut self.lives {
+            if (from - FIRST_READING..=from).contains(&life.clock_at_start) {
+                life.clock_at_start = life.clock_at_start.min(to);
+            }
+        }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Verdict {
     pub(crate) violations: Vec<String>,

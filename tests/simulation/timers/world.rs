@@ -195,6 +195,8 @@ impl World {
             ClockStep => {
                 let step = pick(&[-25_000, -2_000, 3_000, 90_000]);
                 self.around.database.step(step);
+                let now = self.around.database.now();
+                self.around.history.lock().clock_stepped(now - step, now);
                 sleep(Duration::from_millis(step.min(0).unsigned_abs() * fastrand::u64(..=1))).await;
                 self.trouble(began);
             }
