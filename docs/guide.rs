@@ -30,6 +30,7 @@ pages! {
     Throughput: "throughput.md",
     SlowWork: "slow-work.md",
     Ids: "ids.md",
+    OrderedIds: "ordered-ids.md",
     Payloads: "payloads.md",
     Cloudevents: "cloudevents.md",
     Outbox: "outbox.md",

@@ -156,10 +156,11 @@ impl<S: Store> Session<S> {
             } else {
                 format!(
                     "the message {name} is unknown; check the spelling, also upper and lower case; otherwise, no group has \
-                     processed it, or its record was purged; `{}` searches payloads; {}; {}",
+                     processed it, or its record was purged; `{}` searches payloads; {}; {}; {}",
                     self.suggest.command("pending list --text TEXT"),
                     input::CLOUD_EVENT_HINT,
-                    input::HTTP_KEY_HINT
+                    input::HTTP_KEY_HINT,
+                    input::ORDERED_ID_HINT
                 )
             },
         ))
@@ -231,4 +232,15 @@ pub(crate) fn print_json(object: &impl Serialize) -> Result<()> {
     object.serialize(&mut serde_json::Serializer::with_formatter(&mut line, Clean))?;
     line.push(b'\n');
     print(line)
+}
+
+/// Returns the form of an id under which a group has the message. If both have a record, a pending message decides.
+pub(crate) async fn form_in<S: Store>(inbox: &Inbox<S>, id: &Id) -> inbox::Result<MessageId> {
+    let Some(ordered) = id.ordered() else {
+        return Ok(id.id);
+    };
+    if inbox.find_pending(id.id).await?.is_some() || inbox.find(ordered).await?.is_none() {
+        return Ok(id.id);
+    }
+    Ok(ordered)
 }

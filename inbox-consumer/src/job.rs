@@ -8,6 +8,7 @@ use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessag
 use tokio::time::Instant;
 use tracing::Span;
 
+use crate::aliases::Aliases;
 use crate::conflicts::Conflicts;
 use crate::outage::Outage;
 use crate::policy::Policy;
@@ -24,8 +25,7 @@ pub(crate) struct JobState<T> {
     /// The [size](Message::size) of the message.
     pub(crate) bytes: usize,
     pub(crate) origin: Origin,
-    /// An id under which an earlier delivery may have become a dead letter. It is claimed too.
-    pub(crate) former_id: Option<MessageId>,
+    pub(crate) aliases: Aliases,
     /// The position of the message's inbox among those of the consumer.
     pub(crate) shard: usize,
     /// The position in the order of arrival. The scheduler sets it.
@@ -159,7 +159,7 @@ impl<T> JobState<T> {
             bytes: pending.message.size(),
             pending,
             origin,
-            former_id: None,
+            aliases: Aliases::NONE,
             shard: 0,
             arrival: 0,
             task: Task::Handle,

@@ -32,6 +32,7 @@
 // Messages move one way: `source` → the gate of `checkpoints` → `scheduler` → `worker` → `acks`. `run` connects
 // these parts.
 mod acks;
+mod aliases;
 pub mod broker;
 mod checkpointing;
 mod checkpoints;
@@ -44,6 +45,7 @@ mod dispatch;
 mod durations;
 mod handler;
 mod home;
+mod id_guard;
 mod ids;
 mod job;
 mod leases;
@@ -84,7 +86,7 @@ pub use checkpointing::Checkpointing;
 pub use consumer::{Consumer, Prepared, Routed};
 pub use counts::{ConsumerCounts, LiveCounts};
 pub use handler::{BatchHandler, Handler, HandlerFn, handler_fn};
-pub use ids::IdSource;
+pub use ids::{IdSource, OrderedIds};
 pub use memory_broker::{BrokerEvent, MemoryBroker};
 pub use no_broker::NoBroker;
 pub use outbox::{Outbox, Relay};

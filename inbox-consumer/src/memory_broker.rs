@@ -280,6 +280,10 @@ impl Broker for MemoryBroker {
         self.connect().map(drop)
     }
 
+    fn id_source(&self) -> Option<IdSource> {
+        Some(self.lock().ids.clone().unwrap_or_else(|| IdSource::header(ID_HEADER)))
+    }
+
     fn keep_order(&self) -> DeliveryOrder {
         self.ordered_client.get_or_init(Arc::default);
         DeliveryOrder::Kept

@@ -8,6 +8,7 @@ use inbox_core::{Message, RetryPolicy};
 
 use crate::checkpointing::Checkpointing;
 pub(crate) use crate::durations::YEAR;
+use crate::ids::Order;
 use crate::policy::{Cap, Policy};
 use crate::rate::Rate;
 use crate::schedule::Schedule;
@@ -107,7 +108,8 @@ impl Patience {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupUse {
     Handlers,
-    Outbox,
+    /// With the order of its follow-ups.
+    Outbox(Order),
 }
 
 /// A function of the application that derives a value from a message.

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use inbox_core::for_consumers::{CheckpointTable, purge_from_start};
+use inbox_core::for_consumers::{CheckpointTable, answer, purge_from_start};
 use inbox_core::{Inbox, Message, Purge, RecordAges, Result, Transactions, Upkeep};
 
 use crate::parts::Shard;
@@ -43,6 +43,21 @@ impl<S> Retention<S> {
                 let idle = shard.started().map(|start| start.idle);
                 Ok(Box::pin(purge_from_start(&shard.inbox, interval, purge, idle)?))
             },
+        }
+    }
+
+    pub(crate) const fn duration(&self) -> Duration {
+        self.duration
+    }
+
+    /// Returns whether the group has records, if the store tells that.
+    pub(crate) async fn finds_records(&self, inbox: &Inbox<S>) -> Result<Option<bool>>
+    where
+        S: Transactions,
+    {
+        match answer(inbox, (self.ages)(inbox)).await {
+            Err(error) if rows::is_refusal(&error) => Ok(None),
+            ages => Ok(Some(ages? != RecordAges::default())),
         }
     }
 

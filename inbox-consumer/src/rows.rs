@@ -1,4 +1,4 @@
-//! Reads and changes the rows that schedules and rate limits keep in the table of checkpoints.
+//! Reads and changes the rows that schedules, rate limits and ordered ids keep in the table of checkpoints.
 
 use std::time::Duration;
 

@@ -72,6 +72,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         } = self;
         let _running = parts.status.run(&parts.options);
         let _reading = start::check(&parts)?;
+        let ids = parts.broker.id_source().map(|ids| ids.order_to_check()).transpose()?;
         let mut background = Background::start(&parts, retention.as_ref())?;
         let mut keepers = Keepers::default();
         let error = OnceLock::new();
@@ -89,7 +90,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             let has_log = parts.options.checkpointing != Checkpointing::Off && parts.broker.log().is_some();
             let start = async |(position, shard)| {
                 let limits = parts.limits.as_deref().filter(|_| position == 0);
-                start::shard(shard, parts.options.group, has_log, retention.as_ref(), limits).await
+                start::shard(shard, parts.options.group, ids, has_log, retention.as_ref(), limits).await
             };
             let mut starts: FuturesUnordered<_> = parts.shards.iter().enumerate().map(start).collect();
             starts.next().await.transpose()?;

@@ -6,6 +6,8 @@ use inbox_core::store::try_rollback;
 use inbox_core::{Error, ErrorKind, Inbox, Pending, Result, Transactions};
 
 use crate::broker::Broker;
+use crate::id_guard;
+use crate::ids::Order;
 use crate::limits::Limits;
 use crate::options::{GroupUse, Sources};
 use crate::outbox::mark;
@@ -69,6 +71,7 @@ fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) ->
 pub(crate) async fn shard<S: Transactions>(
     shard: &Shard<S>,
     group: GroupUse,
+    ids: Option<Order>,
     has_log: bool,
     retention: Option<&Retention<S>>,
     limits: Option<&Limits<S>>,
@@ -84,8 +87,14 @@ pub(crate) async fn shard<S: Transactions>(
         health.ask(|| limits.check()).await?;
     }
     match group {
-        GroupUse::Outbox => health.ask(|| mark::group(inbox)).await?,
+        GroupUse::Outbox(follow_ups) => {
+            health.ask(|| mark::group(inbox)).await?;
+            health.ask(|| id_guard::check_relay(inbox, follow_ups)).await?;
+        }
         GroupUse::Handlers => health.ask(|| mark::refuse_group(inbox)).await?,
+    }
+    if let Some(ids) = ids {
+        health.ask(|| id_guard::check_consumer(inbox, ids, retention)).await?;
     }
     shard.pause.look(inbox, health).await;
     let idle = match retention {

@@ -239,6 +239,10 @@ impl Broker for Kafka {
         self.shared.health.lock().error(Instant::now()).map_or(Ok(()), Err)
     }
 
+    fn id_source(&self) -> Option<IdSource> {
+        Some(self.ids.clone())
+    }
+
     fn source(&self) -> Option<String> {
         Some(self.source.clone())
     }

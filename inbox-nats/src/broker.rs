@@ -189,6 +189,10 @@ impl Broker for JetStream {
         self.puller.info().await.map(drop)
     }
 
+    fn id_source(&self) -> Option<IdSource> {
+        Some(self.puller.ids.clone())
+    }
+
     fn source(&self) -> Option<String> {
         Some(self.puller.source())
     }

@@ -14,6 +14,7 @@ use crate::deliveries::Receipt;
 use crate::endpoint::{Endpoint, Link};
 use crate::error::{after_start, within_time};
 use crate::order::{LockWatch, Turn, take_turn};
+use crate::properties::MESSAGE_ID_HEADER;
 use crate::queue::Queue;
 use crate::subscription::{Standby, Subscription};
 
@@ -214,6 +215,10 @@ impl Broker for RabbitMq {
             *self.spare.lock() = Some(spare);
         }
         Ok(())
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
+        Some(self.ids.clone().unwrap_or_else(|| IdSource::header(MESSAGE_ID_HEADER)))
     }
 
     fn source(&self) -> Option<String> {

@@ -144,6 +144,10 @@ impl Broker for Sqs {
         DeliveryOrder::Unknown
     }
 
+    fn id_source(&self) -> Option<IdSource> {
+        Some(self.ids.clone())
+    }
+
     /// Not the URL, because one queue has several.
     fn source(&self) -> Option<String> {
         Some(format!("SQS queue {:?}", self.queue.name()))

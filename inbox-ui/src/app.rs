@@ -192,8 +192,11 @@ pub(crate) async fn find<S: Upkeep + Pending>(app: &App<S>, inbox: &Inbox<S>, te
     for id in input::ids(text)? {
         // In this order, a message that is being taken over from the broker does not look processed.
         let record = app.in_time(inbox.find(id)).await?;
-        if let Some(pending) = app.in_time(inbox.find_pending(id)).await? {
-            return Ok(Some(Found::Pending(Box::new(pending))));
+        let ordered = input::ordered_form(text, id).filter(|_| record.is_some());
+        for id in [id].into_iter().chain(ordered) {
+            if let Some(pending) = app.in_time(inbox.find_pending(id)).await? {
+                return Ok(Some(Found::Pending(Box::new(pending))));
+            }
         }
         if let Some(record) = record {
             return Ok(Some(Found::Processed(record)));

@@ -92,6 +92,7 @@ pub(crate) fn reasons(id: MessageId) -> Markup {
             li { "It belongs to another group, or to another database." }
             li { "The consumer uses another field of the message as its id." }
             li { "Its id has several parts: " (input::CLOUD_EVENT_HINT) "." }
+            li { "Its id is ordered: " (input::ORDERED_ID_HINT) "." }
             li { "It is an idempotency key: " (input::HTTP_KEY_HINT) "." }
         }
         p.quiet { "In the database, this id is " code { (id) } "." }

@@ -17,6 +17,7 @@ mod metrics;
 mod model;
 mod opentelemetry;
 mod operators;
+mod ordered_id;
 mod process;
 mod purging;
 mod retry;

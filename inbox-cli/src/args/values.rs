@@ -19,6 +19,11 @@ pub(crate) struct Id {
 }
 
 impl Id {
+    /// Returns the id that the same message has in a group with ordered ids.
+    pub(crate) fn ordered(&self) -> Option<MessageId> {
+        input::ordered_form(&self.text, self.id)
+    }
+
     /// Returns this text with the id that it has turned out to mean, if any.
     pub(crate) fn meaning(&self, id: Option<MessageId>) -> Self {
         Self {

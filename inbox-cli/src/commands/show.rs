@@ -5,14 +5,14 @@ use std::io::{IsTerminal, stdout};
 use std::time::SystemTime;
 
 use inbox::ui::PayloadText;
-use inbox::{BlockedKey, Inbox, Key, PendingMessage, PendingState, Record};
+use inbox::{BlockedKey, Inbox, Key, MessageId, PendingMessage, PendingState, Record};
 use serde_json::{Value, json};
 
 use crate::args::{Id, Show};
 use crate::commands::pause;
 use crate::commands::pending::{self, blocks_key};
 use crate::failure::{Failure, Result};
-use crate::session::{Session, Store, name, print, print_json};
+use crate::session::{Session, Store, form_in, name, print, print_json};
 use crate::suggest::Suggester;
 use crate::text::{age, clean, clean_lines, count, echo, time};
 
@@ -31,7 +31,7 @@ pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Resu
     let id = &session.resolve_or_search(&options.message.id).await?;
     let mut found = Vec::new();
     for inbox in session.inboxes().await? {
-        found.extend(find(&inbox, id).await?);
+        found.extend(find(&inbox, form_in(&inbox, id).await?).await?);
     }
     if found.is_empty() {
         return Err(session.unknown(id).await?);
@@ -62,10 +62,10 @@ fn text(found: &[Found], suggest: &Suggester) -> String {
     text
 }
 
-async fn find<S: Store>(inbox: &Inbox<S>, id: &Id) -> Result<Option<Found>> {
+async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<Found>> {
     // Read the record first. Otherwise, a message that fails in between would be reported as processed.
-    let record = inbox.find(id.id).await?;
-    let pending = inbox.find_pending(id.id).await?;
+    let record = inbox.find(id).await?;
+    let pending = inbox.find_pending(id).await?;
     let is_queued = |pending: &&PendingMessage| {
         matches!(pending.state, PendingState::Waiting | PendingState::Running) || blocks_key(pending)
     };
@@ -82,7 +82,7 @@ async fn find<S: Store>(inbox: &Inbox<S>, id: &Id) -> Result<Option<Found>> {
         Some(PendingState::Waiting) => inbox.paused_since().await.unwrap_or_default(),
         _ => None,
     };
-    let key = inbox.key(id.id);
+    let key = inbox.key(id);
     Ok((pending.is_some() || record.is_some()).then_some(Found {
         key,
         record,

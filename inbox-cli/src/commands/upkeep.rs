@@ -12,7 +12,7 @@ use crate::args::{Id, OneMessage, Purge};
 use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result, code};
 use crate::progress::Progress;
-use crate::session::{Session, Store, has_checkpoints, note, print, print_json};
+use crate::session::{Session, Store, form_in, has_checkpoints, note, print, print_json};
 use crate::text::{clean, clean_lines, count, duration, echo, in_words, time};
 
 /// Brokers often keep messages for this long, so a shorter age may be a slip, such as `6m` for months.
@@ -179,18 +179,21 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
 pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &OneMessage) -> Result<()> {
     let (name, similar) = (echo(&id.text), session.resolve(id).await?.id);
     // Forgetting the wrong message would repeat its effect, so this command does not guess.
-    if similar != id.id {
+    if similar != id.id && Some(similar) != id.ordered() {
         return Err(Failure::not_found(format!(
             "no message has exactly the id {name}; if you mean the one that `{}` shows, run `{}`",
             session.suggest.command(&format!("show {similar}")),
             session.suggest.command(&format!("forget {similar}"))
         )));
     }
-    let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(id.id).await?.is_some());
+    let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(form_in(inbox, id).await?).await?.is_some());
     let (inbox, had_record) = match session.inbox_with(id, is_known).await? {
         Some(inbox) => (inbox, true),
         None => (inbox_without_record(session, id).await?, false),
     };
+    let recorded = recorded_forms(&inbox, id).await?;
+    let typed = id;
+    let id = &typed.meaning(Some(form_in(&inbox, typed).await?));
     if !inbox.forget(id.id).await? && had_record {
         return Err(Failure::new(
             code::FAILED,
@@ -199,6 +202,13 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &O
                 session.suggest.in_group(inbox.group(), &format!("show {}", id.id))
             ),
         ));
+    }
+    for other in recorded.into_iter().filter(|form| *form != id.id) {
+        inbox.forget(other).await?;
+    }
+    if let Some(ordered) = typed.ordered().filter(|_| !had_record) {
+        let remedy = session.suggest.in_group(inbox.group(), &format!("forget {ordered}"));
+        note(&format!("if this group has ordered ids, also run `{remedy}`"));
     }
     let group = inbox.group().as_str();
     tracing::info!(group = %clean(group), change = "forget", message_ids = ?[id.id.as_uuid()], had_record, "an operator deleted a record");
@@ -223,6 +233,15 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &O
             clean(group)
         ),
     )
+}
+
+/// Returns the forms of an id that have a record. While a group switches to ordered ids, both have one.
+async fn recorded_forms<S: Store>(inbox: &Inbox<S>, id: &Id) -> inbox::Result<Vec<MessageId>> {
+    let mut recorded = Vec::new();
+    for form in [id.id].into_iter().chain(id.ordered()) {
+        recorded.extend(inbox.find(form).await?.map(|_| form));
+    }
+    Ok(recorded)
 }
 
 /// Returns the chosen group if it has checkpoints. They hold no ids, so nothing tells which group has processed the message.

@@ -10,6 +10,7 @@ mod exec;
 mod frozen;
 mod input;
 mod options;
+mod ordered_ids;
 mod page;
 mod pause;
 mod repair;

@@ -5,10 +5,12 @@
 //! | **required** | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend) and [`ack_deadline`](Broker::ack_deadline) |
 //! | order and partitions | [`keep_order`](Broker::keep_order), [`is_current`](Broker::is_current), [`close`](Broker::close) |
 //! | restores and replays | [`Log`], returned by [`Broker::log`] |
+//! | ordered ids | [`id_source`](Broker::id_source) |
 //! | the outbox | [`Publisher`](crate::Publisher) |
 //! | **operators** | [`source`](Broker::source), [`ping`](Broker::ping) |
 //! | **only speed and memory** | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
 
+mod fetched;
 mod log;
 
 use std::sync::Arc;
@@ -16,11 +18,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use inbox_core::Result;
 #[cfg(doc)]
-use inbox_core::ErrorKind;
-use inbox_core::{Error, Message, MessageId, Result};
+use inbox_core::{Error, ErrorKind};
 
+pub use self::fetched::Fetched;
 pub use self::log::{Excerpt, Log, LogPosition, LogProgress};
+use crate::ids::IdSource;
 pub use crate::publisher::is_named_follow_up;
 
 /// A message broker that delivers each message at least once.
@@ -112,6 +116,12 @@ pub trait Broker: Send + Sync + 'static {
         None
     }
 
+    /// Returns the source with which it [identifies](IdSource::identify) messages. With it, the consumer refuses to start if its
+    /// ids are not [ordered](crate::OrderedIds) like the group's records. The default implementation returns `None`, for unknown.
+    fn id_source(&self) -> Option<IdSource> {
+        None
+    }
+
     /// Checks that the broker can be reached, without subscribing or taking a message. The consumer calls this every two seconds,
     /// also during a fetch, so that its [status](crate::Status) is right while it stands by, is paused or has no room for
     /// messages. The default implementation returns `Ok`, and only fetches then show an outage.
@@ -177,51 +187,6 @@ pub enum DeliveryOrder {
         /// The name of the subscription, which is the same in all processes that share it. Not blank.
         subscription: String,
     },
-}
-
-/// One delivery of a message. Create it with [`new`](Self::new), and then set the other fields.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct Fetched<R> {
-    /// The message.
-    pub message: Message,
-    /// Identifies the delivery when it is acknowledged.
-    pub receipt: R,
-    /// The number of deliveries so far, including this one. 1 if the broker does not count them.
-    pub deliveries: u32,
-    /// The reason why the message cannot be processed, such as a missing id. The message then becomes a dead letter. If
-    /// it has no id, derive its [`id`](Message::id) from its position at the broker.
-    pub invalid: Option<Error>,
-    /// Whether the message may have crashed a process. For brokers that do not count deliveries: the store then takes the
-    /// message over and counts its attempts.
-    pub is_suspect: bool,
-    /// Whether the broker could not [keep the order](Broker::keep_order) at this message. The consumer reports that.
-    pub is_out_of_order: bool,
-    /// Where the message is in the broker's [log](Broker::log). `None` unless [`Log::progress`] reports its partition.
-    pub position: Option<LogPosition>,
-    /// The number of this delivery, if several clients share its partition, and the broker numbers all deliveries to them
-    /// from 1 without a gap. Consumers pool their numbers, to know that no other client has acknowledged a message. Without
-    /// numbers, they have to read the log wherever they have acknowledged nothing.
-    pub number: Option<u64>,
-    /// The id that the message would have without a [fallback](crate::IdSource::or).
-    pub(crate) former_id: Option<MessageId>,
-}
-
-impl<R> Fetched<R> {
-    /// Creates the first delivery of a message.
-    pub const fn new(message: Message, receipt: R) -> Self {
-        Self {
-            message,
-            receipt,
-            deliveries: 1,
-            invalid: None,
-            is_suspect: false,
-            is_out_of_order: false,
-            position: None,
-            number: None,
-            former_id: None,
-        }
-    }
 }
 
 /// Proves that a delivery can be acknowledged, because the store has committed the message or taken it over.

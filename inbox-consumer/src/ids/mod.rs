@@ -2,22 +2,27 @@
 
 mod cloud_events;
 mod header;
+mod order;
+mod ordered;
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{BoxError, Message, MessageId, Result};
 
 use self::header::{NoId, header, invalid};
+pub(crate) use self::order::Order;
+pub use self::ordered::OrderedIds;
+use crate::aliases::Aliases;
 use crate::broker::Fetched;
 use crate::handler::guard::without_panic;
 
 /// Says where a broker finds the id of a message. A message without a usable id becomes a dead letter that says why.
 ///
 /// **Do not change the source of a group that has records.** Redelivered messages would get other ids, and be processed
-/// again.
+/// again. You can only add a [fallback](Self::or), or switch to [ordered ids](OrderedIds).
 #[derive(Clone)]
 pub struct IdSource(Place);
 
@@ -29,6 +34,10 @@ enum Place {
     Function(Arc<Derive>),
     Either {
         sources: Arc<[IdSource; 2]>,
+        has_position: bool,
+    },
+    Ordered {
+        ids: Arc<OrderedIds>,
         has_position: bool,
     },
 }
@@ -61,7 +70,10 @@ impl IdSource {
     /// Returns `true` for [`position`](Self::position), also as a [fallback](Self::or). A broker without positions must refuse
     /// it.
     pub const fn is_position(&self) -> bool {
-        matches!(self.0, Place::Position | Place::Either { has_position: true, .. })
+        matches!(
+            self.0,
+            Place::Position | Place::Either { has_position: true, .. } | Place::Ordered { has_position: true, .. }
+        )
     }
 
     /// Derives the id with a function, for example from the payload. The function must not read the message's own `id`
@@ -138,10 +150,32 @@ impl IdSource {
         });
         // Without a time, a position may repeat, or differ in each delivery.
         let has_position = message.published_at.is_some() && !message.origin.is_empty();
-        let former_id = (found.is_fallback && has_position).then(|| position(message));
-        fetched.former_id = former_id.filter(|former| *former != found.id);
+        let position = (found.is_fallback && has_position).then(|| position(message));
+        fetched.aliases = Aliases {
+            position: position.filter(|id| *id != found.id && Some(*id) != found.unordered),
+            unordered: found.unordered,
+        };
         (message.id, message.original_id) = (found.id, found.text);
         fetched
+    }
+
+    /// Returns which messages get ordered ids, for a consumer that is about to check that.
+    pub(crate) fn order_to_check(&self) -> Result<Order> {
+        match self.orders_to_check()[..] {
+            [] => Ok(Order::Unordered),
+            [order] => Ok(order),
+            _ => Err(invalid(
+                "the source of ids is ordered twice; call `ordered` once, after the last `or`".into(),
+            )),
+        }
+    }
+
+    fn orders_to_check(&self) -> Vec<Order> {
+        match &self.0 {
+            Place::Ordered { ids, .. } => ids.orders_to_check(),
+            Place::Either { sources, .. } => sources.iter().flat_map(Self::orders_to_check).collect(),
+            Place::Header(_) | Place::CloudEvents | Place::Position | Place::Function(_) => Vec::new(),
+        }
     }
 
     fn read(&self, message: &Message) -> Result<Found, NoId> {
@@ -156,7 +190,11 @@ impl IdSource {
                 let text = "the message has no timestamp, so its position may repeat; read the id from a header";
                 Err(NoId::Absent(invalid(text.into())))
             }
-            Place::Position => Ok(without_text(position(message)).into()),
+            Place::Position => Ok(Found {
+                position_millis: u64::try_from(since_1970(message).as_millis()).ok(),
+                ..without_text(position(message)).into()
+            }),
+            Place::Ordered { ids, .. } => ids.read(message),
             Place::Function(derive) => {
                 let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);
                 let derived = without_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
@@ -189,6 +227,10 @@ struct Found {
     /// As the producer wrote it.
     text: String,
     is_fallback: bool,
+    /// The time that is part of an id by position.
+    position_millis: Option<u64>,
+    /// See [`Aliases::unordered`].
+    unordered: Option<MessageId>,
 }
 
 impl From<(MessageId, String)> for Found {
@@ -197,6 +239,8 @@ impl From<(MessageId, String)> for Found {
             id,
             text,
             is_fallback: false,
+            position_millis: None,
+            unordered: None,
         }
     }
 }
@@ -213,10 +257,12 @@ impl fmt::Debug for IdSource {
 
 /// The id includes the time, because a stream that is created again repeats its positions.
 fn position(message: &Message) -> MessageId {
-    let published = message
-        .published_at
-        .and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
-    let nanos = published.unwrap_or_default().as_nanos().to_string();
+    let nanos = since_1970(message).as_nanos().to_string();
     let id = MessageId::from_parts([&message.origin, &nanos]).or_else(|_| MessageId::new(&nanos));
     id.unwrap_or_else(|_| unreachable!("a number is not blank"))
+}
+
+fn since_1970(message: &Message) -> Duration {
+    let published = message.published_at.unwrap_or(SystemTime::UNIX_EPOCH);
+    published.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

@@ -11,6 +11,7 @@ mod settle;
 use std::fmt;
 use std::time::Duration;
 
+use inbox_core::for_consumers::ordered::{number_of, with_number};
 use inbox_core::{
     Cancellation, EnqueueIn, Enqueued, Error, ErrorKind, Inbox, Message, MessageId, NewMessage, PendingCounts, Result,
     Timer, Transactions, for_consumers,
@@ -18,6 +19,7 @@ use inbox_core::{
 use tokio::time::{Instant, sleep};
 
 pub use self::relay::Relay;
+use crate::ids::Order;
 use crate::publisher::{FOLLOW_UP_ORIGIN, Publisher};
 
 /// The longest id that all brokers can carry, in bytes. A longer one is sent as its UUID.
@@ -55,6 +57,7 @@ const LONGEST_ID: usize = 255;
 /// ```
 pub struct Outbox<S> {
     inbox: Inbox<S>,
+    order: Order,
 }
 
 impl<S: Transactions> Outbox<S> {
@@ -70,7 +73,24 @@ impl<S: Transactions> Outbox<S> {
     pub fn new(inbox: &Inbox<S>) -> Result<Self> {
         let inbox = inbox.for_group(format!("{}{}", inbox.group().as_str(), mark::SUFFIX))?;
         for_consumers::meter::record_in_background(&inbox);
-        Ok(Self { inbox })
+        Ok(Self {
+            inbox,
+            order: Order::Unordered,
+        })
+    }
+
+    /// Gives [ordered ids](MessageId::ordered) to follow-ups, and to timers without an [id](Timer::id), so that large tables
+    /// stay fast here and at the receivers. They take the time or number of their cause, if that has a UUIDv7 or an ordered id.
+    ///
+    /// This applies to causes from the number `first` on, which is 0 for a new outbox. **Otherwise, choose a constant that
+    /// causes reach only after the deployment**, and keep it. If an earlier cause runs again after a restore, its follow-ups
+    /// then get the ids that receivers know. Times are in milliseconds since 1970.
+    ///
+    /// All processes need the same setting. A relay warns at its start if the setting has changed.
+    #[must_use]
+    pub const fn ordered_ids_from(mut self, first: u64) -> Self {
+        self.order = Order::Ordered { first };
+        self
     }
 
     /// Returns the inbox that holds the unpublished messages, to count, retry or discard them.
@@ -94,8 +114,16 @@ impl<S: Transactions> Outbox<S> {
         let origin = format!("{}/{}", self.inbox.group().as_str(), cause.id).into_bytes();
         let id = MessageId::from_parts([origin].into_iter().chain(labelled));
         let mut message = Message::new(id.unwrap_or_else(|_| unreachable!("no part is blank")), payload);
+        self.order_like(cause.id, &mut message);
         message.continue_trace(Some(cause));
         message.into()
+    }
+
+    fn order_like(&self, cause: MessageId, message: &mut Message) {
+        if let Some(number) = number_of(cause).filter(|number| self.order.applies_to(*number)) {
+            message.id = with_number(message.id, number);
+            message.original_id = message.id.to_string();
+        }
     }
 
     /// Like [`follow_up_as`](Self::follow_up_as), but the id is derived from the subject and the payload instead of a name. So
@@ -218,7 +246,13 @@ impl<S: Transactions> Outbox<S> {
     where
         S: EnqueueIn<T>,
     {
-        let timer = timer.with_message(|message| self.prepared(message))?;
+        let cause = timer.cause();
+        let timer = timer.with_message(|mut outgoing| {
+            if let Some(cause) = cause {
+                self.order_like(cause, &mut outgoing.message);
+            }
+            self.prepared(outgoing)
+        })?;
         self.inbox.set_timer(tx, timer).await
     }
 
@@ -274,7 +308,7 @@ impl<S: Transactions> Outbox<S> {
 
     /// Creates a relay that publishes this outbox's messages. Any number of relays can share the work, in any processes.
     pub fn relay<P: Publisher>(&self, publisher: P) -> Relay<P, S> {
-        Relay::new(publisher, self.inbox.clone())
+        Relay::new(publisher, self.inbox.clone(), self.order)
     }
 
     /// Waits until each committed message is confirmed by the broker or a dead letter, and returns the counts. This
@@ -309,6 +343,7 @@ impl<S> Clone for Outbox<S> {
     fn clone(&self) -> Self {
         Self {
             inbox: self.inbox.clone(),
+            order: self.order,
         }
     }
 }

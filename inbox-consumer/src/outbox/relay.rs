@@ -11,6 +11,7 @@ use tracing::Instrument;
 use super::publish::Sender;
 use crate::consumer::Consumer;
 use crate::counts::{ConsumerCounts, LiveCounts};
+use crate::ids::Order;
 use crate::no_broker::NoBroker;
 use crate::options::{GroupUse, YEAR};
 use crate::publisher::Publisher;
@@ -34,12 +35,12 @@ pub struct Relay<P, S> {
 }
 
 impl<P: Publisher, S: Transactions> Relay<P, S> {
-    pub(super) fn new(publisher: P, inbox: Inbox<S>) -> Self {
+    pub(super) fn new(publisher: P, inbox: Inbox<S>, follow_ups: Order) -> Self {
         let mut consumer = Consumer::from_store(inbox)
             .batch(250)
             .concurrency(2)
             .prefetch_bytes(16 << 20);
-        consumer.options.group = GroupUse::Outbox;
+        consumer.options.group = GroupUse::Outbox(follow_ups);
         // No handler runs, so a message is never to blame if the process crashes.
         consumer.options.blames_crashes = false;
         Self { publisher, consumer }

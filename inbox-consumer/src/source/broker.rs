@@ -224,7 +224,8 @@ fn job<B: Broker, S: Transactions, T, R>(
     pending.ordering_key = key.unwrap_or_default().flatten();
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
     let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
-    (job.shard, job.former_id) = (shard, fetched.former_id);
+    job.shard = shard;
+    job.aliases = fetched.aliases;
     job.policy = options.policy_of(job.message());
 
     let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;

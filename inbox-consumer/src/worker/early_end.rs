@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self, Remains, answer};
-use inbox_core::{Claim, EarlyEnd, Error, ErrorKind, Pending, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{
+    Claim, Delivery, EarlyEnd, Error, ErrorKind, Pending, PendingMessage, PendingState, Result, Transactions,
+};
 
 use super::ending::{failed, is_processed};
+use crate::aliases::Aliases;
 use crate::counts::LiveCounts;
 use crate::decision::Ending;
 use crate::job::{Job, Origin, Parking, Progress};
@@ -28,6 +31,7 @@ pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T
             Remains::Undone => continue,
             Remains::Processed => {
                 processed.push(job.delivery(false));
+                processed.extend(job.aliases.deliveries(None));
                 continue;
             }
             Remains::NotRun => Progress::Stranded(not_run()),
@@ -36,11 +40,7 @@ pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T
             Remains::MayHaveEffects { .. } => Progress::Stranded(risky()),
         };
     }
-    if !processed.is_empty() {
-        let inbox = &shard.inbox;
-        let mark = || answer(inbox, inbox.store().mark_processed(inbox.group(), &processed));
-        shard.health.insist(mark).await?;
-    }
+    mark_processed(shard, &processed).await?;
     Ok(match end {
         Some(end) if end.stores_claims() => {
             let group = shard.inbox.group();
@@ -50,6 +50,15 @@ pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T
         Some(EarlyEnd::PartlyRolledBack) => Ending::Stopped,
         _ => failed(jobs, error),
     })
+}
+
+async fn mark_processed<S: Transactions>(shard: &Shard<S>, deliveries: &[Delivery]) -> Result<()> {
+    if deliveries.is_empty() {
+        return Ok(());
+    }
+    let inbox = &shard.inbox;
+    let mark = || answer(inbox, inbox.store().mark_processed(inbox.group(), deliveries));
+    shard.health.insist(mark).await
 }
 
 fn not_run() -> Error {
@@ -70,7 +79,7 @@ pub(super) async fn rescue<S: Transactions, T>(
     // process a waiting message in between.
     job.pending.state = PendingState::Dead;
     job.pending.error = error.stored_text();
-    if let Err(refusal) = park(shard, store, &job.pending).await? {
+    if let Err(refusal) = park(shard, store, &job.pending, job.aliases).await? {
         counts.not_stored(job, &refusal);
         let text = format!(
             "{}; the payload is not stored ({refusal}), so to process the message again, discard it, forget it and \
@@ -81,8 +90,11 @@ pub(super) async fn rescue<S: Transactions, T>(
         error = Error::new(error.kind(), text).with_possible_effects();
         job.pending.message.payload = Vec::new();
         job.pending.error = error.stored_text();
-        park(shard, store, &job.pending).await??;
+        park(shard, store, &job.pending, job.aliases).await??;
     }
+    // The dead letter also accounts for the records of its other ids.
+    let aliases: Vec<_> = job.aliases.deliveries(None).collect();
+    mark_processed(shard, &aliases).await?;
     if error.may_have_effects() {
         counts.failed(job, &error);
         return Ok(Parking::Dead);
@@ -101,11 +113,14 @@ async fn park<S: Transactions>(
     shard: &Shard<S>,
     store: &dyn Pending<Tx = S::Tx>,
     pending: &PendingMessage,
+    aliases: Aliases,
 ) -> Result<Result<()>> {
     let inbox = &shard.inbox;
+    let mut deliveries = vec![pending.message.id.into()];
+    deliveries.extend(aliases.deliveries(None));
     let park = || async {
-        let (mut tx, claims) = for_consumers::begin(inbox, &[pending.message.id.into()]).await?;
-        if matches!(claims[..], [Ok(Claim::InFlight(_))]) {
+        let (mut tx, claims) = for_consumers::begin(inbox, &deliveries).await?;
+        if claims.iter().any(|claim| matches!(claim, Ok(Claim::InFlight(_)))) {
             return Err(Error::new(
                 ErrorKind::Conflict,
                 "another transaction has claimed the message",

@@ -11,12 +11,13 @@ use inbox_core::{
 };
 use tokio::time::Instant;
 
+use crate::aliases;
 use crate::broker::Broker;
 use crate::commits::HeadStart;
 use crate::conflicts::is_caused_by_a_rival;
 use crate::handler::application::Application;
 use crate::handler::guard::{classify, guarded};
-use crate::job::{Job, Origin, Parking, Progress, Task, separate_id};
+use crate::job::{Company, Job, Origin, Parking, Progress, Task, separate_id};
 use crate::options::{Options, Step};
 use crate::parts::{Parts, Shard};
 
@@ -112,17 +113,23 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
     jobs: &mut [Job<T>],
 ) -> Result<S::Tx, Abort> {
     let mut deliveries: Vec<Delivery> = jobs.iter().map(|job| job.delivery(options.compares_payloads)).collect();
-    deliveries.extend(jobs.iter().filter_map(|job| job.former_id).map(Delivery::new));
+    for (position, job) in jobs.iter().enumerate() {
+        let fingerprint = deliveries[position].fingerprint();
+        deliveries.extend(job.aliases.deliveries(fingerprint));
+    }
     let (tx, mut claims) = match head_start.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
         None => for_consumers::begin(inbox, &deliveries).await?,
     };
-    let mut former_claims = claims.split_off(jobs.len()).into_iter();
-    for (job, claim) in jobs.iter_mut().zip(claims) {
-        let claim = match (claim, job.former_id.and_then(|_| former_claims.next())) {
-            (Ok(Claim::New), Some(Ok(former))) => Ok(former),
-            (claim, _) => claim,
+    let mut claims_of_aliases = claims.split_off(jobs.len()).into_iter();
+    for (position, (job, claim)) in jobs.iter_mut().zip(claims).enumerate() {
+        let repeats_an_id = || {
+            deliveries[..position]
+                .iter()
+                .any(|earlier| earlier.id() == job.message().id)
         };
+        let others = claims_of_aliases.by_ref().take(job.aliases.count());
+        let claim = others.fold(claim, aliases::combine);
         job.progress = match claim {
             Ok(Claim::New) => Progress::Claimed,
             Ok(Claim::Duplicate(_)) => Progress::Duplicate,
@@ -133,8 +140,13 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
                 (job.task, job.pending.error) = (Task::Park(Parking::Dead), error.stored_text());
                 Progress::Claimed
             }
+            // The other payload may be that of a claim which is about to be undone. A copy of this message could then get the id.
+            Err(error) if error.kind() == ErrorKind::PayloadMismatch && repeats_an_id() => {
+                job.company = job.company.min(Company::AtMost(1));
+                Progress::Untouched
+            }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
-                separate(&mut job.pending.message)?;
+                separate(job)?;
                 Progress::Mismatch(error)
             }
             Err(error) => Progress::Failed(error),
@@ -142,8 +154,8 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
     }
     let lets_others_run = |job: &Job<T>| match job.progress {
         Progress::Claimed | Progress::Duplicate => true,
-        // The commit would store the other of its two claims.
-        Progress::InFlight(_) => job.can_return() && job.former_id.is_none(),
+        // The commit would store the claims of its other ids.
+        Progress::InFlight(_) => job.can_return() && job.aliases.count() == 0,
         _ => false,
     };
     if jobs.iter().all(lets_others_run) {
@@ -155,8 +167,13 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
 
 /// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
 /// format.
-fn separate(message: &mut Message) -> Result<(), Error> {
-    message.id = separate_id(message.id, Fingerprint::of(&message.payload))?;
+fn separate<T>(job: &mut Job<T>) -> Result<(), Error> {
+    let message = &mut job.pending.message;
+    let fingerprint = Fingerprint::of(&message.payload);
+    message.id = separate_id(message.id, fingerprint)?;
+    if let Some(id) = &mut job.aliases.unordered {
+        *id = separate_id(*id, fingerprint)?;
+    }
     Ok(())
 }
 

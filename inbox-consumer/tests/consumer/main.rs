@@ -26,6 +26,7 @@ mod messages;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod order;
+mod ordered_ids;
 mod outages;
 mod outbox;
 mod pause;

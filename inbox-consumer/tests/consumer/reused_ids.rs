@@ -7,7 +7,7 @@ use inbox_core::{BoxError, Enqueued, ErrorKind, Message, MessageId, NewMessage, 
 use tokio::time::sleep;
 
 use crate::events::warnings;
-use crate::store::{Setup, handle};
+use crate::store::{Setup, Store, handle};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -118,4 +118,31 @@ async fn delivery_with_another_payload_becomes_one_dead_letter_that_can_be_retri
         assert_eq!(run().await.unwrap().dead, 0);
         assert_eq!(setup.store().effects(), ["first", "second"]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_that_is_undone_makes_no_dead_letter_of_another_payload() {
+    let mut store = Store::new();
+    store.latency = Some(Duration::from_millis(5));
+    let setup = Setup::with(store);
+    setup.broker.publish("orders", "17", "bad");
+    setup.broker.publish("orders", "17", "good");
+    let consumer = setup.consumer().compare_payloads().batch(2).attempts(1);
+    let consuming = consumer.run(async |tx, message| {
+        sleep(Duration::from_millis(100)).await;
+        handle(tx, message).await
+    });
+    // It waits for the first message's claim, and gets the id before the consumer's next transaction.
+    let other_process = async {
+        sleep(Duration::from_millis(50)).await;
+        let copy = Message::new(MessageId::new("17").unwrap(), "good");
+        let outcome = setup
+            .inbox
+            .process(copy.id.with_payload("good"), async |tx| handle(tx, &copy).await)
+            .await;
+        outcome.map(drop)
+    };
+    tokio::try_join!(Box::pin(consuming), other_process).unwrap();
+    assert_eq!(setup.store().effects(), ["good"]);
+    assert_eq!(setup.pending().await.dead, 1);
 }

@@ -31,6 +31,12 @@ pub mod timers {
     pub use crate::timer::slot::{Content, Recurrence, Slot, TICK, Version, whole};
 }
 
+/// How ordered ids are derived. Only for the crates of this project.
+#[doc(hidden)]
+pub mod ordered {
+    pub use crate::message::ordered::{number_in, number_of, with_number};
+}
+
 /// How rate limits are stored. Only for the crates of this project.
 #[doc(hidden)]
 pub mod limits {

@@ -3,6 +3,7 @@
 use uuid::Uuid;
 
 use super::text::{check_size, invalid, trim, unescaped};
+use crate::message::ordered::{number_in, with_number};
 use crate::{MessageId, Result};
 
 /// The most bytes in a typed id. For a message with a longer one, type its UUID.
@@ -15,6 +16,11 @@ pub const HTTP_KEY_HINT: &str =
 /// Tells someone who has not found an id how [`ids`] reads that of a CloudEvent.
 pub const CLOUD_EVENT_HINT: &str = "for a CloudEvent, write its source and its id, as in '/shop pay-17'";
 
+/// Tells someone who has not found an id how [`ids`] reads an ordered one.
+#[doc(hidden)]
+pub const ORDERED_ID_HINT: &str =
+    "if the program orders its ids by a number of its own, write that first, as in '1042 pay-a7'";
+
 /// Returns the ids that a typed text can mean. Look them up in this order, and use the first that is known:
 ///
 /// 1. the exact text, as [`MessageId::new`] reads it,
@@ -22,7 +28,8 @@ pub const CLOUD_EVENT_HINT: &str = "for a CloudEvent, write its source and its i
 ///    [escapes](super::printable) stand for,
 /// 3. the UUID that it is apart from braces, spaces, hyphens and `urn:uuid:`,
 /// 4. for `METHOD /PATH KEY` and `METHOD /PATH KEY CALLER`, the [id of that request](http_id),
-/// 5. for several words, the id that has them as its [parts](MessageId::from_parts), such as `SOURCE ID` for a CloudEvent.
+/// 5. for several words, the id that has them as its [parts](MessageId::from_parts), such as `SOURCE ID` for a CloudEvent,
+/// 6. the [ordered](MessageId::ordered) form of these, if the text ends in a number or a ULID, or is `NUMBER ID`.
 ///
 /// # Errors
 ///
@@ -38,7 +45,24 @@ pub fn ids(text: &str) -> Result<Vec<MessageId>> {
     ids.extend(requests(bare).into_iter().flatten());
     ids.extend(parts(bare).into_iter().flatten());
     ids.dedup();
+    let ordered: Vec<MessageId> = ids.iter().filter_map(|id| ordered_form(text, *id)).collect();
+    ids.extend(ordered);
+    ids.extend(numbered(bare).into_iter().flatten());
     Ok(ids)
+}
+
+/// Returns what a `reading` of `text` is in a group with ordered ids. While a group switches, a message has records under both,
+/// and can be pending under either.
+#[doc(hidden)]
+pub fn ordered_form(text: &str, reading: MessageId) -> Option<MessageId> {
+    number_in(unquoted(trim(text))).map(|number| with_number(reading, number))
+}
+
+fn numbered(text: &str) -> Option<Vec<MessageId>> {
+    let (number, id) = text.split_once(' ')?;
+    let number = number.parse().ok()?;
+    let readings = MessageId::new(id).into_iter().chain(parts(id).into_iter().flatten());
+    Some(readings.map(|id| with_number(id, number)).collect())
 }
 
 /// Returns the id under which the HTTP layer records a request. This is part of the stored format.

@@ -10,7 +10,7 @@ mod text;
 mod times;
 
 pub use encoding::decode;
-pub use id::{CLOUD_EVENT_HINT, HTTP_KEY_HINT, MAX_ID, http_id, ids};
+pub use id::{CLOUD_EVENT_HINT, HTTP_KEY_HINT, MAX_ID, ORDERED_ID_HINT, http_id, ids, ordered_form};
 pub use payload::{MAX_DEPTH, MAX_PAYLOAD, check_payload, payload};
 pub(crate) use text::unescaped;
 pub use text::{MAX_TEXT, is_invisible, printable, printable_lines, search_text, short};

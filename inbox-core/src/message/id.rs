@@ -17,6 +17,7 @@ use crate::{Delivery, Error, ErrorKind, Fingerprint, Result};
 /// | [`new`](Self::new), `parse` | any other text | a UUIDv5 (RFC 9562, section 5.5) of the text in [`NAMESPACE`](Self::NAMESPACE) |
 /// | [`from_bytes`](Self::from_bytes) | bytes | the same as for text with these bytes |
 /// | [`from_parts`](Self::from_parts) | several texts or byte strings | a UUIDv5 of all parts in [`PARTS_NAMESPACE`](Self::PARTS_NAMESPACE) |
+/// | [`ordered`](Self::ordered) | a time or a growing number, and a text | a UUIDv8 that sorts by that number |
 ///
 /// Text is compared exactly: `"A"` and `"a"` are different messages, and so are `"x"` and `"x "`. Text can have any
 /// length.

@@ -4,6 +4,7 @@ pub(crate) mod delivery;
 pub(crate) mod headers;
 pub(crate) mod id;
 pub(crate) mod key;
+pub(crate) mod ordered;
 
 use std::cmp::Reverse;
 use std::fmt;

@@ -120,6 +120,13 @@ impl Timer {
         }
     }
 
+    /// Returns the message from whose id its own derives. For the outbox.
+    #[doc(hidden)]
+    pub fn cause(&self) -> Option<MessageId> {
+        let (_, cause) = handled_message()?;
+        self.id.is_none().then_some(cause)
+    }
+
     /// Gives the message its id, and lets `change` adapt it. For the outbox.
     ///
     /// # Errors

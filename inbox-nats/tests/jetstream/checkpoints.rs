@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Checkpointing, Consumer, ConsumerCounts};
+use inbox_consumer::{Broker, Checkpointing, Consumer, ConsumerCounts, IdSource, OrderedIds};
 use inbox_core::{Inbox, MessageId};
 use inbox_nats::JetStream;
 use inbox_nats::async_nats::jetstream::consumer::PullConsumer;
@@ -150,6 +150,29 @@ async fn replay_after_a_purge_is_skipped_even_without_a_context() {
         server.create_again(json!({})).await;
     }
     assert_orders(&inbox, 0..300);
+}
+
+#[tokio::test]
+async fn checkpoint_outlasts_a_switch_to_ordered_ids() {
+    let (server, inbox) = after_ten_orders().await;
+    let ordered = || IdSource::header("Nats-Msg-Id").ordered();
+    let consumer = async |ids: OrderedIds| server.until_caught_up(server.broker().await.ids(ids), &inbox);
+    let refusal = Box::pin(consumer(ordered()).await.run(write)).await.unwrap_err();
+    assert!(refusal.to_string().contains("has run with unordered ids"), "{refusal}");
+
+    // A restore to before the switch loses messages of both kinds.
+    let backup = inbox.store().backup();
+    server.publish_both(10..30).await;
+    assert_eq!(run(consumer(ordered().switching_at(20)).await).await.processed, 20);
+    inbox.store().restore(&backup);
+    assert_eq!(run(consumer(ordered().switching_at(20)).await).await.reread, 20);
+
+    purge(&inbox).await;
+    server.create_again(json!({})).await;
+    server.publish_both(30..40).await;
+    let counts = run(consumer(ordered().starting_at(20)).await).await;
+    assert_eq!((counts.skipped, counts.processed), (30, 10));
+    assert_orders(&inbox, 0..40);
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, S
 
 use crate::args::{Choice, Id};
 use crate::failure::{Failure, Result, code};
-use crate::session::{Session, Store, note, print};
+use crate::session::{Session, Store, form_in, note, print};
 use crate::text::{clean, count, echo, time};
 
 /// The messages to change in each group.
@@ -174,9 +174,9 @@ pub(super) async fn find_for<S: Store>(
 /// Finds the only group in which a message is pending. `done` completes the sentence "nothing was ..".
 pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, done: &str) -> Result<(Inbox<S>, PendingMessage)> {
     let (id, name) = (&session.resolve_or_search(id).await?, echo(&id.text));
-    let is_pending = async |inbox: &Inbox<S>| Ok(inbox.find_pending(id.id).await?.is_some());
+    let is_pending = async |inbox: &Inbox<S>| Ok(inbox.find_pending(form_in(inbox, id).await?).await?.is_some());
     if let Some(inbox) = session.inbox_with(id, is_pending).await?
-        && let Some(pending) = inbox.find_pending(id.id).await?
+        && let Some(pending) = inbox.find_pending(form_in(&inbox, id).await?).await?
     {
         return Ok((inbox, pending));
     }

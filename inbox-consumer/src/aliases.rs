@@ -1,0 +1,40 @@
+//! [`Aliases`]: the other ids of a message.
+
+use inbox_core::{Claim, Delivery, Fingerprint, MessageId, Result};
+
+/// The ids that a process with another [source](crate::IdSource) gives to a message. They are claimed together with its own.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Aliases {
+    /// Without the [fallback](crate::IdSource::or), it becomes a dead letter with this id.
+    pub(crate) position: Option<MessageId>,
+    /// While the group [switches](crate::OrderedIds::switching_at) to ordered ids.
+    pub(crate) unordered: Option<MessageId>,
+}
+
+impl Aliases {
+    pub(crate) const NONE: Self = Self {
+        position: None,
+        unordered: None,
+    };
+
+    pub(crate) fn count(self) -> usize {
+        self.deliveries(None).count()
+    }
+
+    /// Returns what the other process claims, if it has the same `fingerprint`.
+    pub(crate) fn deliveries(self, fingerprint: Option<Fingerprint>) -> impl Iterator<Item = Delivery> {
+        let unordered = self.unordered.map(|id| match fingerprint {
+            Some(fingerprint) => Delivery::new(id).with_fingerprint(fingerprint),
+            None => Delivery::new(id),
+        });
+        self.position.map(Delivery::new).into_iter().chain(unordered)
+    }
+}
+
+/// Combines the claims of two ids of one message. It is new only if both are.
+pub(crate) fn combine(own: Result<Claim>, alias: Result<Claim>) -> Result<Claim> {
+    match own {
+        Ok(Claim::New) => alias,
+        own => own,
+    }
+}

@@ -1,0 +1,52 @@
+//! [`Fetched`]: one delivery of a message.
+
+use inbox_core::{Error, Message};
+
+use super::log::LogPosition;
+#[cfg(doc)]
+use super::{Broker, Log};
+use crate::aliases::Aliases;
+
+/// One delivery of a message. Create it with [`new`](Self::new), and then set the other fields.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Fetched<R> {
+    /// The message.
+    pub message: Message,
+    /// Identifies the delivery when it is acknowledged.
+    pub receipt: R,
+    /// The number of deliveries so far, including this one. 1 if the broker does not count them.
+    pub deliveries: u32,
+    /// The reason why the message cannot be processed, such as a missing id. The message then becomes a dead letter. If
+    /// it has no id, derive its [`id`](Message::id) from its position at the broker.
+    pub invalid: Option<Error>,
+    /// Whether the message may have crashed a process. For brokers that do not count deliveries: the store then takes the
+    /// message over and counts its attempts.
+    pub is_suspect: bool,
+    /// Whether the broker could not [keep the order](Broker::keep_order) at this message. The consumer reports that.
+    pub is_out_of_order: bool,
+    /// Where the message is in the broker's [log](Broker::log). `None` unless [`Log::progress`] reports its partition.
+    pub position: Option<LogPosition>,
+    /// The number of this delivery, if several clients share its partition, and the broker numbers all deliveries to them
+    /// from 1 without a gap. Consumers pool their numbers, to know that no other client has acknowledged a message. Without
+    /// numbers, they have to read the log wherever they have acknowledged nothing.
+    pub number: Option<u64>,
+    pub(crate) aliases: Aliases,
+}
+
+impl<R> Fetched<R> {
+    /// Creates the first delivery of a message.
+    pub const fn new(message: Message, receipt: R) -> Self {
+        Self {
+            message,
+            receipt,
+            deliveries: 1,
+            invalid: None,
+            is_suspect: false,
+            is_out_of_order: false,
+            position: None,
+            number: None,
+            aliases: Aliases::NONE,
+        }
+    }
+}
