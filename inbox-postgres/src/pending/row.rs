@@ -8,6 +8,7 @@ use inbox_core::{
 };
 
 use crate::driver::Row;
+use crate::sql::signatures::message_row;
 
 const MICROSECOND: Duration = Duration::from_micros(1);
 
@@ -33,21 +34,24 @@ pub(super) fn state(row: &mut Row, column: usize) -> Result<PendingState> {
     Ok(PendingState::from_name(&name).unwrap_or(PendingState::Dead))
 }
 
-/// Reads a row that consists of the fragment `COLUMNS`, headers and payload.
+/// Reads a row that begins with a [`message_row`].
 pub(super) fn read(mut row: Row, group: &ConsumerGroup) -> Result<PendingMessage> {
-    let mut message = Message::new(MessageId::from_uuid(row.take(0)?)?, row.take::<Vec<u8>>(13)?);
-    message.attempt = attempt(row.take(2)?);
-    message.token = row.take(3)?;
-    message.original_id = row.take(4)?;
-    message.subject = row.take(6)?;
-    message.origin = row.take(7)?;
-    message.published_at = time(&mut row, 9)?;
-    message.headers = Headers::from_json(&row.take::<String>(12)?)?;
-    let mut pending = PendingMessage::new(group.clone(), message, state(&mut row, 1)?);
-    pending.error = row.take(5)?;
-    pending.ordering_key = row.take(8)?;
-    pending.created_at = time(&mut row, 10)?.unwrap_or(SystemTime::UNIX_EPOCH);
-    pending.available_at = time(&mut row, 11)?;
+    let mut message = Message::new(
+        MessageId::from_uuid(row.take(message_row::ID)?)?,
+        row.take::<Vec<u8>>(message_row::PAYLOAD)?,
+    );
+    message.attempt = attempt(row.take(message_row::ATTEMPTS)?);
+    message.token = row.take(message_row::TOKEN)?;
+    message.original_id = row.take(message_row::ORIGINAL_ID)?;
+    message.subject = row.take(message_row::SUBJECT)?;
+    message.origin = row.take(message_row::ORIGIN)?;
+    message.published_at = time(&mut row, message_row::PUBLISHED_AT)?;
+    message.headers = Headers::from_json(&row.take::<String>(message_row::HEADERS)?)?;
+    let mut pending = PendingMessage::new(group.clone(), message, state(&mut row, message_row::STATE)?);
+    pending.error = row.take(message_row::ERROR)?;
+    pending.ordering_key = row.take(message_row::ORDERING_KEY)?;
+    pending.created_at = time(&mut row, message_row::CREATED_AT)?.unwrap_or(SystemTime::UNIX_EPOCH);
+    pending.available_at = time(&mut row, message_row::AVAILABLE_AT)?;
     if matches!(pending.state, PendingState::Waiting | PendingState::Running) && pending.available_at.is_none() {
         (pending.state, pending.blocks_key) = (PendingState::Dead, true);
     }

@@ -15,6 +15,10 @@ use crate::backlog::Glance;
 use crate::bounds::Bounds;
 use crate::connection::one;
 use crate::driver::{Pool, Row};
+use crate::sql::signatures::{
+    GiveWayArguments, HintsArguments, TakeArguments, WithoutKeysArguments, glance_row, leased_row, sweep_row, take_row,
+    without_keys_row,
+};
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -54,7 +58,9 @@ struct Round {
 impl Round {
     /// Adds a whole message that is followed by its position and place.
     fn add(&mut self, mut row: Row, group: &ConsumerGroup, previous_state: PendingState) -> Result<()> {
-        let (position, place, mut pending) = (row.take(14)?, row.take(15)?, read(row, group)?);
+        let position = row.take(leased_row::POSITION)?;
+        let place = row.take(leased_row::PLACE)?;
+        let mut pending = read(row, group)?;
         pending.state = previous_state;
         self.places.push((pending.message.lease(), place));
         self.taken.push((position, pending));
@@ -126,17 +132,18 @@ impl<P: Pool> PostgresInbox<P> {
         if leases.is_empty() {
             return Ok(Vec::new());
         }
-        let (keys, positions): (Vec<String>, Vec<String>) = last_positions
+        let (keys, last_positions): (Vec<String>, Vec<String>) = last_positions
             .into_iter()
             .map(|(key, position)| (key.clone(), position.to_string()))
             .unzip();
-        let query = |sql| {
-            let query = self.on_leases(sql, group, &leases).bind(keys).bind(positions);
-            query
-                .bind(interrupted)
-                .bind(round.front)
-                .bind(i64::from(bounds.is_some()))
+        let arguments = GiveWayArguments {
+            keys,
+            last_positions,
+            interrupted,
+            front: round.front,
+            has_bounds: i64::from(bounds.is_some()),
         };
+        let query = |sql| arguments.bind(self.on_leases(sql, group, &leases));
         let query = match bounds.and_then(|bounds| bounds.positions.as_deref()) {
             Some(lowest) => query(&self.sql.take.give_way_within_bounds).bind(lowest),
             None => query(&self.sql.take.give_way),
@@ -181,8 +188,8 @@ impl<P: Pool> PostgresInbox<P> {
             .rows(self.on_pending(&self.sql.take.glance, group).bind_times(bounds))
             .await?)?;
         let glance = Glance {
-            due: optional_state(&mut row, 0)?,
-            has_keys: row.take(1)? || bounds.is_some_and(|bounds| bounds.has_keys),
+            due: optional_state(&mut row, glance_row::DUE_STATE)?,
+            has_keys: row.take(glance_row::HAS_KEYS)? || bounds.is_some_and(|bounds| bounds.has_keys),
         };
         self.shared.backlog.note_glance(group, glance);
         Ok(glance)
@@ -203,15 +210,17 @@ impl<P: Pool> PostgresInbox<P> {
             }
             _ => return Ok(Round::default()),
         };
-        let query = self
-            .on_pending(sql, group)
-            .bind(i64::from(take.limit))
-            .bind(duration_to_micros(take.lease))
-            .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX))
+        let arguments = WithoutKeysArguments {
+            limit: i64::from(take.limit),
+            lease_micros: duration_to_micros(take.lease),
+            most_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
+        };
+        let query = arguments
+            .bind(self.on_pending(sql, group))
             .bind_times(bounds.as_deref());
         let (mut round, mut rows) = (Round::default(), tx.rows(query).await?);
         if let Some(first) = rows.first_mut() {
-            self.shared.pending_size.set(first.take(16)?);
+            self.shared.pending_size.set(first.take(without_keys_row::TABLE_SIZE)?);
         }
         round.taken.reserve(rows.len());
         for row in rows {
@@ -222,22 +231,26 @@ impl<P: Pool> PostgresInbox<P> {
 
     async fn lease_due(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
         let take = search.take;
-        let query = self
-            .on_pending(&self.sql.take.take, group)
-            .bind(i64::from(take.limit))
-            .bind(i64::from(take.per_key.min(take.limit).max(1)))
-            .bind(duration_to_micros(take.lease))
-            .bind(search.busy.clone())
-            .bind(i64::try_from(take.bytes).unwrap_or(i64::MAX))
-            .bind(i64::from(take.isolates_interrupted))
-            .bind(search.reach)
+        let arguments = TakeArguments {
+            limit: i64::from(take.limit),
+            per_key: i64::from(take.per_key.min(take.limit).max(1)),
+            lease_micros: duration_to_micros(take.lease),
+            skipped_keys: search.busy.clone(),
+            most_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
+            isolates: i64::from(take.isolates_interrupted),
+            reach: search.reach,
+        };
+        let query = arguments
+            .bind(self.on_pending(&self.sql.take.take, group))
             .bind_bounds(search.bounds.as_deref());
         let mut round = Round::default();
         let (mut looked_at, mut unhinted, mut size) = (0, 0, 0);
         for mut row in tx.rows(query).await? {
-            (looked_at, unhinted, size) = (row.take(17)?, row.take(18)?, row.take(19)?);
-            round.front = row.take(20)?;
-            if let Some(previous_state) = optional_state(&mut row, 16)? {
+            looked_at = row.take(take_row::LOOKED_AT)?;
+            unhinted = row.take(take_row::UNHINTED)?;
+            size = row.take(take_row::TABLE_SIZE)?;
+            round.front = row.take(take_row::FRONT)?;
+            if let Some(previous_state) = optional_state(&mut row, take_row::PREVIOUS_STATE)? {
                 round.add(row, group, previous_state)?;
             }
         }
@@ -246,7 +259,7 @@ impl<P: Pool> PostgresInbox<P> {
         let mut hinted = 0;
         let tolerated = i64::try_from(round.taken.len() * PASSED_PER_MESSAGE).unwrap_or(i64::MAX);
         if unhinted >= WORTH_HINTS.max(tolerated) {
-            let query = self.on_pending(&self.sql.take.set_hints, group).bind(looked_at);
+            let query = HintsArguments { reach: looked_at }.bind(self.on_pending(&self.sql.take.set_hints, group));
             hinted = one(tx.rows(query.bind_bounds(search.bounds.as_deref())).await?)?.take(0)?;
         }
         // Setting hints locks messages, so another take may have passed over them.
@@ -263,8 +276,8 @@ impl<P: Pool> PostgresInbox<P> {
         };
         let query = self.on_pending(&self.sql.take.sweep, group);
         let mut row = one(tx.rows(query.bind(first_key).bind(KEYS_PER_SWEEP)).await?)?;
-        let next_key: Option<String> = row.take(0)?;
-        let has_repaired = row.take::<i64>(1)? > 0;
+        let next_key: Option<String> = row.take(sweep_row::NEXT_KEY)?;
+        let has_repaired = row.take::<i64>(sweep_row::CLEARED_HINTS)? > 0;
         self.shared
             .backlog
             .end_sweep(group, next_key.unwrap_or_default(), has_repaired);

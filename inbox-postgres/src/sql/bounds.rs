@@ -1,6 +1,7 @@
 //! Statements that find the [bounds](crate::bounds) of a group, and the conditions with which others use them.
 
 use super::fragments::{POSIX, by_id, moment, previous, queue, ready, ticks, timeline};
+use super::named::Placeholder;
 use super::names::{Names, regclass};
 use super::schema::has_running_index;
 
@@ -13,37 +14,43 @@ pub(crate) const MOST_STRAGGLERS: usize = 1_000;
 /// The arguments in which a statement gets the bounds. Each is NULL if there is none.
 pub(super) struct Lowest<'n> {
     names: &'n Names,
-    /// The number of the one for waiting messages. Those for running messages and for positions follow.
-    first: u8,
+    waiting: Placeholder,
+    running: Placeholder,
+    positions: Placeholder,
 }
 
 impl<'n> Lowest<'n> {
-    pub(super) const fn from_argument(names: &'n Names, first: u8) -> Self {
-        Self { names, first }
+    pub(super) const fn from_argument(names: &'n Names, first: Placeholder) -> Self {
+        Self {
+            names,
+            waiting: first,
+            running: first.next(),
+            positions: first.next().next(),
+        }
     }
 
     /// Returns an expression for the earliest due time in a state.
     pub(super) fn time(&self, state: &str) -> String {
-        let number = self.first + u8::from(state == "running");
-        format!("coalesce({}, '-infinity')", moment(&format!("${number}")))
+        let bound = if state == "running" { self.running } else { self.waiting };
+        format!("coalesce({}, '-infinity')", moment(&bound.to_string()))
     }
 
     /// Returns a condition that holds if there are no bounds.
     pub(super) fn is_absent(&self) -> String {
-        format!("${} IS NULL", self.first)
+        format!("{} IS NULL", self.waiting)
     }
 
     /// Returns an expression for the lowest position of a key.
     pub(super) fn position(&self, key: &str) -> String {
-        position(self.names, self.first + 2, key)
+        position(self.names, self.positions, key)
     }
 }
 
 /// The argument is a JSON object that has the positions under the name of a timeline. So a server that has lost commits, and
 /// may assign the same positions again, finds none.
-pub(super) fn position(names: &Names, argument: u8, key: &str) -> String {
+pub(super) fn position(names: &Names, argument: Placeholder, key: &str) -> String {
     format!(
-        "coalesce(((SELECT CASE WHEN ${argument} IS NOT NULL THEN ${argument}::jsonb -> {timeline} END) ->> {key})::bigint,
+        "coalesce(((SELECT CASE WHEN {argument} IS NOT NULL THEN {argument}::jsonb -> {timeline} END) ->> {key})::bigint,
              '{lowest}')",
         timeline = timeline_of(names),
         lowest = i64::MIN,
@@ -136,7 +143,7 @@ fn from_bound(pending: &str) -> String {
 /// A message that waits behind another one can do so for days, and must not hold the bound back. The hand-over of its key
 /// brings it forward.
 fn times(names: &Names) -> String {
-    let (pending, lowest) = (&names.pending, Lowest::from_argument(names, 2));
+    let (pending, lowest) = (&names.pending, Lowest::from_argument(names, Placeholder::GROUP.next()));
     let due = |state| ready(pending, state, &lowest.time(state), &moment("$5"));
     format!(
         "SELECT coalesce((SELECT {time} FROM (SELECT *, row_number() OVER () AS number FROM (
@@ -167,6 +174,6 @@ fn positions(names: &Names) -> String {
                  WHERE ordering_key IS NOT NULL GROUP BY 1) AS firsts) ->> key)::bigint)))::text
          FROM unnest((SELECT $4::text[])) AS asked (key)",
         same_key = queue(pending, "= asked.key"),
-        bound = position(names, 2, "asked.key"),
+        bound = position(names, Placeholder::GROUP.next(), "asked.key"),
     )
 }

@@ -8,6 +8,7 @@ mod claim;
 mod enqueue;
 mod fragments;
 mod functions;
+mod named;
 mod names;
 mod operators;
 mod pending;
@@ -16,6 +17,7 @@ mod purge;
 mod replace;
 mod schema;
 mod settle;
+pub(crate) mod signatures;
 mod take;
 mod upkeep;
 

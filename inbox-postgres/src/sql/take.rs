@@ -31,49 +31,43 @@ use super::fragments::{
     CLOCK, COLUMNS, IS_RUNNING, POSIX, bring_forward, by_id, clear_hints, has_id, moment, next_token, next_waiting,
     previous, queue, ready, ticks, update_unlocked,
 };
+use super::named::Placeholder;
 use super::names::{Names, regclass};
 use super::pending::LEASES;
+use super::signatures::{GiveWayPlaceholders, HintsPlaceholders, TakePlaceholders, WithoutKeysPlaceholders};
 
+/// Each statement takes the group first. [`signatures`](super::signatures) has the other arguments, and the rows.
 pub(crate) struct TakeSql {
-    /// Takes the group and the bounds for times. Returns the state of a message that may be due, where `running` comes first,
-    /// and whether any has an ordering key. With bounds, it does not look for keys.
+    /// Takes the bounds for times. Returns a `glance_row`.
     pub(crate) glance: String,
-    /// Takes the group, the limit, the limit per key, the lease, keys to skip, the limit in bytes, whether to isolate
-    /// interrupted messages (0 or 1), how many waiting messages to look at, and the bounds.
-    ///
-    /// Returns whole messages with their position, place and previous state, or one row of NULLs. Each row ends with the
-    /// number of messages that it looked at, how many of those lack a hint, the size of the table, and the due time
-    /// of the first waiting message that it has leased.
+    /// Takes `TakeArguments` and the bounds. Returns a `take_row` for each leased message.
     pub(crate) take: String,
-    /// Takes the group, the limit, the lease, the limit in bytes, and the bounds for times. Leases the next waiting messages if
-    /// the group has no keys, all fit, and no message is interrupted. Returns whole messages with their position and place,
-    /// and the size of the table.
+    /// Takes `WithoutKeysArguments` and the bounds for times. Leases the next waiting messages if the group has no keys, all
+    /// fit, and no message is interrupted. Returns a `without_keys_row` for each.
     pub(crate) waiting_without_keys: String,
     /// The same for interrupted messages.
     pub(crate) interrupted_without_keys: String,
-    /// Takes the group, how many waiting messages to look at, and the bounds. Returns the number of new hints.
+    /// Takes `HintsArguments` and the bounds. Returns the number of new hints.
     pub(crate) set_hints: String,
-    /// Takes the group, the ids and tokens of new leases, their distinct keys, the last leased position of each key, the
-    /// ids that were running before, the due time that `take` has returned, and whether there are bounds (0 or 1). Returns the
-    /// busy keys.
+    /// Takes the ids and tokens of new leases, and `GiveWayArguments`. Returns the busy keys.
     pub(crate) give_way: String,
     /// The same, but it also takes the bounds for positions, and needs the index of running messages.
     pub(crate) give_way_within_bounds: String,
-    /// Takes the group, the key to start with, and the number of keys to visit. Returns the key to continue with (NULL
-    /// at the end), and the number of cleared hints.
+    /// Takes the key to start with, and the number of keys to visit. Returns a `sweep_row`.
     pub(crate) sweep: String,
 }
 
 impl TakeSql {
     pub(super) fn new(names: &Names) -> Self {
         let (pending, lowest) = (&names.pending, |argument| Lowest::from_argument(names, argument));
-        let interrupted = is_any_due(pending, "running", &lowest(5));
+        let without_keys = lowest(WithoutKeysPlaceholders::ALL.bounds);
+        let interrupted = is_any_due(pending, "running", &without_keys);
         Self {
-            glance: glance(pending, &lowest(2)),
-            take: take(pending, &lowest(9)),
-            waiting_without_keys: take_without_keys(pending, "waiting", &interrupted, &lowest(5)),
-            interrupted_without_keys: take_without_keys(pending, "running", "NULL", &lowest(5)),
-            set_hints: set_hints(pending, &lowest(3)),
+            glance: glance(pending, &lowest(Placeholder::GROUP.next())),
+            take: take(pending, &lowest(TakePlaceholders::ALL.bounds)),
+            waiting_without_keys: take_without_keys(pending, "waiting", &interrupted, &without_keys),
+            interrupted_without_keys: take_without_keys(pending, "running", "NULL", &without_keys),
+            set_hints: set_hints(pending, &lowest(HintsPlaceholders::ALL.bounds)),
             give_way: give_way(pending, &running_among_all(pending)),
             give_way_within_bounds: give_way(pending, &running_by_key(names)),
             sweep: sweep(pending),
@@ -143,11 +137,21 @@ fn glance(pending: &str, lowest: &Lowest<'_>) -> String {
 
 fn take(pending: &str, lowest: &Lowest<'_>) -> String {
     const FRONT: &str = "(SELECT time FROM front)";
-    let can_run = "ordering_key IS NULL OR (state_in_front IS NULL AND ordering_key <> ALL ($5))";
-    let lock_head = lock_if(pending, can_run, "seen.place");
+    let TakePlaceholders {
+        limit,
+        per_key,
+        lease_micros,
+        skipped_keys,
+        most_bytes,
+        isolates,
+        reach,
+        ..
+    } = TakePlaceholders::ALL;
+    let can_run = format!("ordering_key IS NULL OR (state_in_front IS NULL AND ordering_key <> ALL ({skipped_keys}))");
+    let lock_head = lock_if(pending, &can_run, "seen.place");
     let lock_follower = lock_if(
         pending,
-        "q.available_at <= now() AND (q.state = 'waiting' OR $7 = 0)",
+        &format!("q.available_at <= now() AND (q.state = 'waiting' OR {isolates} = 0)"),
         "q.ctid",
     );
     let successors = successors_behind(
@@ -158,9 +162,9 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
     format!(
         "WITH interrupted AS MATERIALIZED (
              SELECT {FACTS} FROM ({running} OFFSET 0) AS seen WHERE {lock_head}
-             LIMIT CASE $7 WHEN 1 THEN least($2, 1) ELSE $2 END
+             LIMIT CASE {isolates} WHEN 1 THEN least({limit}, 1) ELSE {limit} END
          ), room AS MATERIALIZED (
-             SELECT CASE WHEN $7 = 1 AND count(*) > 0 THEN 0 ELSE $2 - count(*) END AS room FROM interrupted
+             SELECT CASE WHEN {isolates} = 1 AND count(*) > 0 THEN 0 ELSE {limit} - count(*) END AS room FROM interrupted
          ), seen AS MATERIALIZED (
              -- The server only reads as many of these as the other queries ask for.
              SELECT *, row_number() OVER () AS number FROM ({waiting}) AS due
@@ -174,7 +178,7 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
                  SELECT *, bool_and(is_ours) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) AS has_no_gap FROM (
                      SELECT q.ctid AS place, q.event_id, q.ordering_key, q.position, q.state,
                          octet_length(q.payload) AS bytes, {lock_follower} IS TRUE AS is_ours
-                     FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT $3 - 1) AS queued
+                     FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT {per_key} - 1) AS queued
              ) AS follower
              WHERE p.ordering_key IS NOT NULL AND follower.has_no_gap
              LIMIT (SELECT room FROM room) - (SELECT count(*) FROM heads)
@@ -182,7 +186,7 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
              SELECT {FACTS} FROM (
                  SELECT *, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before
                  FROM (SELECT {FACTS} FROM firsts UNION ALL SELECT {FACTS} FROM followers) AS candidates) AS summed
-             WHERE bytes_before < $6
+             WHERE bytes_before < {most_bytes}
          ), front AS MATERIALIZED (
              -- After interrupted messages alone, the hand-over is done, unless a bound has passed the next one in a crash.
              SELECT coalesce(min(available_at), (
@@ -202,11 +206,11 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
          )
          SELECT taken.*, summary.* FROM summary LEFT JOIN taken ON true",
         running = due(pending, "running", "ALL", lowest),
-        waiting = due(pending, "waiting", "$8", lowest),
+        waiting = due(pending, "waiting", &reach.to_string(), lowest),
         front = ticks(FRONT), is_unbounded = lowest.is_absent(),
         same_key = queue(pending, "= p.ordering_key"),
         clear = update_unlocked(pending, &bring_forward(FRONT), &by_id(&format!("SELECT event_id FROM ({successors}) AS successors"))),
-        lease = lease(pending, "$4", "SELECT place FROM chosen"),
+        lease = lease(pending, lease_micros, "SELECT place FROM chosen"),
         relation = regclass(pending),
     )
 }
@@ -215,18 +219,24 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
 ///
 /// A row that has changed since the statement began can have got a key, so the locked rows are checked too.
 fn take_without_keys(pending: &str, state: &str, others_come_first: &str, lowest: &Lowest<'_>) -> String {
+    let WithoutKeysPlaceholders {
+        limit,
+        lease_micros,
+        most_bytes,
+        ..
+    } = WithoutKeysPlaceholders::ALL;
     let places = format!(
         "SELECT place FROM due WHERE CASE WHEN coalesce({}, {others_come_first}) IS NULL
-             THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END",
+             THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= {most_bytes} FROM due) END",
         has_keys(pending, lowest),
     );
     format!(
         "WITH due AS MATERIALIZED (
              SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM {ready}
-             LIMIT $2 FOR UPDATE SKIP LOCKED
+             LIMIT {limit} FOR UPDATE SKIP LOCKED
          ) {lease}, (SELECT pg_relation_size({relation}))",
         ready = due_now(pending, state, lowest),
-        lease = lease(pending, "$3", &places),
+        lease = lease(pending, lease_micros, &places),
         relation = regclass(pending),
     )
 }
@@ -234,7 +244,7 @@ fn take_without_keys(pending: &str, state: &str, others_come_first: &str, lowest
 /// Returns a statement that leases the locked rows at `places`, and returns whole messages with their position and new place.
 ///
 /// It reads the clock only once, because it has all locks by then.
-fn lease(pending: &str, micros: &str, places: &str) -> String {
+fn lease(pending: &str, micros: Placeholder, places: &str) -> String {
     let token = next_token(&format!("(SELECT {CLOCK})"));
     format!(
         "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {token},
@@ -246,6 +256,7 @@ fn lease(pending: &str, micros: &str, places: &str) -> String {
 /// Of each key, looks at the first message that it has seen. The witness is the message in front of it if that is waiting,
 /// and otherwise the first one itself.
 fn set_hints(pending: &str, lowest: &Lowest<'_>) -> String {
+    let HintsPlaceholders { reach, .. } = HintsPlaceholders::ALL;
     format!(
         "WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM ({waiting}) AS due), keys AS MATERIALIZED (
              SELECT p.ordering_key, p.places, CASE WHEN front.state = 'waiting' THEN front.place ELSE p.places[1] END AS witness
@@ -259,31 +270,33 @@ fn set_hints(pending: &str, lowest: &Lowest<'_>) -> String {
              RETURNING 1
          )
          SELECT count(*) FROM hinted",
-        waiting = due(pending, "waiting", "$2", lowest),
+        waiting = due(pending, "waiting", &reach.to_string(), lowest),
         previous = previous(pending, "q.ctid AS place, q.state", &lowest.position("p.ordering_key")),
         lock_witness = lock_if(pending, "places <> ARRAY[witness]", "keys.witness"),
         lock_behind = lock_if(pending, "true", "behind.place"),
     )
 }
 
-/// Returns a query for the running messages with the keys `$4`. It reads the running messages of all keys, which are few.
+/// Returns a query for the running messages with the keys of the new leases. It reads the running messages of all keys, which are few.
 fn running_among_all(pending: &str) -> String {
+    let GiveWayPlaceholders { keys, .. } = GiveWayPlaceholders::ALL;
     format!(
         "SELECT p.event_id, p.ordering_key, p.token FROM {pending} p
          WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = 'running' AND NOT p.is_behind
-             AND (p.ordering_key IN (SELECT unnest($4))) IS TRUE"
+             AND (p.ordering_key IN (SELECT unnest({keys}))) IS TRUE"
     )
 }
 
 /// The same while the server keeps deleted rows. No bound can skip those among all, because their leases end in the future.
 fn running_by_key(names: &Names) -> String {
+    let GiveWayPlaceholders { keys, bounds, .. } = GiveWayPlaceholders::ALL;
     format!(
-        "SELECT p.* FROM unnest((SELECT $4::text[])) AS asked (key), LATERAL (
+        "SELECT p.* FROM unnest((SELECT {keys}::text[])) AS asked (key), LATERAL (
              SELECT event_id, ordering_key, token FROM {pending}
              WHERE consumer_group {POSIX} = $1 AND ordering_key {POSIX} = asked.key AND position >= {lowest}
                  AND {IS_RUNNING} AND is_behind IS NOT TRUE OFFSET 0) AS p",
         pending = names.pending,
-        lowest = position(names, 9, "asked.key"),
+        lowest = position(names, bounds, "asked.key"),
     )
 }
 
@@ -291,30 +304,39 @@ fn running_by_key(names: &Names) -> String {
 /// next one is locked, and has the hint or may be behind a bound. Revokes the other leases of these keys, which have
 /// expired, by setting their token to 0.
 fn give_way(pending: &str, running: &str) -> String {
+    let GiveWayPlaceholders {
+        keys,
+        last_positions,
+        interrupted,
+        front,
+        has_bounds,
+        ..
+    } = GiveWayPlaceholders::ALL;
     let rivals = by_id("SELECT event_id FROM rivals");
     let expired = format!("{rivals} AND (p.state = 'running' AND p.available_at <= now()) IS TRUE");
     let revoke = update_unlocked(pending, "token = 0", &expired);
     format!(
         "WITH rivals AS MATERIALIZED (
              SELECT event_id, ordering_key FROM ({running}) AS running
-             WHERE token <> 0 AND event_id NOT IN (SELECT unnest($2::uuid[]))
+             WHERE token <> 0 AND event_id NOT IN (SELECT unnest({leased_ids}::uuid[]))
          ), revoked AS (
              {revoke} RETURNING p.event_id
          ), successors AS MATERIALIZED ({successors}), cleared AS ({clear} RETURNING p.event_id), busy AS MATERIALIZED (
              SELECT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
-             UNION SELECT ordering_key FROM successors WHERE (is_behind OR $8 = 1) AND event_id NOT IN (SELECT event_id FROM cleared)
+             UNION SELECT ordering_key FROM successors WHERE (is_behind OR {has_bounds} = 1) AND event_id NOT IN (SELECT event_id FROM cleared)
          ), undone AS (
              UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = clock_timestamp(),
-                 state = CASE WHEN p.event_id = ANY ($6::uuid[]) THEN 'running' ELSE 'waiting' END
+                 state = CASE WHEN p.event_id = ANY ({interrupted}::uuid[]) THEN 'running' ELSE 'waiting' END
              FROM {LEASES} WHERE EXISTS (SELECT FROM busy) AND {has_leased_id}
                  AND (p.token = lease.token AND p.ordering_key IN (SELECT ordering_key FROM busy)) IS TRUE
          )
          SELECT ordering_key FROM busy",
+        leased_ids = Placeholder::LEASED_IDS,
         has_leased_id = has_id("lease.event_id"),
         successors = successors_behind(
             pending,
-            "(SELECT unnest($4::text[]) COLLATE \"C\" AS ordering_key, unnest($5::bigint[]) AS position) p",
-            &moment("$7"),
+            &format!("(SELECT unnest({keys}::text[]) COLLATE \"C\" AS ordering_key, unnest({last_positions}::bigint[]) AS position) p"),
+            &moment(&front.to_string()),
         ),
         // A bound may have passed the time of the take by now.
         clear = update_unlocked(

@@ -1,0 +1,99 @@
+//! The arguments and columns of the statements that [take](super::take) messages. Times are in microseconds since 1970.
+
+use inbox_core::uuid::Uuid;
+
+use super::named::{Placeholder, arguments, columns};
+
+arguments! {
+    TakeArguments, TakePlaceholders after GROUP {
+        limit: i64,
+        per_key: i64,
+        lease_micros: i64,
+        skipped_keys: Vec<String>,
+        most_bytes: i64,
+        /// 1 if an interrupted message is taken alone, and otherwise 0.
+        isolates: i64,
+        /// How many waiting messages to look at.
+        reach: i64,
+    }
+}
+
+arguments! {
+    WithoutKeysArguments, WithoutKeysPlaceholders after GROUP {
+        limit: i64,
+        lease_micros: i64,
+        most_bytes: i64,
+    }
+}
+
+arguments! {
+    HintsArguments, HintsPlaceholders after GROUP {
+        /// How many waiting messages to look at.
+        reach: i64,
+    }
+}
+
+arguments! {
+    GiveWayArguments, GiveWayPlaceholders after TOKENS {
+        /// The distinct keys of the new leases.
+        keys: Vec<String>,
+        /// The last leased position of each key.
+        last_positions: Vec<String>,
+        /// The messages that were running before.
+        interrupted: Vec<Uuid>,
+        /// What the take has returned as [`take_row::FRONT`].
+        front: Option<i64>,
+        /// 1 if the take had bounds, and otherwise 0.
+        has_bounds: i64,
+    }
+}
+
+/// A whole message: the fragment `COLUMNS`, headers and payload.
+pub(crate) mod message_row {
+    super::columns! { 0 =>
+        ID, STATE, ATTEMPTS, TOKEN, ORIGINAL_ID, ERROR, SUBJECT, ORIGIN, ORDERING_KEY,
+        PUBLISHED_AT, CREATED_AT, AVAILABLE_AT, HEADERS, PAYLOAD,
+    }
+}
+
+/// What follows a whole message that was leased.
+pub(crate) mod leased_row {
+    super::columns! { super::message_row::PAYLOAD + 1 => POSITION, PLACE, }
+}
+
+/// What follows those in a take without keys.
+pub(crate) mod without_keys_row {
+    super::columns! { super::leased_row::PLACE + 1 => TABLE_SIZE, }
+}
+
+/// What follows those in a take of any messages.
+pub(crate) mod take_row {
+    super::columns! { super::leased_row::PLACE + 1 =>
+        /// If nothing was leased, there is one row, in which this column and all before it are NULL.
+        PREVIOUS_STATE,
+        /// The number of waiting messages that it has looked at.
+        LOOKED_AT,
+        /// How many of those lack a hint.
+        UNHINTED,
+        TABLE_SIZE,
+        /// The due time of the first waiting message that it has leased.
+        FRONT,
+    }
+}
+
+pub(crate) mod glance_row {
+    super::columns! { 0 =>
+        /// The state of a message that may be due, where `running` comes first.
+        DUE_STATE,
+        /// Whether any message has an ordering key. With bounds, it does not look for keys.
+        HAS_KEYS,
+    }
+}
+
+pub(crate) mod sweep_row {
+    super::columns! { 0 =>
+        /// The key to continue with, or NULL at the end.
+        NEXT_KEY,
+        CLEARED_HINTS,
+    }
+}
