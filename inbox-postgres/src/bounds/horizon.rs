@@ -20,6 +20,10 @@ pub(super) struct Horizon {
 }
 
 impl Horizon {
+    pub(super) const fn settled(&self) -> Option<Moment> {
+        self.settled
+    }
+
     /// Takes a moment, and the transactions that were writing just after it. Returns the latest moment that is settled for the
     /// statements that begin from now on.
     pub(super) fn advance(&mut self, now: Moment, writers: Vec<String>) -> Option<Moment> {

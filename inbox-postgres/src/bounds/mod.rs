@@ -7,11 +7,17 @@
 //! commit, nor a dead letter of its key. The bounds for times also rely on the clock, and on the hand-over that `sql::take`
 //! describes. They only decide when a message is found, and a search from the start corrects them now and then. The order of a
 //! key relies on neither.
+//!
+//! None of that evidence concerns a snapshot, and it does not expire. So a bound holds on its timeline whichever snapshots come
+//! and go, and however seldom it moves. Whether there is a [need] for bounds, and when to look at the [writers], only affect
+//! speed.
 
 mod horizon;
 mod keys;
+mod need;
 mod rest;
 mod survey;
+mod writers;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -89,6 +95,8 @@ struct State {
     next_survey: Instant,
     /// How much more time searches may take before the next survey.
     budget: Duration,
+    /// How long all searches have taken.
+    searched: Duration,
     keys: BusyKeys,
 }
 
@@ -98,6 +106,7 @@ impl Default for State {
             bounds: None,
             next_survey: Instant::now() + SLOW,
             budget: WORTH_A_SURVEY,
+            searched: Duration::ZERO,
             keys: BusyKeys::default(),
         }
     }
@@ -172,6 +181,7 @@ impl Surveyor {
     pub(crate) fn spent(&self, time: Duration) {
         let mut state = self.state.lock();
         state.budget = state.budget.saturating_sub(time);
+        state.searched += time;
     }
 
     /// Notes the keys and positions of the messages that a take with `bounds` has got.

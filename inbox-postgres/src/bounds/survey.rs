@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 use inbox_core::{ConsumerGroup, Result, Transactions};
 use parking_lot::Mutex;
 
-use super::horizon::{Horizon, Moment};
 use super::keys::BusyKeys;
+use super::need::Need;
 use super::rest::Rest;
+use super::writers::{Searches, Writers};
 use super::{Bounds, State};
 use crate::connection::one;
-use crate::driver::Pool;
+use crate::driver::{Pool, Row};
+use crate::sql::server_row;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -24,17 +26,14 @@ const LONGEST_SEARCH: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(super) struct Survey {
     timeline: String,
-    /// The oldest transaction that a snapshot has needed.
-    holder: Option<String>,
-    horizon: Horizon,
-    /// The time of the last look at the writers.
-    looked_at: Option<i64>,
+    need: Need,
+    writers: Writers,
     rest: Rest,
 }
 
 impl Survey {
-    /// Returns the new bounds and the time that it took to move them on, or `None` if no snapshot has lasted since the last
-    /// survey, or if nothing is settled yet.
+    /// Returns the new bounds and the time that it took to move them on, or `None` if there is no need for them, or if
+    /// nothing is settled yet.
     pub(super) async fn run<P: Pool>(
         &mut self,
         store: &PostgresInbox<P>,
@@ -65,6 +64,27 @@ impl Survey {
         Ok(Some((bounds, took)))
     }
 
+    /// Notes a [`server_row`], and forgets the bounds if they no longer hold or are no longer needed.
+    fn note_server(&mut self, server: &mut Row, state: &Mutex<State>) -> Result<()> {
+        let timeline: String = server.take(server_row::TIMELINE)?;
+        let now = server.take(server_row::NOW)?;
+        let holder = server.take(server_row::HOLDER)?;
+        let next_transaction = server.take(server_row::NEXT_TRANSACTION)?;
+        if timeline != self.timeline || self.writers.is_ahead_of(now) {
+            self.timeline = timeline;
+            self.need = Need::default();
+        }
+        self.need.note(Instant::now(), holder, next_transaction);
+        // A first check never finds a need, so nothing is left of another timeline.
+        if !self.need.exists() {
+            self.writers = Writers::default();
+            let mut state = state.lock();
+            state.bounds = None;
+            state.keys = BusyKeys::on(self.timeline.clone());
+        }
+        Ok(())
+    }
+
     /// Returns the new bounds, and whether they are the first. Each statement must see what was committed before it.
     async fn move_on<P: Pool>(
         &mut self,
@@ -74,43 +94,32 @@ impl Survey {
         state: &Mutex<State>,
     ) -> Result<Option<(Bounds, bool)>> {
         let sql = &store.sql.bounds;
-        let mut row = one(tx.rows(store.query(&sql.holder)).await?)?;
-        let (timeline, holder): (String, Option<String>) = (row.take(0)?, row.take(1)?);
-        if holder.is_none() || (&timeline, &holder) != (&self.timeline, &self.holder) {
-            let mut state = state.lock();
-            (state.bounds, state.keys) = (None, BusyKeys::on(timeline.clone()));
-            *self = Self {
-                timeline,
-                holder,
-                ..Self::default()
-            };
+        let mut server = one(tx.rows(store.query(&sql.server)).await?)?;
+        self.note_server(&mut server, state)?;
+        if !self.need.exists() {
             return Ok(None);
         }
 
         // Before the look at the writers, so that this position was assigned by then.
-        let (earlier, taken, has_keys, keys) = {
+        let (earlier, searches, has_keys, keys) = {
             let mut state = state.lock();
             let keys = state.keys.list();
-            (state.bounds.clone(), state.keys.position, state.keys.has_any(), keys)
+            let searches = Searches {
+                time: state.searched,
+                position: state.keys.position,
+            };
+            (state.bounds.clone(), searches, state.keys.has_any(), keys)
         };
-        let writers = store.on_pending(&sql.writers, group).bind(self.looked_at);
-        let mut row = one(tx.rows(writers).await?)?;
-        let now = Moment {
-            time: row.take(0)?,
-            position: taken.max(row.take(1)?),
-        };
-        self.looked_at = Some(now.time);
-        let writers = row.take::<String>(2)?.split_whitespace().map(Into::into).collect();
-        let Some(settled) = self.horizon.advance(now, writers) else {
+        let Some(settled) = self.writers.settled(store, tx, group, searches).await? else {
             return Ok(None);
         };
 
         let mut positions = None;
-        if !keys.is_empty() && settled.position.is_some() && row.take(3)? {
+        if !keys.is_empty() && settled.position.is_some() && server.take(server_row::HAS_RUNNING_INDEX)? {
             let query = store
                 .on_pending(&sql.positions, group)
                 .bind(earlier.as_ref().and_then(|earlier| earlier.positions.clone()))
-                .bind(timeline.clone())
+                .bind(self.timeline.clone())
                 .bind(keys)
                 .bind(settled.position);
             positions = one(tx.rows(query).await?)?.take(0)?;
@@ -123,7 +132,7 @@ impl Survey {
             positions,
             has_keys,
             settled: settled.time,
-            timeline,
+            timeline: self.timeline.clone(),
         };
         Ok(Some((bounds, earlier.is_none())))
     }

@@ -1,7 +1,7 @@
 //! Statements that find the [bounds](crate::bounds) of a group, and the conditions with which others use them.
 
 use super::fragments::{POSIX, by_id, moment, previous, queue, ready, ticks, timeline};
-use super::named::Placeholder;
+use super::named::{Placeholder, columns};
 use super::names::{Names, regclass};
 use super::schema::has_running_index;
 
@@ -10,6 +10,9 @@ const MOST_PASSED: u32 = 1_000;
 
 /// So many of the oldest messages are counted by their ids, so that the bound for counts can pass dead letters.
 pub(crate) const MOST_STRAGGLERS: usize = 1_000;
+
+/// A few transactions are always open. A snapshot only counts if it needs one from before so many others.
+pub(crate) const RECENT_TRANSACTIONS: i64 = 100;
 
 /// The arguments in which a statement gets the bounds. Each is NULL if there is none.
 pub(super) struct Lowest<'n> {
@@ -64,8 +67,13 @@ fn timeline_of(names: &Names) -> String {
 pub(crate) struct BoundsSql {
     /// Returns the timeline, and the id of the oldest transaction that a snapshot needs, if that is not a recent one.
     pub(crate) holder: String,
-    /// Takes the group, and a time from which to look for its newest message. Returns the time, that message's position, the
-    /// transactions that may be writing messages, and whether the table has the index of running messages.
+    /// Returns a [`server_row`].
+    pub(crate) server: String,
+    /// Returns a counter of the table's index entries that this transaction reads, or NULL if the server keeps none.
+    pub(crate) entries_read: String,
+    /// Takes the group, a time, and a limit of live rows. Reads the entries that takes and counts pass from that time on.
+    pub(crate) pass_entries: String,
+    /// Takes the group, and a time from which to look for its newest message. Returns a [`writers_row`].
     pub(crate) writers: String,
     /// Takes the group, the bounds, and a settled time. Returns the new bounds for waiting and for running messages.
     pub(crate) times: String,
@@ -76,35 +84,55 @@ pub(crate) struct BoundsSql {
     pub(crate) oldest: String,
 }
 
+pub(crate) mod server_row {
+    super::columns! { 0 =>
+        TIMELINE,
+        /// As in the statement `holder`.
+        HOLDER,
+        NEXT_TRANSACTION,
+        NOW,
+        HAS_RUNNING_INDEX,
+    }
+}
+
+pub(crate) mod writers_row {
+    super::columns! { 0 =>
+        NOW,
+        NEWEST_POSITION,
+        /// The transactions that may be writing messages, separated by spaces.
+        WRITERS,
+    }
+}
+
 /// The name of all prepared transactions among the writers.
 pub(crate) const PREPARED: &str = "prepared";
 
 impl BoundsSql {
     pub(super) fn new(names: &Names) -> Self {
         let pending = &names.pending;
+        let relation = regclass(pending);
+        let timeline = timeline_of(names);
+        let holder = holder();
+        let now = ticks("statement_timestamp()");
         Self {
-            // Standbys and replication slots belong to no database. A few transactions are always open. A standby
-            // itself gets no bounds, because it does not see who is writing.
-            holder: format!(
-                "SELECT {timeline}, (SELECT id::text FROM (
-                     SELECT unnest(ARRAY[backend_xmin, backend_xid]) AS id FROM pg_stat_activity
-                     WHERE datname IS NULL OR datname = current_database()
-                     UNION ALL SELECT slot.xmin FROM pg_replication_slots slot) AS needed
-                 WHERE age(id) > 100 AND NOT pg_is_in_recovery() ORDER BY age(id) DESC LIMIT 1)",
-                timeline = timeline_of(names),
+            holder: format!("SELECT {timeline}, {holder}"),
+            server: format!(
+                "SELECT {timeline}, {holder}::bigint, txid_snapshot_xmax(txid_current_snapshot()), {now}, {has_index}::text",
+                has_index = has_running_index(names),
             ),
+            entries_read: format!(
+                "SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid))::bigint FROM pg_index
+                 WHERE indrelid = {relation} AND current_setting('track_counts')::boolean"
+            ),
+            pass_entries: pass_entries(pending),
             writers: format!(
                 "SELECT {now},
                      (SELECT position FROM {pending} WHERE consumer_group = $1 AND created_at >= coalesce({since}, '-infinity')
                       ORDER BY created_at DESC LIMIT 1),
                      (SELECT coalesce(string_agg(CASE WHEN pid IS NULL THEN '{PREPARED}' ELSE virtualtransaction END, ' '), '')
                       FROM pg_locks WHERE relation = {relation} AND mode = 'RowExclusiveLock'
-                          AND database = (SELECT oid FROM pg_database WHERE datname = current_database())),
-                     {has_index}::text",
-                now = ticks("statement_timestamp()"),
+                          AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))",
                 since = moment("$2"),
-                relation = regclass(pending),
-                has_index = has_running_index(names),
             ),
             times: times(names),
             positions: positions(names),
@@ -119,6 +147,27 @@ impl BoundsSql {
             ),
         }
     }
+}
+
+/// Standbys and replication slots belong to no database. A standby itself gets no bounds, because it does not see who is
+/// writing.
+fn holder() -> String {
+    format!(
+        "(SELECT id::text FROM (
+             SELECT unnest(ARRAY[backend_xmin, backend_xid]) AS id FROM pg_stat_activity
+             WHERE datname IS NULL OR datname = current_database()
+             UNION ALL SELECT slot.xmin FROM pg_replication_slots slot) AS needed
+         WHERE age(id) > {RECENT_TRANSACTIONS} AND NOT pg_is_in_recovery() ORDER BY age(id) DESC LIMIT 1)"
+    )
+}
+
+fn pass_entries(pending: &str) -> String {
+    let since = moment("$2");
+    let [waiting, running] = ["waiting", "running"].map(|state| ready(pending, state, &since, "now()"));
+    format!(
+        "SELECT count(*) FROM ((SELECT 1 FROM {waiting} LIMIT $3) UNION ALL (SELECT 1 FROM {running} LIMIT $3) UNION ALL (
+             SELECT 1 FROM {pending} WHERE consumer_group = $1 AND created_at >= {since} ORDER BY created_at LIMIT $3)) AS live"
+    )
 }
 
 const COUNTED: &str = "p.event_id, p.state, p.available_at, p.created_at";

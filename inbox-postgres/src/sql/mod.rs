@@ -21,7 +21,7 @@ pub(crate) mod signatures;
 mod take;
 mod upkeep;
 
-pub(crate) use bounds::{MOST_STRAGGLERS, PREPARED};
+pub(crate) use bounds::{MOST_STRAGGLERS, PREPARED, RECENT_TRANSACTIONS, server_row, writers_row};
 pub(crate) use claim::{Inserts, fingerprint};
 pub(crate) use enqueue::{Enqueues, REFUSAL_CODE};
 pub(crate) use functions::install_functions;

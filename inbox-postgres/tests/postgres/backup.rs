@@ -1,5 +1,7 @@
 //! While a backup holds a snapshot, searches do not pass the deleted rows again, and still miss nothing.
 
+mod surveys;
+
 use std::cell::Cell;
 use std::time::Duration;
 
@@ -18,12 +20,15 @@ const ENTRIES_READ: &str = "SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_i
 /// Each survey of busy keys reads this index once.
 const SURVEYS: &str = "SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_events_due'";
 
+/// Only a hand-over within bounds reads this index.
+const HANDED_OVER: &str = "SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_events_running'";
+
 /// A private server, because a snapshot affects all its users.
 struct Backup {
     database: Database,
     inbox: Inbox<Store>,
     sent: Cell<usize>,
-    _snapshot: sqlx::Transaction<'static, Postgres>,
+    snapshot: sqlx::Transaction<'static, Postgres>,
     _server: Server,
 }
 
@@ -31,18 +36,13 @@ impl Backup {
     async fn begin(connections: u32) -> Self {
         let server = Server::start();
         let database = Database::on(&server.url(), connections).await;
-        let (inbox, observer) = (database.inbox().await, database.observer().await);
-        let begin = observer.pool.begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ");
-        let mut snapshot = begin.await.unwrap();
-        raw_sql("SELECT 1").execute(&mut *snapshot).await.unwrap();
-        for _ in 0..200 {
-            database.run("SELECT txid_current()").await;
-        }
+        let inbox = database.inbox().await;
+        let snapshot = old_snapshot(&database).await;
         Self {
             database,
             inbox,
             sent: Cell::new(0),
-            _snapshot: snapshot,
+            snapshot,
             _server: server,
         }
     }
@@ -53,17 +53,17 @@ impl Backup {
     }
 
     async fn enqueue(&self, messages: impl IntoIterator<Item = NewMessage>) {
-        let mut tx = self.inbox.store().begin().await.unwrap();
-        let messages: Vec<_> = messages.into_iter().collect();
-        self.inbox.enqueue_batch(&mut tx, messages).await.unwrap();
-        self.inbox.store().commit(tx).await.unwrap();
+        enqueue(&self.inbox, messages).await;
     }
 
     /// Enqueues messages, and lets an inbox take and finish them.
     async fn pass(&self, inbox: &Inbox<Store>, count: usize, key: Option<&str>) {
         let first = self.sent.replace(self.sent.get() + count);
-        self.enqueue((first..first + count).map(|number| message(&number.to_string(), key)))
-            .await;
+        enqueue(
+            inbox,
+            (first..first + count).map(|number| message(&number.to_string(), key)),
+        )
+        .await;
         let all = Take::new(u32::MAX / 2, HOUR).per_key(u32::MAX / 2);
         let taken = inbox.store().take_batch(inbox.group(), all).await.unwrap();
         assert_eq!(taken.len(), count);
@@ -82,14 +82,16 @@ impl Backup {
             .unwrap()
     }
 
+    /// Older servers need seconds to report their statistics, so each cost would include a search from the start.
+    async fn can_tell_costs(&self) -> bool {
+        const VERSION: &str = "SELECT current_setting('server_version_num')::bigint";
+        self.database.number(VERSION).await >= 150_000
+    }
+
     /// Leaves many deleted rows, and waits until the inbox no longer reads them.
     async fn until_bounded(&self, key: Option<&str>) {
         self.pass(&self.inbox, DELETED, key).await;
-        // Older servers need seconds to report their statistics, so each cost would include a search from the start.
-        let version = self
-            .database
-            .number("SELECT current_setting('server_version_num')::bigint");
-        if version.await < 150_000 {
+        if !self.can_tell_costs().await {
             if let Some(key) = key {
                 self.after_surveys(key).await;
             }
@@ -105,7 +107,7 @@ impl Backup {
     async fn after_surveys(&self, key: &str) {
         let before = self.database.statistic(SURVEYS).await;
         eventually("there are surveys", async || {
-            self.pass(&self.inbox, 20, Some(key)).await;
+            self.pass(&self.inbox, 50, Some(key)).await;
             self.database.statistic(SURVEYS).await >= before + 4
         })
         .await;
@@ -126,10 +128,29 @@ impl Backup {
     }
 }
 
+/// Takes a snapshot, and lets enough transactions pass for it to count as old.
+async fn old_snapshot(database: &Database) -> sqlx::Transaction<'static, Postgres> {
+    let observer = database.observer().await;
+    let begin = observer.pool.begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ");
+    let mut snapshot = begin.await.unwrap();
+    raw_sql("SELECT 1").execute(&mut *snapshot).await.unwrap();
+    for _ in 0..200 {
+        database.run("SELECT txid_current()").await;
+    }
+    snapshot
+}
+
 fn message(name: &str, key: Option<&str>) -> NewMessage {
     let mut message = NewMessage::new(name, "").unwrap();
     message.ordering_key = key.map(Into::into);
     message
+}
+
+async fn enqueue(inbox: &Inbox<Store>, messages: impl IntoIterator<Item = NewMessage>) {
+    let mut tx = inbox.store().begin().await.unwrap();
+    let messages: Vec<_> = messages.into_iter().collect();
+    inbox.enqueue_batch(&mut tx, messages).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
 }
 
 async fn take(inbox: &Inbox<Store>) -> Vec<PendingMessage> {
@@ -274,7 +295,6 @@ async fn purges_skip_purged_records_and_still_find_an_older_one() {
 /// Runs more seeds until enough hand-overs have used the bounds.
 #[tokio::test]
 async fn free_key_can_be_taken_after_each_step_within_bounds() {
-    const HANDED_OVER: &str = "SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_events_running'";
     let backup = Backup::begin(12).await;
     let takers = [(); 2].map(|()| backup.newcomer().store().clone());
     let seeds = handover::prepare(&backup.database, &backup.inbox).await;

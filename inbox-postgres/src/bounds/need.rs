@@ -1,0 +1,84 @@
+//! [`Need`]: whether the server keeps deleted rows for long enough to make bounds worthwhile. No I/O.
+//!
+//! It does not matter which snapshot keeps them. While reports overlap, the oldest one changes all the time.
+
+use std::time::Instant;
+
+use super::SLOW;
+use crate::sql::RECENT_TRANSACTIONS;
+
+/// Bounds end after so many checks in a row without a lasting snapshot. That gives the next one time to be noticed.
+const CHECKS_TO_END: u8 = 5;
+
+#[derive(Default)]
+pub(super) struct Need {
+    last_check: Option<Check>,
+    checks_left: u8,
+}
+
+#[derive(Clone, Copy)]
+struct Check {
+    at: Instant,
+    next_transaction: i64,
+}
+
+impl Check {
+    /// Returns whether a transaction was already old at this check. Ids wrap around after 32 bits.
+    fn found_old(self, transaction: i64) -> bool {
+        let age = (self.next_transaction - transaction).rem_euclid(1 << 32);
+        RECENT_TRANSACTIONS < age && age < 1 << 31
+    }
+}
+
+impl Need {
+    /// Notes the ids of the oldest transaction that a snapshot needs, and of the server's next one.
+    pub(super) fn note(&mut self, at: Instant, holder: Option<i64>, next_transaction: i64) {
+        if let Some(last) = self.last_check {
+            if at < last.at + SLOW {
+                return;
+            }
+            self.checks_left = match holder {
+                Some(holder) if last.found_old(holder) => CHECKS_TO_END,
+                _ => self.checks_left.saturating_sub(1),
+            };
+        }
+        self.last_check = Some(Check { at, next_transaction });
+    }
+
+    pub(super) const fn exists(&self) -> bool {
+        self.checks_left > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes the holder's age at each check, on a server with 1,000 transactions per check whose ids wrap around.
+    fn needs(ages: &[i64]) -> String {
+        let mut need = Need::default();
+        let start = Instant::now();
+        let check = |(number, age): (u32, &i64)| {
+            let next = (1 << 32) - 2_000 + 1_000 * i64::from(number);
+            let holder = (*age > RECENT_TRANSACTIONS).then_some((next - age) % (1 << 32));
+            need.note(start + SLOW * number, holder, next);
+            if need.exists() { '+' } else { '-' }
+        };
+        (0..).zip(ages).map(check).collect()
+    }
+
+    #[test]
+    fn short_transactions_of_a_busy_server_are_no_need() {
+        assert_eq!(needs(&[500, 900, 1_100, 500]), "----");
+    }
+
+    #[test]
+    fn holder_can_be_another_at_each_check() {
+        assert_eq!(needs(&[3_000; 10]), "-+++++++++");
+    }
+
+    #[test]
+    fn need_outlasts_a_short_gap_but_no_long_one() {
+        assert_eq!(needs(&[500, 1_500, 0, 500, 1_500, 0, 500, 0, 500, 0]), "-++++++++-");
+    }
+}

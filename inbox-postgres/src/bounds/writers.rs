@@ -1,0 +1,97 @@
+//! [`Writers`]: looks at the transactions that may be writing messages, if that pays.
+//!
+//! For each look, the server copies all its locks, and a backup has one for each table. All that a look gains is to let bounds
+//! pass what the group has written since the settled moment. So an idle group needs none.
+//!
+//! Leaving a look out is always safe: a settled moment stays settled, and the bounds stay in front of it.
+
+use std::time::{Duration, Instant};
+
+use inbox_core::{ConsumerGroup, Result};
+
+use super::SEARCHES_PER_SURVEY;
+use super::horizon::{Horizon, Moment};
+use crate::connection::one;
+use crate::driver::Pool;
+use crate::sql::writers_row;
+use crate::store::PostgresInbox;
+use crate::tx::PostgresTx;
+
+/// Fewer index entries than this cost a search next to nothing.
+const WORTH_A_LOOK: i64 = 100;
+
+/// What the group's searches have done so far.
+#[derive(Clone, Copy)]
+pub(super) struct Searches {
+    pub(super) time: Duration,
+    /// The highest position that they have taken.
+    pub(super) position: Option<i64>,
+}
+
+#[derive(Default)]
+pub(super) struct Writers {
+    horizon: Horizon,
+    /// The server's time at the last look.
+    looked_at: Option<i64>,
+    /// The next look waits until [`Searches::time`] has reached this. So slow looks are rare, also if they settle nothing.
+    paid_off_at: Duration,
+}
+
+impl Writers {
+    /// Returns whether the server's clock has gone back behind the last look.
+    pub(super) fn is_ahead_of(&self, now: i64) -> bool {
+        self.looked_at.is_some_and(|time| now < time)
+    }
+
+    /// Returns the latest settled moment, after a look if one is due.
+    pub(super) async fn settled<P: Pool>(
+        &mut self,
+        store: &PostgresInbox<P>,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        searches: Searches,
+    ) -> Result<Option<Moment>> {
+        let settled = self.horizon.settled();
+        let began = Instant::now();
+        let is_due = match settled {
+            _ if searches.time < self.paid_off_at => false,
+            Some(moment) => has_grown_since(store, tx, group, moment.time).await?,
+            None => true,
+        };
+        if !is_due {
+            return Ok(settled);
+        }
+
+        let query = store.on_pending(&store.sql.bounds.writers, group).bind(self.looked_at);
+        let mut row = one(tx.rows(query).await?)?;
+        let now = Moment {
+            time: row.take(writers_row::NOW)?,
+            position: searches.position.max(row.take(writers_row::NEWEST_POSITION)?),
+        };
+        let writers: String = row.take(writers_row::WRITERS)?;
+        let writers = writers.split_whitespace().map(Into::into).collect();
+        self.looked_at = Some(now.time);
+        self.paid_off_at = searches.time + began.elapsed() * SEARCHES_PER_SURVEY;
+        Ok(self.horizon.advance(now, writers))
+    }
+}
+
+/// Returns whether the group may have enough index entries after a time to be worth a look.
+///
+/// No query returns the rows that other processes have deleted, but the server counts the entries that a search passes.
+async fn has_grown_since<P: Pool>(
+    store: &PostgresInbox<P>,
+    tx: &mut PostgresTx<P>,
+    group: &ConsumerGroup,
+    time: i64,
+) -> Result<bool> {
+    let sql = &store.sql.bounds;
+    let before: Option<i64> = one(tx.rows(store.query(&sql.entries_read)).await?)?.take(0)?;
+    let Some(before) = before else {
+        return Ok(true);
+    };
+    let search = store.on_pending(&sql.pass_entries, group).bind(time).bind(WORTH_A_LOOK);
+    tx.rows(search).await?;
+    let after: Option<i64> = one(tx.rows(store.query(&sql.entries_read)).await?)?.take(0)?;
+    Ok(after.is_none_or(|after| after - before >= WORTH_A_LOOK))
+}
