@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Discarded, Leased};
+use inbox_core::for_consumers::timers::Slot;
 use inbox_core::store::PurgeCursor;
 use inbox_core::store::internal::purge_in_steps;
 use inbox_core::uuid::Uuid;
@@ -45,13 +46,11 @@ impl<K: KeyValue> KeyValueInbox<K> {
             let id = MessageId::from_uuid(Uuid::from_u128(position))?;
             range.start = format::after(&keys.entry(Index::Age, format::time_of(time)?, id));
         } else {
-            for index in [Index::Ended, Index::Renewed] {
-                let mut pages = self.pages(keys.before(index, cutoff), PAGE);
-                while let Some(page) = pages.next().await? {
-                    for_each!(self, group, page, |work, (key, _)| work
-                        .delete_ended(index, key, cutoff)
-                        .await?)?;
-                }
+            self.purge_index(group, Index::Ended, cutoff).await?;
+            self.purge_index(group, Index::Renewed, cutoff).await?;
+            // The slots of timers have no records, so nobody purges their group.
+            if let Ok(slots) = Slot::group(group) {
+                self.purge_index(&slots, Index::Renewed, cutoff).await?;
             }
         }
         let page = self.pages(range, step).first().await?;
@@ -66,6 +65,16 @@ impl<K: KeyValue> KeyValueInbox<K> {
         let deleted = for_each!(self, group, ids, |work, &id| work.delete_record(id, cutoff).await?)?;
         let removed = deleted.into_iter().map(u64::from).sum();
         Ok(Purged::new(removed, true).continued_at(cursor))
+    }
+
+    async fn purge_index(&self, group: &ConsumerGroup, index: Index, cutoff: SystemTime) -> Result<()> {
+        let mut pages = self.pages(Keys(group).before(index, cutoff), PAGE);
+        while let Some(page) = pages.next().await? {
+            for_each!(self, group, page, |work, (key, _)| work
+                .delete_ended(index, key, cutoff)
+                .await?)?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn count_purgeable(&self, keys: Keys<'_>, older_than: Duration) -> Result<u64> {

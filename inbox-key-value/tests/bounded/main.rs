@@ -6,6 +6,7 @@ mod calls;
 mod database;
 mod renewals;
 mod sizes;
+mod timers;
 
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etcd_store::{Etcd, EtcdTx};
 use inbox_consumer::{Consumer, LiveCounts, MemoryBroker};
-use inbox_core::{BoxError, Checkpoints, Inbox, Message, MessageId, Result, Timer, Upkeep};
+use inbox_core::{BoxError, Checkpoints, Inbox, Message, MessageId, Pending, Result, Timer, Upkeep};
 use inbox_key_value::{KeyValue, KeyValueInbox, KeyValueTx, Scan};
 use inbox_test_servers::EtcdNode;
 use tokio::task::block_in_place;
@@ -58,6 +58,12 @@ async fn each_effect_happens_once_while_nodes_are_killed() -> Result<(), BoxErro
         ended = consumer.run(async |tx, message| handle(&inbox, tx, message).await) => panic!("{ended:?}"),
     };
 
+    let left = patiently(|| inbox.store().list_pending(inbox.group(), None, None, 10_000)).await;
+    let timers = patiently(|| inbox.timers(usize::MAX, usize::MAX)).await;
+    assert!(
+        left.is_empty() && timers.is_empty(),
+        "unfinished: {left:#?} {timers:#?}"
+    );
     for customer in 0..CUSTOMERS {
         let expected: Vec<u64> = (0..ORDERS).filter(|order| order % CUSTOMERS == customer).collect();
         assert_eq!(patiently(|| effects(&inbox, "orders", customer)).await, expected);
@@ -139,7 +145,7 @@ async fn kill_during_work(node: &mut EtcdNode, counts: &LiveCounts) {
 
 async fn is_finished(inbox: &Shop) -> Result<bool> {
     let is_idle = || async { inbox.count_pending().await.map(|left| left.waiting + left.running == 0) };
-    // Orders become timers, and these become messages.
+    // Orders become timers, and these become messages. Nothing moves back, so three reads in this order miss nothing.
     Ok(is_idle().await? && inbox.timers(1, 10_000).await?.is_empty() && is_idle().await?)
 }
 

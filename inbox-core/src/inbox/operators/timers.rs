@@ -73,6 +73,20 @@ impl TimerInfo {
             last,
         }))
     }
+
+    /// Returns what a row without its headers tells.
+    fn as_listed(row: PendingMessage) -> Self {
+        let (name, is_schedule) = (row.message.original_id, row.message.origin == SCHEDULE);
+        Self {
+            subject: if is_schedule { name.clone() } else { row.message.subject },
+            name,
+            next: row.message.published_at.or(row.available_at).unwrap_or(row.created_at),
+            schedule: is_schedule.then(String::new),
+            request: None,
+            error: row.error,
+            last: None,
+        }
+    }
 }
 
 impl ScheduleRuns {
@@ -107,7 +121,8 @@ impl<S: Upkeep> Inbox<S> {
 
 impl<S: Pending> Inbox<S> {
     /// Returns the group's schedules and then its timers, each with the next one first, and at most `limit` in all. To find
-    /// them, it reads the names and times of all timers, or of the `look_at` that were set first. Cancel safe.
+    /// them, it reads the names and times of all timers, or of the `look_at` that were set first. One that fires or is removed
+    /// during the call may still be listed, with fewer details. Cancel safe.
     ///
     /// # Errors
     ///
@@ -152,9 +167,9 @@ impl<S: Pending> Inbox<S> {
         }
         for row in first.into_iter().skip(places.start) {
             let whole = self.store.find_pending(&row.key()).await?;
-            result
-                .timers
-                .extend(whole.as_ref().map(TimerInfo::of).transpose()?.flatten());
+            let current = whole.as_ref().map(TimerInfo::of).transpose()?.flatten();
+            // It may have fired since. Without it, the list would be short, as if there were no further timers.
+            result.timers.push(current.unwrap_or_else(|| TimerInfo::as_listed(row)));
         }
         Ok(result)
     }
