@@ -117,8 +117,13 @@ impl Consumer {
 
     pub(crate) async fn claim_batch(&self, tx: &mut Tx, ids: &[MessageId]) -> Check<Vec<Claim>> {
         self.cx.step(format!("claimed a batch of {} messages", ids.len()));
+        Ok(self.try_claim_batch(tx, ids).await?)
+    }
+
+    /// Logs no step, and returns the store's own error.
+    pub(crate) async fn try_claim_batch(&self, tx: &mut Tx, ids: &[MessageId]) -> Result<Vec<Claim>> {
         let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
-        Ok(self.store.try_claim_batch(tx, &self.group, &deliveries).await?)
+        self.store.try_claim_batch(tx, &self.group, &deliveries).await
     }
 
     /// Writes the effect of a message.

@@ -122,12 +122,8 @@ pub(super) fn is_deadlock(cx: &Context, error: &Error) -> bool {
 }
 
 async fn try_batch(consumer: &Consumer, ids: &[MessageId]) -> Result<Vec<Claim>, Error> {
-    let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
     let mut tx = consumer.store.begin().await?;
-    let claims = consumer
-        .store
-        .try_claim_batch(&mut tx, &consumer.group, &deliveries)
-        .await?;
+    let claims = consumer.try_claim_batch(&mut tx, ids).await?;
     tokio::task::yield_now().await;
     consumer.store.commit(tx).await?;
     Ok(claims)

@@ -1,6 +1,6 @@
 //! If a connection breaks, all or nothing of its transaction is stored, and the result of the commit is true.
 
-use inbox_core::{Claim, Delivery, Error, ErrorKind, MessageId, Result};
+use inbox_core::{Claim, Error, ErrorKind, MessageId, Result};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, UNKNOWN, describe, effect_of, expect};
@@ -185,12 +185,8 @@ impl Network {
 
 /// Fails with a retryable error while one of the messages is in flight.
 async fn claim(consumer: &Consumer, ids: &[MessageId]) -> Result<(Tx, Vec<Claim>)> {
-    let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
     let mut tx = consumer.store.begin().await?;
-    let claims = consumer
-        .store
-        .try_claim_batch(&mut tx, &consumer.group, &deliveries)
-        .await?;
+    let claims = consumer.try_claim_batch(&mut tx, ids).await?;
     if claims.iter().any(Claim::is_in_flight) {
         consumer.store.rollback(tx).await?;
         return Err(Error::new(

@@ -82,7 +82,7 @@ async fn batch_that_is_cut() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn park_may_replace_a_failed_lease() {
     for law in [Law::Park, Law::Leases, Law::Races, Law::Model] {
         let outcome = run_law(law, &Options::new(), async || {

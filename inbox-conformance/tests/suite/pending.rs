@@ -29,7 +29,7 @@ impl Pending for Store {
                 }
             }
             Mistake::ParksAfterFailedLease => {
-                // So that a `fail` at the same time comes first.
+                // The test's clock advances only while all tasks wait, so a racing `fail` always comes first.
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 let current = self.memory.find_pending(&message.key()).await?;
                 if let Some(failed) = current.filter(|current| !current.error.is_empty()) {
