@@ -15,6 +15,7 @@ use crate::polls::Polls;
 use crate::queue::{Queue, QueueUrl, is_fifo, seconds};
 use crate::receipt::{LONGEST_HIDING, Receipt};
 use crate::settings::SettingsCheck;
+use crate::system::SystemAttributes;
 use crate::visibility::Visibility;
 
 /// A standard or FIFO queue of SQS, for a [`Consumer`](inbox_consumer::Consumer). Any number of processes can share it.
@@ -35,6 +36,7 @@ pub struct Sqs {
     settings: SettingsCheck,
     ids: IdSource,
     bodies: Bodies,
+    system_attributes: SystemAttributes,
     visibility_timeout: Duration,
 }
 
@@ -59,6 +61,7 @@ impl Sqs {
             settings: SettingsCheck::default(),
             ids: IdSource::header(ID_HEADER),
             bodies: Bodies::Payloads,
+            system_attributes: SystemAttributes::Hidden,
             visibility_timeout: Duration::from_secs(30),
         })
     }
@@ -80,6 +83,17 @@ impl Sqs {
     #[must_use]
     pub const fn unwrap_sns(mut self) -> Self {
         self.bodies = Bodies::Envelopes;
+        self
+    }
+
+    /// Shows SQS's own attributes, where a message has them, as the headers `AWS.MessageDeduplicationId`, `AWS.MessageGroupId`,
+    /// `AWS.SequenceNumber`, `AWS.SenderId` and `AWS.TraceHeader`. Headers of these names from the producer are dropped. A sampled
+    /// trace of X-Ray also becomes the `traceparent`, unless the message has one.
+    ///
+    /// **This changes an id or a fingerprint that you derive from all headers**, so make such a function skip the added ones first.
+    #[must_use]
+    pub const fn system_attributes(mut self) -> Self {
+        self.system_attributes = SystemAttributes::Shown;
         self
     }
 
@@ -106,7 +120,8 @@ impl Broker for Sqs {
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         self.settings.run_once(&self.queue).await;
         let deliveries = self.polls.fetch(limit, self.visibility_timeout).await?.into_iter();
-        let converted = deliveries.map(|delivery| delivery.convert(self.queue.name(), self.bodies, &self.ids));
+        let converted = deliveries
+            .map(|delivery| delivery.convert(self.queue.name(), self.bodies, self.system_attributes, &self.ids));
         Ok(converted.collect())
     }
 

@@ -9,10 +9,11 @@ use inbox_core::{Message, Result};
 
 use crate::envelope::Envelope;
 use crate::error::invalid;
-use crate::format::{SQS_ID_HEADER, SYSTEM_HEADERS, decode};
+use crate::format::{SQS_ID_HEADER, decode};
 use crate::group::set_key;
 use crate::queue::is_fifo;
 use crate::receipt::Receipt;
+use crate::system::{self, SystemAttributes};
 use crate::trace;
 
 /// What the bodies in a queue are.
@@ -39,7 +40,13 @@ impl<R> Delivery<R> {
         self.message.body().map_or(0, str::len) + sizes.sum::<usize>()
     }
 
-    pub(crate) fn convert(self, queue: &str, bodies: Bodies, ids: &IdSource) -> Fetched<R> {
+    pub(crate) fn convert(
+        self,
+        queue: &str,
+        bodies: Bodies,
+        system_attributes: SystemAttributes,
+        ids: &IdSource,
+    ) -> Fetched<R> {
         let received = self.message;
         let system = received.attributes.unwrap_or_default();
         let sqs_id = received.message_id.unwrap_or_default();
@@ -53,10 +60,8 @@ impl<R> Delivery<R> {
         let attributes = attributes.map(|(name, value)| (name, bytes(value))).collect();
         let unreadable = read(&mut message, attributes, bodies).err();
         message.headers.push(SQS_ID_HEADER, sqs_id);
-        for (attribute, header) in &SYSTEM_HEADERS {
-            if let Some(value) = system.get(attribute) {
-                message.headers.append(header, value.as_bytes());
-            }
+        if system_attributes == SystemAttributes::Shown {
+            system::show(&system, &mut message.headers);
         }
         // On a standard queue, a group only shares the deliveries fairly among tenants.
         if let Some(group) = system
@@ -68,7 +73,9 @@ impl<R> Delivery<R> {
 
         let mut fetched = ids.identify(message, self.receipt);
         // After the id, so that a source which reads `traceparent` finds only the producer's.
-        trace::adopt(&mut fetched.message.headers);
+        if system_attributes == SystemAttributes::Shown {
+            trace::adopt(&mut fetched.message.headers);
+        }
         let count = system.get(&MessageSystemAttributeName::ApproximateReceiveCount);
         fetched.deliveries = count.and_then(|count| count.parse().ok()).unwrap_or(1).max(1);
         let is_wrapped = || bodies == Bodies::Payloads && Envelope::open(&fetched.message.payload).is_some();

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use aws_sdk_sqs::types::MessageSystemAttributeName;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use inbox_core::{Headers, Message, Result};
@@ -26,22 +25,7 @@ pub const SNS_ID_HEADER: &str = "Sns-Message-Id";
 pub(crate) const SNS_TOPIC_HEADER: &str = "Sns-Topic-Arn";
 pub(crate) const SNS_SUBJECT_HEADER: &str = "Sns-Subject";
 
-pub(crate) const TRACE_HEADER: &str = "AWS.TraceHeader";
-
-/// The attributes of SQS itself that become headers. AWS reserves this prefix, so they hide no attribute of a producer.
-pub(crate) static SYSTEM_HEADERS: [(MessageSystemAttributeName, &str); 5] = [
-    (
-        MessageSystemAttributeName::MessageDeduplicationId,
-        "AWS.MessageDeduplicationId",
-    ),
-    (MessageSystemAttributeName::MessageGroupId, "AWS.MessageGroupId"),
-    (MessageSystemAttributeName::SenderId, "AWS.SenderId"),
-    (MessageSystemAttributeName::SequenceNumber, "AWS.SequenceNumber"),
-    (MessageSystemAttributeName::AwsTraceHeader, TRACE_HEADER),
-];
-
-/// These and the [`SYSTEM_HEADERS`] describe one delivery, so they are neither sent nor accepted.
-/// A forwarded id could make a false duplicate.
+/// These describe one delivery, so they are neither sent nor accepted. A forwarded id could make a false duplicate.
 const LOCAL_HEADERS: [&str; 5] = [
     SQS_ID_HEADER,
     SNS_ID_HEADER,
@@ -214,11 +198,7 @@ fn attribute(name: &str, value: &[u8]) -> (String, Value) {
 }
 
 fn is_local(name: &str) -> bool {
-    let system = SYSTEM_HEADERS.iter().map(|(_, header)| header);
-    LOCAL_HEADERS
-        .iter()
-        .chain(system)
-        .any(|local| local.eq_ignore_ascii_case(name))
+    LOCAL_HEADERS.iter().any(|local| local.eq_ignore_ascii_case(name))
 }
 
 /// Returns the bytes as text, if they are not blank and have only the characters of XML.

@@ -10,13 +10,15 @@ use serde_json::Value;
 
 use crate::delivery::{Bodies, Delivery};
 use crate::error::invalid;
+use crate::system::SystemAttributes;
 
 const ADVICE: &str = "pass an unchanged element of `Records`, from an event of SQS";
 
 /// Reads one of the `Records` of the event that AWS Lambda passes to a function for a queue.
 ///
-/// The message has the id, payload, subject, key and headers that [`Sqs`](crate::Sqs) would give it. A subscription of SNS
-/// needs raw message delivery. `examples/aws/lambda.rs` has a whole function.
+/// The message has the id, payload, subject, key and headers that [`Sqs`](crate::Sqs) would give it by default. SQS's own
+/// attributes stay in the record's `attributes`. A subscription of SNS needs raw message delivery. `examples/aws/lambda.rs` has a
+/// whole function.
 ///
 /// ```
 /// use inbox_consumer::IdSource;
@@ -55,7 +57,7 @@ pub fn read_lambda_record(record: &Value, ids: &IdSource) -> Result<Message> {
         message: message.build(),
         receipt: (),
     };
-    let fetched = delivery.convert(queue, Bodies::Payloads, ids);
+    let fetched = delivery.convert(queue, Bodies::Payloads, SystemAttributes::Hidden, ids);
     fetched.invalid.map_or(Ok(fetched.message), Err)
 }
 

@@ -31,9 +31,7 @@
 //! attribute `Inbox-Subject`, or else the name of the queue. On a FIFO queue, its [key](inbox_core::Message::key) is its
 //! message group.
 //!
-//! Where SQS has these attributes of its own, they are the headers `AWS.MessageDeduplicationId`, `AWS.MessageGroupId`,
-//! `AWS.SequenceNumber`, `AWS.SenderId` and `AWS.TraceHeader`. A sampled trace in the last one also becomes the `traceparent`,
-//! unless the message has one.
+//! [`Sqs::system_attributes`] adds SQS's own attributes to the headers, and continues traces of X-Ray.
 //!
 //! The publishers send text as it is. Another payload is sent in base64, with the attribute `Inbox-Encoding`. Headers that
 //! cannot be attributes of text share the attribute `Inbox-Headers`. [`Sqs`] reverses both.
@@ -52,6 +50,7 @@ mod receipt;
 mod region;
 mod repeat;
 mod settings;
+mod system;
 mod trace;
 mod visibility;
 

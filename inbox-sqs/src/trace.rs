@@ -2,7 +2,7 @@
 
 use inbox_core::Headers;
 
-use crate::format::TRACE_HEADER;
+use crate::system::TRACE_HEADER;
 
 const TRACEPARENT: &str = "traceparent";
 

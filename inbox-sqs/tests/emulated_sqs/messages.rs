@@ -140,6 +140,9 @@ async fn the_deduplication_id_can_be_chosen() {
         .send()
         .await
         .unwrap();
-    let broker = orders.broker().ids(IdSource::header("AWS.MessageDeduplicationId"));
+    let broker = orders
+        .broker()
+        .system_attributes()
+        .ids(IdSource::header("AWS.MessageDeduplicationId"));
     assert_eq!(receive(&broker, 1).await[0].message.original_id, "order-17");
 }

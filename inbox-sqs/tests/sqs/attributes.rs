@@ -1,11 +1,12 @@
 //! Attributes behind a filter policy, and those of SQS itself.
 
 use inbox_consumer::{IdSource, Publisher};
-use inbox_core::Message;
-use inbox_sqs::{SnsPublisher, SqsPublisher};
+use inbox_core::{Headers, Message};
+use inbox_sqs::{ID_HEADER, SnsPublisher, SqsPublisher, read_lambda_record};
 use serde_json::json;
 
 use crate::endpoint::{ARN, Endpoint, URL};
+use crate::lambda::record;
 use crate::samples::{assert_unchanged, awkward_messages, message};
 use crate::support::{broker, fetch, publish};
 
@@ -49,15 +50,41 @@ async fn packed_headers_have_the_same_bytes_for_a_queue_and_a_topic() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn attributes_of_sqs_are_headers_that_are_not_sent_on() {
+fn with_system_attributes(own: &[(&str, &str)]) -> Endpoint {
     let endpoint = Endpoint::default();
-    endpoint.add_with("250", &[]);
+    endpoint.add_with("250", own);
     endpoint.state().messages[0].system = json!({
         "MessageDeduplicationId": "order-17", "MessageGroupId": "shop-1", "SequenceNumber": "18", "SenderId": "AIDA1",
         "AWSTraceHeader": TRACE,
     });
-    let broker = broker(&endpoint).ids(IdSource::header("AWS.MessageDeduplicationId"));
+    endpoint
+}
+
+/// Applications may derive stored ids and fingerprints from all headers, in this order.
+#[tokio::test(start_paused = true)]
+async fn by_default_the_headers_are_those_of_version_0_1_4() {
+    let packed = json!([["AWS.TraceHeader", TRACE]]).to_string();
+    let endpoint = with_system_attributes(&[("Tenant", "7"), ("Message-Id", "a"), ("Inbox-Headers", &packed)]);
+    let expected = [
+        ("AWS.TraceHeader", TRACE),
+        ("Message-Id", "a"),
+        ("Tenant", "7"),
+        ("Sqs-Message-Id", "sqs-1"),
+    ];
+    let got = fetch(&broker(&endpoint), 1).await.remove(0).message;
+    assert_eq!(got.headers, Headers::from_iter(expected));
+
+    let record = record(&endpoint.state().messages[0]);
+    let in_lambda = read_lambda_record(&record, &IdSource::header(ID_HEADER)).unwrap();
+    assert_eq!(in_lambda.headers, got.headers);
+}
+
+#[tokio::test(start_paused = true)]
+async fn attributes_of_sqs_can_be_headers_that_describe_only_this_delivery() {
+    let endpoint = with_system_attributes(&[]);
+    let broker = broker(&endpoint)
+        .system_attributes()
+        .ids(IdSource::header("AWS.MessageDeduplicationId"));
     let got = fetch(&broker, 1).await.remove(0).message;
     assert_eq!((&*got.original_id, got.key()), ("order-17", None));
     let names = [
@@ -72,8 +99,9 @@ async fn attributes_of_sqs_are_headers_that_are_not_sent_on() {
     );
 
     publish(&SqsPublisher::new(endpoint.sqs(), URL).unwrap(), &[got]).await;
-    let forwarded = endpoint.state().messages[1].attributes.to_string();
-    assert!(!forwarded.contains("AWS."), "{forwarded}");
+    let forwarded = fetch(&broker, 1).await.remove(0);
+    let headers = forwarded.message.headers.to_json();
+    assert!(forwarded.invalid.is_some() && !headers.contains("AWS."), "{headers}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,7 +118,8 @@ async fn a_sampled_trace_of_x_ray_is_continued_unless_the_producer_has_its_own()
         let endpoint = Endpoint::default();
         endpoint.add_with("250", own.as_slice());
         endpoint.state().messages[0].system["AWSTraceHeader"] = trace.into();
-        let got = fetch(&broker(&endpoint), 1).await.remove(0).message;
+        let broker = broker(&endpoint).system_attributes();
+        let got = fetch(&broker, 1).await.remove(0).message;
         assert_eq!(got.headers.get("traceparent"), expected, "{trace}");
     }
 }

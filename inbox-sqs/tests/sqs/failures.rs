@@ -161,7 +161,8 @@ async fn headers_about_another_delivery_are_not_accepted() {
         r#"[["Sns-Message-Id", "1"], ["AWS.MessageDeduplicationId", "1"]]"#,
     );
     endpoint.add_with("250", &[("sqs-message-id", "1"), ("Inbox-Reread", "1"), packed]);
-    let headers = fetch(&broker(&endpoint), 1).await.remove(0).message.headers;
+    let broker = broker(&endpoint).system_attributes();
+    let headers = fetch(&broker, 1).await.remove(0).message.headers;
     assert_eq!(headers.iter().collect::<Vec<_>>(), [("Sqs-Message-Id", &b"sqs-1"[..])]);
 }
 

@@ -9,7 +9,7 @@ use crate::endpoint::{ARN, Endpoint, Stored};
 use crate::samples::awkward_messages;
 use crate::support::{broker, fetch, publish};
 
-fn record(stored: &Stored) -> Value {
+pub(crate) fn record(stored: &Stored) -> Value {
     let mut record = json!({
         "messageId": format!("sqs-{}", stored.number),
         "body": stored.body,

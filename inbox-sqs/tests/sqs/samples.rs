@@ -16,9 +16,10 @@ pub(crate) fn awkward_messages() -> Vec<Message> {
         message.headers = headers;
         message
     };
-    let odd: [(&str, &[u8]); 10] = [
+    let odd: [(&str, &[u8]); 11] = [
         ("cloudEvents:id", b"17"),
         ("AWS.Trace", b"1"),
+        ("AWS.SenderId", b"1"),
         ("Empty", b""),
         ("Blank", b" "),
         ("Twice", b"2"),
@@ -49,14 +50,7 @@ pub(crate) fn awkward_messages() -> Vec<Message> {
 /// Checks that each message arrives as it was sent. Only headers of different names may change their order.
 pub(crate) fn assert_unchanged(received: &[Fetched<Receipt>], sent: &[Message]) {
     fn headers(message: &Message) -> Vec<(&str, &[u8])> {
-        let added = [
-            ID_HEADER,
-            "AWS.MessageDeduplicationId",
-            "AWS.MessageGroupId",
-            "AWS.SenderId",
-            "AWS.SequenceNumber",
-        ];
-        let is_added = |name: &str| added.contains(&name) || name.starts_with("Sqs-") || name.starts_with("Sns-");
+        let is_added = |name: &str| name == ID_HEADER || name.starts_with("Sqs-") || name.starts_with("Sns-");
         let mut headers: Vec<_> = message.headers.iter().filter(|(name, _)| !is_added(name)).collect();
         headers.sort_by_key(|(name, _)| *name);
         headers
