@@ -26,7 +26,7 @@ use inbox::{
 use inbox_test_servers::{MongoDb, mysql_url, postgres_url, redis_url, unique_name};
 use tokio::sync::watch;
 
-use crate::ledgers::{Ledger, MySql, Postgres, Redis, Result, Sqlite};
+use crate::ledgers::{Ledger, MySql, Postgres, Redis, Result, Sqlite, block_on};
 use crate::support::Ids;
 
 const KEYS: u32 = 200;
@@ -294,10 +294,4 @@ impl Publisher for Published {
         ids.extend(messages.iter().map(|message| message.id));
         vec![Ok(()); messages.len()]
     }
-}
-
-/// Runs `work` in a runtime of its own. Its connections end with that.
-fn block_on(work: impl Future<Output = Result>) -> Result {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(Box::pin(work))
 }

@@ -196,3 +196,9 @@ impl Ledger for MongoDb {
         Ok(i64::try_from(invoices)? + counter.ok_or("the counter is gone")?.get_i64("total")?)
     }
 }
+
+/// Runs `work` in a runtime of its own. Its connections end with that.
+pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(Box::pin(work))
+}

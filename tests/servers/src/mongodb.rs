@@ -60,6 +60,11 @@ impl MongoDb {
         self.node.port()
     }
 
+    /// Returns the id of the process from which all processes of the server descend.
+    pub fn parent_id(&self) -> u32 {
+        self.node.parent_id()
+    }
+
     /// Kills the server with `SIGKILL`.
     pub fn kill(&mut self) {
         self.node.kill();

@@ -56,6 +56,10 @@ impl Node {
         format!("127.0.0.1:{}", self.port)
     }
 
+    pub(crate) fn parent_id(&self) -> u32 {
+        self.shell.id()
+    }
+
     pub(crate) fn kill(&mut self) {
         self.shell.send("KILL");
     }

@@ -161,6 +161,11 @@ impl MySql {
         });
     }
 
+    /// Returns the id of the process from which all processes of the server descend.
+    pub fn parent_id(&self) -> u32 {
+        self.shell.id()
+    }
+
     /// Returns the server's URL for TCP connections.
     pub fn url(&self) -> String {
         format!("mysql://root@127.0.0.1:{}/test", self.port)

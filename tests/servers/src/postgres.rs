@@ -117,6 +117,11 @@ impl Postgres {
         });
     }
 
+    /// Returns the id of the process from which all processes of the server descend.
+    pub fn parent_id(&self) -> u32 {
+        self.shell.id()
+    }
+
     /// Returns the server's URL for TCP connections.
     pub fn url(&self) -> String {
         format!("postgres://postgres@127.0.0.1:{}/postgres", self.port)

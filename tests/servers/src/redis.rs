@@ -152,6 +152,11 @@ impl Redis {
         self.shell.send("KILL");
     }
 
+    /// Returns the id of the process from which all processes of the server descend.
+    pub fn parent_id(&self) -> u32 {
+        self.shell.id()
+    }
+
     /// Returns the server's URL.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)

@@ -121,6 +121,10 @@ impl Shell {
         &self.folder
     }
 
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Sends a command to the shell: `start`, or the name of a signal that stops the server. Waits until the shell has
     /// run it.
     pub(crate) fn send(&mut self, command: &str) {
