@@ -17,6 +17,7 @@ use crate::limits::Limits;
 use crate::options::Options;
 use crate::outage::{BrokerHealth, StoreHealth};
 use crate::pause::Pause;
+use crate::source::store::Ceiling;
 use crate::status::LiveStatus;
 use crate::worker::Throttle;
 
@@ -40,6 +41,7 @@ pub(crate) struct Parts<B: Broker, S: Transactions> {
 pub(crate) struct Shard<S> {
     pub(crate) inbox: Inbox<S>,
     pub(crate) leases: Arc<Leases<S>>,
+    pub(crate) ceiling: Ceiling,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) throttle: Throttle,
@@ -93,6 +95,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
         let shutdown = CancellationToken::new();
         let shard = |inbox: Inbox<S>| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
+            ceiling: Ceiling::default(),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             throttle: Throttle::new(&options),

@@ -41,6 +41,8 @@ impl Builder {
     ///
     /// After that, a claim fails with [`Busy`](inbox_core::ErrorKind::Busy), and a commit with
     /// [`OutcomeUnknown`](inbox_core::ErrorKind::OutcomeUnknown). Both are retryable.
+    ///
+    /// A take of pending messages stops looking for more ordering keys after a fifth of this time.
     pub fn longest_wait(mut self, longest: Duration) -> Self {
         self.longest_wait = longest.clamp(Duration::from_millis(1), Duration::from_secs(3_600));
         self

@@ -7,6 +7,7 @@ use inbox_consumer::{ConsumerCounts, MemoryBroker, Outbox};
 use inbox_core::{BoxError, Message, NewMessage, Transactions};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
+use crate::outbox::{event, outbox_with};
 use crate::store::{Setup, Tx, handle};
 
 /// Runs `test` with a paused clock and its own recorder, and returns its result and the metrics.
@@ -96,6 +97,20 @@ fn steps_before_the_transaction_are_measured_separately() {
         (14, 0),
         "{text}"
     );
+}
+
+#[test]
+fn slow_counts_leave_most_of_the_time_to_the_messages() {
+    for (seconds_per_count, expected) in [(0, 40), (10, 6), (1_000, 4)] {
+        let (counts, _) = record(async {
+            let outbox = outbox_with([event("a")]).await;
+            let store = outbox.inbox().store();
+            *store.time_per_message.lock().unwrap() = Duration::from_secs(seconds_per_count);
+            tokio::time::sleep(Duration::from_secs(610)).await;
+            store.counts.load(Ordering::Relaxed)
+        });
+        assert_eq!(counts, expected, "{seconds_per_count} s per count");
+    }
 }
 
 #[test]

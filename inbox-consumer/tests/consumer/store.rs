@@ -36,6 +36,10 @@ pub(crate) struct Store {
     pub(crate) notifications: Arc<Notify>,
     /// The number of messages in each answer to a take.
     pub(crate) takes: Arc<Mutex<Vec<usize>>>,
+    /// How long a take needs for each message that it asks for, and a count for each one that waits.
+    pub(crate) time_per_message: Arc<Mutex<Duration>>,
+    /// How many counts of pending messages have begun.
+    pub(crate) counts: Arc<AtomicU32>,
     /// If set, beginning and committing take this long each, and transactions can begin early.
     pub(crate) latency: Option<Duration>,
     /// The number of transactions that were neither committed nor rolled back.
@@ -73,6 +77,8 @@ impl Store {
             can_block_keys: true,
             notifications: Arc::default(),
             takes: Arc::default(),
+            time_per_message: Arc::default(),
+            counts: Arc::default(),
             latency: None,
             open: Arc::default(),
             denies_leases: Arc::default(),
@@ -127,6 +133,13 @@ impl Store {
     async fn round_trip(&self) {
         if let Some(latency) = self.latency {
             tokio::time::sleep(latency).await;
+        }
+    }
+
+    async fn work_on(&self, messages: u32) {
+        let time = *self.time_per_message.lock().unwrap() * messages;
+        if !time.is_zero() {
+            tokio::time::sleep(time).await;
         }
     }
 
@@ -233,6 +246,7 @@ impl Pending for Store {
     }
 
     async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.work_on(take.limit).await;
         let taken = self.up()?.take_batch(group, take).await?;
         self.takes.lock().unwrap().push(taken.len());
         Ok(taken)
@@ -315,7 +329,10 @@ impl Pending for Store {
     }
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        self.up()?.count_pending(group).await
+        self.counts.fetch_add(1, Ordering::Relaxed);
+        let counts = self.up()?.count_pending(group).await?;
+        self.work_on(counts.waiting.try_into().unwrap()).await;
+        Ok(counts)
     }
 }
 

@@ -178,3 +178,19 @@ async fn relay_gets_large_takes_unless_its_broker_is_slow() {
         assert!(sizes.contains(&largest), "{largest} with {delay:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn takes_shrink_until_a_slow_store_answers_in_time_and_grow_when_it_recovers() {
+    let outbox = outbox_with((0..3_000).map(|n| event(n.to_string()))).await;
+    let (store, broker) = (outbox.inbox().store(), Scripted::new(|_, _| Answer::Confirms));
+    *store.time_per_message.lock().unwrap() = SECOND;
+    let relay = tokio::spawn(outbox.relay(broker.clone()).run());
+    sleep(600 * SECOND).await;
+    assert!(broker.ids().len() > 450, "{} are published", broker.ids().len());
+
+    *store.time_per_message.lock().unwrap() = Duration::ZERO;
+    sleep(60 * SECOND).await;
+    assert_eq!(broker.ids().len(), 3_000);
+    assert!(largest_take(store) >= 500);
+    relay.abort();
+}

@@ -345,8 +345,8 @@ mod on {
         start(group);
         let stores: Vec<Arc<S>> = inboxes.iter().map(|inbox| Arc::clone(&inbox.store)).collect();
         loop {
-            try_recording(group, &stores).await;
-            sleep(INTERVAL).await;
+            let pause = try_recording(group, &stores).await;
+            sleep(pause).await;
         }
     }
 
@@ -362,26 +362,30 @@ mod on {
         start(&group);
         let store = Arc::downgrade(&inbox.store);
         runtime.spawn(async move {
+            let mut pause = INTERVAL;
             loop {
-                sleep(INTERVAL).await;
+                sleep(pause).await;
                 let Some(store) = store.upgrade() else { return };
-                try_recording(&group, &[store]).await;
+                pause = try_recording(&group, &[store]).await;
             }
         });
     }
 
-    async fn try_recording<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) {
+    /// Returns the pause until the next time. Every process counts the whole backlog, which could keep a slow server busy.
+    async fn try_recording<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Duration {
+        let began = Instant::now();
         if let Ok(Err(error)) = timeout(INTERVAL, record_pending(group, stores)).await {
             tracing::debug!(%error, "cannot count the pending messages; trying again");
         }
+        INTERVAL.max(10 * began.elapsed().min(INTERVAL))
     }
 
     impl<S: Transactions> Inbox<S> {
         /// Updates the metrics `inbox.pending.messages` and `inbox.pending.age`, which describe the [pending
         /// messages](crate::Pending) of the group. Requires the feature `metrics` or `metrics-0_24`.
         ///
-        /// Consumers do this every 15 seconds. If you write the loop yourself, call this method regularly. It does
-        /// nothing if the store does not keep pending messages.
+        /// Consumers do this every 15 seconds, or less often if it is slow. If you write the loop yourself, call this
+        /// method regularly. It does nothing if the store does not keep pending messages.
         ///
         /// # Errors
         ///

@@ -11,9 +11,10 @@ use inbox_mongodb::mongodb::bson::{DateTime, Document, doc};
 use inbox_mongodb::mongodb::event::EventHandler;
 use inbox_mongodb::mongodb::event::command::CommandEvent;
 use inbox_mongodb::mongodb::{ClientSession, options::ClientOptions};
+use inbox_test_servers::MongoDb;
 use parking_lot::Mutex;
 
-use crate::place::{HOUR, PATIENCE, Place, id};
+use crate::place::{HOUR, PATIENCE, Place, fail, id};
 
 /// The names of the commands that have failed.
 #[derive(Clone, Default)]
@@ -113,6 +114,36 @@ async fn take_outlasts_the_turn_of_a_crashed_process_and_passes_over_its_message
     );
     assert_eq!(taken[0].message.original_id, "1");
     assert_eq!(pending.count_documents(doc! {}).await.unwrap(), 2);
+}
+
+/// A relay cancels a take that lasts too long, and then has nothing to publish.
+#[tokio::test]
+async fn take_on_a_slow_server_is_content_with_the_first_free_keys() {
+    const KEYS: usize = 200;
+    let server = MongoDb::start();
+    let place = Place::at(server.url("shop")).await;
+    let inbox = place.inbox().await;
+    enqueue(&inbox, 5 * KEYS, Some(KEYS)).await;
+    // As after single enqueues.
+    let (pending, waiting) = (place.collection("inbox_pending"), doc! { "state": "waiting" });
+    pending.update_many(doc! {}, doc! { "$set": &waiting }).await.unwrap();
+
+    // The second take has to read past the keys of the first.
+    for _ in 0..2 {
+        let delay = i64::try_from(PATIENCE.as_millis() / 5).unwrap();
+        // This delays the look for a due message, and then one for candidates.
+        fail(
+            &place,
+            "aggregate",
+            2,
+            doc! { "blockConnection": true, "blockTimeMS": delay },
+        )
+        .await;
+        let taken = inbox.store().take(inbox.group(), 500, HOUR).await.unwrap();
+        assert!((1..KEYS / 2).contains(&taken.len()), "{} keys", taken.len());
+        let unmarked = pending.count_documents(waiting.clone()).await.unwrap();
+        assert!(unmarked > 3 * KEYS as u64, "it has looked further: {unmarked} are left");
+    }
 }
 
 #[tokio::test]

@@ -227,7 +227,10 @@ async fn take_reads_little_of_a_large_backlog() {
     const BACKLOG: usize = 1_500;
     let server = MongoDb::start();
     let place = Place::at(server.url("shop")).await;
-    let store = place.inbox().await.store().clone();
+    place.inbox().await;
+    // So that takes have the time to look past a busy key, however slow the machine is.
+    let store = MongoInbox::builder(place.database.clone()).longest_wait(HOUR);
+    let store = store.build().unwrap();
     let reads = async || {
         let status = place.admin(doc! { "serverStatus": 1 }).await.unwrap();
         let counts = status

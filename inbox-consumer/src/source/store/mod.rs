@@ -2,6 +2,7 @@
 
 mod appetite;
 mod caller;
+mod ceiling;
 mod requests;
 mod schedule;
 mod unknown_type;
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 
 use self::appetite::Appetite;
 use self::caller::Caller;
+pub(crate) use self::ceiling::Ceiling;
 use self::requests::Taken;
 pub(crate) use self::requests::{keep_listening, release};
 pub(crate) use self::schedule::Outlook;

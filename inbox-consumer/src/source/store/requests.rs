@@ -66,15 +66,23 @@ pub(super) async fn take_after_outage<B: Broker, S: Transactions>(
     })
 }
 
-async fn request<S: Transactions>(Shard { inbox, leases, .. }: &Shard<S>, take: Take) -> Result<Vec<PendingMessage>> {
+async fn request<S: Transactions>(shard: &Shard<S>, mut take: Take) -> Result<Vec<PendingMessage>> {
+    let inbox = &shard.inbox;
     let Some(store) = inbox.store().pending() else {
         return Ok(Vec::new());
     };
+    take.limit = shard.ceiling.limit(take.limit);
     let request = async {
-        leases.renew_if_expired().await?;
+        shard.leases.renew_if_expired().await?;
         store.take_batch(inbox.group(), take).await
     };
-    for_consumers::answer(inbox, request).await
+    let began = Instant::now();
+    let answer = for_consumers::answer(inbox, request).await;
+    match &answer {
+        Ok(messages) => shard.ceiling.answered(messages.len(), began.elapsed()),
+        Err(_) => shard.ceiling.failed(take.limit, began.elapsed()),
+    }
+    answer
 }
 
 /// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.

@@ -3,6 +3,9 @@
 //! A take waits for its *turn*, and then works in rounds. Each finds *candidates* without a transaction, and then
 //! reads the front of their queues, chooses and writes in one. It needs another round if it has met a lock, or if marks let
 //! it look further.
+//!
+//! The caller cancels a take that lasts too long, and the others wait meanwhile. So a take has a *budget* of time, after
+//! which it leases what it has found.
 
 mod candidates;
 mod plan;
@@ -10,6 +13,7 @@ mod turn;
 mod write;
 
 use std::collections::HashSet;
+use std::time::{Duration, Instant};
 
 use inbox_core::{ConsumerGroup, ErrorKind, PendingMessage, Result, Take};
 use mongodb::bson::DateTime;
@@ -29,12 +33,18 @@ const ROUNDS_FOR_MORE_QUEUES: u32 = 4;
 /// them.
 const CONFLICTS_FOR_EXPIRED: u32 = 4;
 const MOST_CONFLICTS: u32 = 32;
+/// The budget is this part of the store's `longest_wait`. Writing what was read in that time takes a few times as long.
+const BUDGETS_PER_WAIT: u32 = 5;
 
 /// What one take has learned in its rounds so far.
 struct Search {
     take: Take,
     /// How many candidates to read.
     window: u32,
+    /// How many of them no earlier round has read.
+    step: u32,
+    began: Instant,
+    budget: Duration,
     /// Whether a round leases only one message, or marks in only one queue.
     is_narrow: bool,
     rounds: u32,
@@ -44,16 +54,27 @@ struct Search {
 }
 
 impl Search {
-    fn new(mut take: Take) -> Self {
+    fn new(mut take: Take, budget: Duration) -> Self {
         take.limit = take.limit.min(MOST);
         Self {
             take,
             window: take.limit + SPARE_CANDIDATES,
+            step: take.limit + SPARE_CANDIDATES,
+            began: Instant::now(),
+            budget,
             is_narrow: false,
             rounds: 0,
             conflicts: 0,
             passed: HashSet::new(),
         }
+    }
+
+    fn is_late(&self) -> bool {
+        self.began.elapsed() >= self.budget
+    }
+
+    fn wants_more_queues(&self) -> bool {
+        self.rounds < ROUNDS_FOR_MORE_QUEUES && !self.is_late()
     }
 
     const fn takes_expired(&self) -> bool {
@@ -76,10 +97,13 @@ impl Search {
         true
     }
 
-    /// Makes the next round read past the candidates that this one has left as they were.
-    fn widen(&mut self, unchanged: u32) {
+    /// Makes the next round read past the candidates that this one has left as they were. Only quick rounds grow.
+    fn widen(&mut self, unchanged: u32, took: Duration) {
         self.rounds += 1;
-        self.window = unchanged + MOST.min(self.window * 4);
+        if took < self.budget {
+            self.step = MOST.min(self.window * 4);
+        }
+        self.window = unchanged + self.step;
     }
 }
 
@@ -91,7 +115,8 @@ pub(super) async fn take(store: &MongoInbox, group: &ConsumerGroup, take: Take) 
     let Some(turn) = Box::pin(Turn::wait(store, group)).await? else {
         return Ok(Vec::new());
     };
-    let rounds = Box::pin(rounds(store, group, Search::new(take), turn.began));
+    let search = Search::new(take, store.0.longest_wait / BUDGETS_PER_WAIT);
+    let rounds = Box::pin(rounds(store, group, search, turn.began));
     Box::pin(turn.run(rounds)).await
 }
 
@@ -102,11 +127,12 @@ async fn rounds(
     now: DateTime,
 ) -> Result<Vec<PendingMessage>> {
     while search.conflicts < MOST_CONFLICTS {
+        let began = Instant::now();
         let candidates = Candidates::find(store, group, &search, now).await?;
         let mut plan = Plan::default();
         match round(store, group, &search, &candidates, &mut plan).await {
             Ok(taken) if !taken.is_empty() => return Ok(taken),
-            Ok(_) if plan.leaves_more => search.widen(candidates.len().saturating_sub(plan.marked())),
+            Ok(_) if plan.leaves_more => search.widen(candidates.len().saturating_sub(plan.marked()), began.elapsed()),
             Ok(_) if search.narrow() => {}
             Ok(_) => break,
             Err(error) if error.kind() == ErrorKind::Conflict => search.pass_over(plan.into_names()),

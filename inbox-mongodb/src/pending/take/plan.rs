@@ -5,11 +5,14 @@ use std::collections::{HashMap, HashSet};
 use inbox_core::{ConsumerGroup, MessageId, Result};
 use mongodb::bson::{DateTime, doc};
 
+use super::Search;
 use super::candidates::Candidates;
-use super::{ROUNDS_FOR_MORE_QUEUES, Search};
 use crate::pending::queue::first;
 use crate::pending::row::{Brief, Stage};
 use crate::work::Work;
+
+/// How many queues a round reads before it looks at its budget. Each further read has as many as all before it.
+const FIRST_QUEUES: usize = 32;
 
 /// A message without an ordering key is a queue of its own.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -89,7 +92,7 @@ impl Plan {
             .collect();
         let wanted = take.limit as usize;
         // The messages of one busy key can fill the window, and must not hold the other keys up.
-        let looks_further = candidates.fill_the_window && free.len() < wanted && search.rounds < ROUNDS_FOR_MORE_QUEUES;
+        let looks_further = candidates.fill_the_window && free.len() < wanted && search.wants_more_queues();
 
         if let Some(interrupted) = free.iter_mut().find(|queue| is_isolated(&queue.rows[0])) {
             interrupted.leases = 1;
@@ -151,6 +154,8 @@ impl Room {
 }
 
 /// Reads the queues of the candidates, in their order. Also returns how many messages of each may be leased.
+///
+/// A late take stops when it has found a free one. The rest then have no rows, so the round leaves them alone.
 async fn read(
     work: &mut Work<'_, '_>,
     group: &ConsumerGroup,
@@ -171,16 +176,35 @@ async fn read(
         }
         queues[place].candidates.push(candidate.id.0);
     }
+    let keyed = queues
+        .iter()
+        .filter(|queue| matches!(queue.name, Name::Queue(_)))
+        .count();
+    // Enough to fill the take if half of the queues are busy or short.
+    let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.max(1)).unwrap_or(u32::MAX));
+    let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
+    // Messages without a key are cheap to read.
+    let first = if keyed == 0 { queues.len() } else { FIRST_QUEUES };
+    let mut done = 0;
+    while done < queues.len() {
+        let end = queues.len().min(first.max(2 * done));
+        read_rows(work, group, &mut queues[done..end], depth).await?;
+        done = end;
+        if search.is_late() && queues.iter().any(|queue| queue.can_be_taken(search, candidates.now)) {
+            break;
+        }
+    }
+    Ok((queues, depth))
+}
+
+async fn read_rows(work: &mut Work<'_, '_>, group: &ConsumerGroup, queues: &mut [Queue], depth: u32) -> Result<()> {
     let (mut keyed, mut alone) = (Vec::new(), Vec::new());
-    for name in places.keys() {
-        match name {
+    for queue in &*queues {
+        match &queue.name {
             Name::Queue(queue) => keyed.push(queue.as_str()),
             Name::Alone(id) => alone.push(*id),
         }
     }
-    // Enough to fill the take if half of the queues are busy or short.
-    let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.len().max(1)).unwrap_or(u32::MAX));
-    let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
     let running = vec![doc! { "$match": { "state": Stage::Running } }];
     let fronts = work
         .fronts(&keyed, &[running, first(depth + 1, &Stage::IN_LINE)])
@@ -188,11 +212,11 @@ async fn read(
     let fronts = fronts.into_iter().map(|front| (Name::Queue(front.queue), front.rows));
     let mut alone = work.rows(group, &alone).await?;
     alone.retain(|row| row.queue.is_none() && Stage::QUEUED.contains(&row.state));
-    for (name, mut rows) in fronts.chain(alone.into_iter().map(|row| (Name::Alone(row.id()), vec![row]))) {
-        rows.sort_by_key(Brief::place);
-        if let Some(place) = places.get(&name) {
-            queues[*place].rows = rows;
-        }
+    let alone = alone.into_iter().map(|row| (Name::Alone(row.id()), vec![row]));
+    let mut rows: HashMap<Name, Vec<Brief>> = fronts.chain(alone).collect();
+    for queue in queues {
+        queue.rows = rows.remove(&queue.name).unwrap_or_default();
+        queue.rows.sort_by_key(Brief::place);
     }
-    Ok((queues, depth))
+    Ok(())
 }
