@@ -26,16 +26,16 @@ use self::load::{Endless, Ids};
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
 
-const RETENTION: Duration = Duration::from_secs(30);
+const RETENTION: Duration = Duration::from_secs(20);
 
-const PERIOD: Duration = Duration::from_secs(15);
+const PERIOD: Duration = Duration::from_secs(10);
 
 /// The rate on an empty table is the median of this many short runs before the long ones, and as many after them.
 const EMPTY_RUNS: usize = 3;
 const EMPTY_RUN: Duration = Duration::from_secs(4);
 
 /// The first records have come faster than later ones, so a purge has to catch up.
-const SETTLING: Duration = Duration::from_secs(60);
+const SETTLING: Duration = Duration::from_secs(40);
 
 #[derive(Parser)]
 struct Arguments {
@@ -48,8 +48,8 @@ struct Arguments {
     #[arg(long, default_values = ["library", "by-hand"])]
     purger: Vec<Purger>,
     /// How long each run with a purge takes.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(2..))]
-    minutes: u64,
+    #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u64).range(50..))]
+    seconds: u64,
     /// Purges nothing, and runs until the table has this many records.
     #[arg(long)]
     until: Option<u64>,
@@ -205,7 +205,7 @@ async fn observe<S: Upkeep>(table: &Table<S>, counts: &LiveCounts, arguments: &A
     };
     let is_over = |reading: Reading| match arguments.until {
         Some(records) => reading.messages >= records,
-        None => (reading.at - began.at).as_secs() >= 60 * arguments.minutes,
+        None => (reading.at - began.at).as_secs() >= arguments.seconds,
     };
     let mut from = began;
     let mut last = began;

@@ -45,12 +45,14 @@ async fn delete_page(
 ) -> Result<Purged> {
     let (sql, mut tx) = (&store.sql.old, store.begin().await?);
     let page = tx.script(vec![sql.page(group, purge, after)]).await?.rows;
-    let mut free = Vec::new();
+    let mut free: Vec<Uuid> = Vec::new();
     for row in &page {
         if parse(row, 2)? {
             free.push(get(row, 0)?);
         }
     }
+    // Neighbours in the table then go together.
+    free.sort_unstable();
     // Another purge skips what this one has locked, so it locks only what it will delete.
     let locked: Vec<Uuid> = tx.script(sql.lock_records(group, purge, &free)).await?.ids()?;
     let removed = tx

@@ -27,7 +27,9 @@ impl SqliteInbox {
         let purge = purge.clone();
         self.write(WHAT, move |table, tx| {
             let found = found.map_or_else(|| table.find_old(tx, &purge), Ok)?;
-            let (keys, cursors): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+            let (mut keys, cursors): (Vec<RowKey>, Vec<_>) = found.into_iter().unzip();
+            // In the order of the table, neighbours go together, and no page leaves the cache before its last change.
+            keys.sort_unstable_by(|one, other| id_of(one).cmp(id_of(other)));
             let (removed, step) = (table.delete_old(tx, &purge, &keys)?, purge.step.get());
             let mut purged = Purged::new(removed.into(), cursors.len() == step as usize || removed == step);
             purged.cursor = cursors.last().copied().unwrap_or(purge.cursor);
@@ -82,6 +84,13 @@ impl SqliteTable {
         // Their records go with them, because the cursor may have passed those.
         let ended = query(tx, &self.purge_sql(purge).pending, params, key_of)?;
         Ok(removed + delete(&ended)?)
+    }
+}
+
+fn id_of((id, _): &RowKey) -> &[u8] {
+    match id {
+        Value::Blob(bytes) => bytes,
+        _ => &[],
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use inbox_core::{
-    Claim, ConsumerGroup, Delivery, Inbox, InboxStore, Key, Purge, Purged, Record, RecordAges, Result, Upkeep,
-    async_trait,
+    Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore, Key, Purge, Purged, Record, RecordAges,
+    Result, Upkeep, async_trait,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -16,6 +16,9 @@ const STEP_TIME: Duration = Duration::from_secs(1);
 struct Table {
     /// A step deletes the records that were written in this time.
     span_of_step: Duration,
+    time_per_record: Duration,
+    /// A larger step fails.
+    limit: u32,
     state: Mutex<State>,
 }
 
@@ -23,8 +26,27 @@ struct State {
     oldest: Instant,
     steps: usize,
     most_steps: usize,
+    last_size: u32,
     /// The least age of the oldest record while several steps were running.
     youngest_in_company: Duration,
+}
+
+impl Table {
+    fn new(span_of_step: Duration) -> Self {
+        let state = Mutex::new(State {
+            oldest: Instant::now(),
+            steps: 0,
+            most_steps: 0,
+            last_size: 0,
+            youngest_in_company: Duration::MAX,
+        });
+        Self {
+            span_of_step,
+            time_per_record: STEP_TIME / 1_000,
+            limit: u32::MAX,
+            state,
+        }
+    }
 }
 
 #[async_trait]
@@ -51,9 +73,13 @@ impl Upkeep for Table {
     }
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
+        if purge.step.get() > self.limit {
+            return Err(Error::new(ErrorKind::Store, "test: too many parameters"));
+        }
         self.state.lock().unwrap().steps += 1;
-        sleep(STEP_TIME).await;
+        sleep(self.time_per_record * purge.step.get()).await;
         let mut state = self.state.lock().unwrap();
+        state.last_size = purge.step.get();
         state.most_steps = state.most_steps.max(state.steps);
         if state.steps > 1 {
             state.youngest_in_company = state.youngest_in_company.min(state.oldest.elapsed());
@@ -74,13 +100,7 @@ impl Upkeep for Table {
 
 /// Purges for two hours, after `backlog` without a purge. Returns the oldest record's age, and the most steps at once.
 async fn purge(span_of_step: Duration, backlog: Duration) -> (Duration, usize) {
-    let state = Mutex::new(State {
-        oldest: Instant::now(),
-        steps: 0,
-        most_steps: 0,
-        youngest_in_company: Duration::MAX,
-    });
-    let inbox = Inbox::new(Table { span_of_step, state }, "billing").unwrap();
+    let inbox = Inbox::new(Table::new(span_of_step), "billing").unwrap();
     sleep(backlog).await;
     let purging = inbox.purge_every(MINUTE, Purge::older_than(4 * MINUTE)).unwrap();
     timeout(120 * MINUTE, purging).await.unwrap_err();
@@ -109,4 +129,26 @@ async fn purge_that_gains_ground_keeps_to_one_connection() {
 #[tokio::test(start_paused = true)]
 async fn purge_leaves_connections_to_the_consumer() {
     assert_eq!(purge(STEP_TIME / 100, Duration::ZERO).await.1, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn steps_of_a_purge_that_is_behind_grow_while_they_are_quick_and_allowed() {
+    let usual = || Purge::older_than(MINUTE);
+    for (purge, micros_per_record, limit, expected) in [
+        (usual(), 5, u32::MAX, 16_000),
+        (usual(), 30, u32::MAX, 4_000),
+        (usual(), 300, u32::MAX, 1_000),
+        (usual(), 5, 2_100, 2_000),
+        (usual().in_steps_of(usual().step), 5, u32::MAX, 1_000),
+    ] {
+        let mut table = Table::new(Duration::ZERO);
+        table.time_per_record = Duration::from_micros(micros_per_record);
+        table.limit = limit;
+        let inbox = Inbox::new(table, "billing").unwrap();
+        sleep(2 * MINUTE).await;
+        timeout(2 * MINUTE, inbox.purge_every(MINUTE, purge).unwrap())
+            .await
+            .unwrap_err();
+        assert_eq!(inbox.store().state.lock().unwrap().last_size, expected);
+    }
 }

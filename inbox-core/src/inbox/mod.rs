@@ -17,6 +17,7 @@ pub(crate) mod process;
 mod purge;
 mod purging;
 mod relatives;
+mod stride;
 mod timers;
 mod upkeep;
 mod wakeups;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::stride::Stride;
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Result, RetryPolicy, Upkeep, meter};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -33,6 +34,9 @@ impl<S: Upkeep> Inbox<S> {
     /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. While it
     /// is more than `interval` behind and still loses ground, it adds steps that run at once, up to four, each on a connection
     /// of its own. It logs errors, and tries again after the next pause.
+    ///
+    /// While it works without pauses, steps of the [default size](Purge::step) grow to at most 16,000 records, for as long as they
+    /// take less than a tenth of a second.
     ///
     /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
     ///
@@ -132,11 +136,21 @@ impl<S: Upkeep> Purging<S> {
     async fn purge_once(&self) -> Result<()> {
         // Each lane has a cursor of its own.
         let mut lanes = vec![self.purge.clone()];
+        let mut stride = Stride::of(&self.purge);
         let began = Instant::now();
         let (mut measured, mut oldest) = (began, None);
         loop {
             let started = Instant::now();
-            lanes = self.advance(lanes).await?;
+            for lane in &mut lanes {
+                lane.step = stride.size();
+            }
+            lanes = match self.advance(lanes.clone()).await {
+                Err(_) if stride.has_grown() => {
+                    stride.retreat();
+                    continue;
+                }
+                unfinished => unfinished?,
+            };
             let Some(last) = lanes.last().cloned() else {
                 return Ok(());
             };
@@ -144,6 +158,8 @@ impl<S: Upkeep> Purging<S> {
             let ease = 1.0 - began.elapsed().div_duration_f64(self.interval / 2);
             if ease > 0.0 {
                 sleep(work.mul_f64(9.0 * ease)).await;
+            } else {
+                stride.adapt(work);
             }
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));

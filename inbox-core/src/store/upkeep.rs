@@ -301,7 +301,8 @@ pub struct Purge {
     /// Delete only this group's records. If this is `None`, [`Inbox::purge_with`](crate::Inbox::purge_with) deletes the
     /// records of the inbox's own group, and [`Upkeep::purge`] those of all groups.
     pub group: Option<ConsumerGroup>,
-    /// The maximum number of records to delete in one step. The default is 1,000.
+    /// The maximum number of records to delete in one step. The default is 1,000. Unless you choose one, a
+    /// [background purge](crate::Inbox::purge_every) that is behind raises it.
     pub step: NonZeroU32,
     /// The [cursor](Purged::cursor) that the previous step returned, or `None` in the first step.
     pub cursor: Option<PurgeCursor>,
@@ -309,6 +310,7 @@ pub struct Purge {
     /// records to delete, or the caller would repeat it for ever.
     pub follows_cursors: bool,
     pub(crate) everything: bool,
+    is_step_chosen: bool,
 }
 
 /// Where the next step of a purge continues. Only the store that has created it knows what the numbers mean.
@@ -321,15 +323,18 @@ pub struct PurgeCursor {
 }
 
 impl Purge {
+    const DEFAULT_STEP: NonZeroU32 = NonZeroU32::new(1_000).unwrap();
+
     /// Selects records that are older than this.
     pub const fn older_than(older_than: Duration) -> Self {
         Self {
             older_than,
             group: None,
-            step: const { NonZeroU32::new(1_000).unwrap() },
+            step: Self::DEFAULT_STEP,
             cursor: None,
             follows_cursors: false,
             everything: false,
+            is_step_chosen: false,
         }
     }
 
@@ -352,7 +357,13 @@ impl Purge {
     #[must_use]
     pub const fn in_steps_of(mut self, step: NonZeroU32) -> Self {
         self.step = step;
+        self.is_step_chosen = true;
         self
+    }
+
+    /// Callers can also assign the field.
+    pub(crate) fn has_own_step(&self) -> bool {
+        self.is_step_chosen || self.step != Self::DEFAULT_STEP
     }
 
     /// Returns the time before which records are old enough to delete, if the current time is `now`. Returns `None` if

@@ -41,7 +41,7 @@ impl PurgeSql {
         let is_free = is_free(pending);
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
         // The minute uses the index, and the time is exact. A `ctid` saves a search in the primary key.
-        let delete = |which: &str| {
+        let delete = |is_free: &str, which: &str| {
             format!(
                 "locked AS (
                      SELECT tableoid, ctid, processed_at FROM {table} AS record
@@ -110,9 +110,12 @@ impl PurgeSql {
                      CASE WHEN min({MINUTE}) = max({MINUTE}) AND current_setting('server_version_num')::int >= 140000
                          THEN {last_place}::text END
                  FROM locked",
-                delete = delete(&format!(
-                    "{from_minute} AND {MINUTE} <= coalesce((SELECT minute FROM bound), {last_old_minute}) ORDER BY {MINUTE}"
-                )),
+                delete = delete(
+                    &is_free,
+                    &format!(
+                        "{from_minute} AND {MINUTE} <= coalesce((SELECT minute FROM bound), {last_old_minute}) ORDER BY {MINUTE}"
+                    )
+                ),
                 last_minute = number(&format!("max({MINUTE})")),
                 bound = number("minute"),
             ),
@@ -123,9 +126,10 @@ impl PurgeSql {
                              AND processed_at < (SELECT {CUTOFF}) LIMIT $3) AS places
                  ), {delete}
                  SELECT (SELECT count(*) FROM removed), CASE WHEN count = $3 THEN last::text END FROM seen",
-                delete = delete(&format!(
-                    "ctid > $5::tid AND ctid <= (SELECT last FROM seen) AND {is_of_minute}"
-                )),
+                delete = delete(
+                    &is_free_in_full_step(pending),
+                    &format!("ctid > $5::tid AND ctid <= (SELECT last FROM seen) AND {is_of_minute}")
+                ),
             ),
             first_minute: first_minute(table, &is_free),
             ages: ages(table, &is_free),
@@ -138,6 +142,19 @@ fn is_free(pending: &str) -> String {
     format!(
         "(SELECT true FROM {pending} p WHERE {}) IS NULL",
         has_id("record.event_id")
+    )
+}
+
+/// Like [`is_free`], but reads a small table of pending messages once, which is cheaper than a search for each record. Its size
+/// includes deleted rows. With `unnest`, the planner expects few ids, and so always hashes them.
+fn is_free_in_full_step(pending: &str) -> String {
+    const BYTES_PER_RECORD: u32 = 500;
+    format!(
+        "CASE WHEN (SELECT pg_total_relation_size({}) BETWEEN 1 AND $3 * {BYTES_PER_RECORD})
+             THEN record.event_id NOT IN (SELECT unnest(ARRAY(SELECT event_id FROM {pending} WHERE consumer_group = $1)))
+             ELSE {} END",
+        regclass(pending),
+        is_free(pending)
     )
 }
 

@@ -101,6 +101,19 @@ async fn one_purge_deletes_a_busy_minute_with_many_discarded_messages_from_all_p
     }
 }
 
+/// The table of pending messages is so small that a step reads it whole.
+#[tokio::test]
+async fn busy_minute_keeps_the_records_of_a_few_dead_letters_only_in_their_group() {
+    let database = Database::new(1).await;
+    let billing = database.inbox().await;
+    fill(&database, 5_000, "1 millisecond", "n % 100 = 0", "dead").await;
+    assert_eq!(billing.purge(7 * DAY).await.unwrap(), 4_950);
+    let kept = "SELECT count(*) FROM inbox_events JOIN inbox_pending USING (event_id, consumer_group)";
+    assert_eq!(database.number(kept).await, 50);
+    let shipping = billing.for_group("shipping").unwrap();
+    assert_eq!(shipping.purge(7 * DAY).await.unwrap(), 5_000);
+}
+
 #[tokio::test]
 async fn ages_read_only_the_ends_of_a_busy_minute() {
     let database = Database::new(1).await;
