@@ -37,8 +37,8 @@ struct Arguments {
     /// The share of the time in which the slow server runs.
     #[arg(long, default_value_t = 0.1, value_parser = parse_share)]
     share: f64,
-    /// How long the server is slow. Half of that without progress is a stall.
-    #[arg(long, default_value = "24s", value_parser = humantime::parse_duration)]
+    /// How long the server is slow. Half of that without progress is a stall. By default, that is as long as a lease.
+    #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     time: Duration,
     /// Makes this process a brake.
     #[arg(long, hide = true, value_parser = |text: &str| serde_json::from_str::<Target>(text))]

@@ -62,16 +62,21 @@ impl Search {
             }
             let is_alone = state == PendingState::Running && take.isolates_interrupted;
             let limit = if is_alone { take.limit.min(1) } else { take.limit } as usize;
+            let mut heads = ByKey::new();
             let mut page = MAX_PAGE.min(limit);
             while found.heads.len() < limit && !found.has_many_followers() {
                 let read = queues.sql.queue.due(queues.group, state, *after, page);
-                let candidates = Entry::select(queues.tx, vec![read]).await?;
-                let keys: Vec<&[u8]> = candidates.iter().filter_map(Entry::key).collect();
-                let heads = queues.heads(&keys).await?;
-                found.add_heads(queues, &candidates, &heads, busy, limit).await?;
-                found.add_followers(&candidates, &heads);
+                let mut candidates = Entry::select(queues.tx, vec![read]).await?;
                 *after = candidates.last().map_or(*after, |last| last.cursor);
-                if candidates.len() < page {
+                let is_last_page = candidates.len() < page;
+                // Each key costs a statement. Takes that have lost their keys would leave a slow server no time for the winner.
+                candidates.retain(|entry| entry.key().is_none_or(|key| !busy.contains(key)));
+                let mut keys: Vec<&[u8]> = candidates.iter().filter_map(Entry::key).collect();
+                keys.retain(|key| !heads.contains_key(*key));
+                heads.extend(queues.heads(&keys).await?);
+                found.add_heads(queues, &candidates, &heads, limit).await?;
+                found.add_followers(&candidates, &heads);
+                if is_last_page {
                     break;
                 }
                 page = MAX_PAGE.min(page * GROWTH);
@@ -96,15 +101,14 @@ impl Found {
         queues: &mut Queues<'_>,
         candidates: &[Entry],
         heads: &ByKey,
-        busy: &BusyKeys,
         limit: usize,
     ) -> Result<()> {
-        // A late commit can give a key another first message between two pages.
+        // A late commit can give a key another first message between two reads.
         let chosen: HashSet<&[u8]> = self.heads.iter().filter_map(Entry::key).collect();
         let has_turn = |entry: &&Entry| {
-            entry.key().is_none_or(|key| {
-                heads.get(key).is_some_and(|head| head.id == entry.id) && !busy.contains(key) && !chosen.contains(key)
-            })
+            entry
+                .key()
+                .is_none_or(|key| heads.get(key).is_some_and(|head| head.id == entry.id) && !chosen.contains(key))
         };
         let wanted: Vec<&Entry> = candidates.iter().filter(has_turn).collect();
         let mut remaining = wanted.as_slice();
