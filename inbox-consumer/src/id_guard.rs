@@ -23,7 +23,8 @@ const ROW: &str = "ids";
 const TICK: Duration = Duration::from_millis(1);
 
 const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.starting_at(..)` with the same number one \
-                             retention later";
+                             retention later. If this is a new shard of an ordered group, copy the row `ids` of \
+                             the checkpoints with its records";
 
 /// Refuses a consumer whose ids do not fit those of its group, and otherwise notes them.
 ///
@@ -71,7 +72,11 @@ pub(crate) async fn check_relay<S: Transactions>(inbox: &Inbox<S>, own: Order) -
         "this outbox has a new setting of `ordered_ids_from`; if it has sent follow-ups that would now get other ids, \
          receivers process them again after a restore. All processes need the same setting before causes reach its number"
     );
-    row.replace(own).await
+    match row.replace(own).await {
+        // It then warns at each start.
+        Err(error) if rows::is_refusal(&error) => Ok(()),
+        noted => noted,
+    }
 }
 
 async fn check_that_it_is_new<S: Transactions>(
@@ -162,24 +167,22 @@ impl<'i, S: Transactions> Row<'i, S> {
         }
         let since = humantime::format_rfc3339_seconds(self.since);
         let elapsed = self.read.now.duration_since(self.since).unwrap_or_default();
-        match retention
+        let retention = retention
             .map(Retention::duration)
-            .or_else(|| self.inbox.store().retention())
-        {
-            Some(retention) if elapsed < retention => {
-                return Err(refusal(format!(
-                    "the group {group} began its switch to ordered ids at {since}, and still needs its earlier records; keep \
-                     `.switching_at({first})` until {} after that",
-                    humantime::format_duration(retention)
-                )));
-            }
-            Some(_) => {}
-            None => tracing::warn!(
-                %group, %since,
-                "the group ends its switch to ordered ids, and has no retention; if messages that were processed before that \
-                 time can still come again, return to `.switching_at({first})`"
-            ),
+            .or_else(|| self.inbox.store().retention());
+        if let Some(retention) = retention.filter(|retention| elapsed < *retention) {
+            return Err(refusal(format!(
+                "the group {group} began its switch to ordered ids at {since}, and still needs its earlier records; keep \
+                 `.switching_at({first})` until {} after that",
+                humantime::format_duration(retention)
+            )));
         }
+        // A process that kept running, or one of an earlier version, leaves no trace in the row.
+        tracing::warn!(
+            %group, first, %since,
+            "the group ends its switch to ordered ids; if a process without that setting has had a message from this number \
+             on, and a copy can still come, return to `switching_at`"
+        );
         Ok(())
     }
 

@@ -281,7 +281,7 @@ impl Broker for MemoryBroker {
     }
 
     fn id_source(&self) -> Option<IdSource> {
-        Some(self.lock().ids.clone().unwrap_or_else(|| IdSource::header(ID_HEADER)))
+        self.lock().ids.clone()
     }
 
     fn keep_order(&self) -> DeliveryOrder {

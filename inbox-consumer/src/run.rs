@@ -72,7 +72,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         } = self;
         let _running = parts.status.run(&parts.options);
         let _reading = start::check(&parts)?;
-        let ids = parts.broker.id_source().map(|ids| ids.order_to_check()).transpose()?;
+        let ids = start::order_of_ids(&parts)?;
         let mut background = Background::start(&parts, retention.as_ref())?;
         let mut keepers = Keepers::default();
         let error = OnceLock::new();

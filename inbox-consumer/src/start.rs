@@ -49,6 +49,19 @@ pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<O
         .map(|source| for_consumers::reading(inbox, &source)))
 }
 
+/// Returns which messages get ordered ids, if the broker tells that.
+pub(crate) fn order_of_ids<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<Option<Order>> {
+    let order = parts.broker.id_source().map(|ids| ids.order_to_check()).transpose()?;
+    if matches!(order, Some(Order::Switching { .. })) && parts.shards.len() > 1 {
+        tracing::warn!(
+            group = %parts.shards[0].inbox.group(),
+            "a consumer with shards switches to ordered ids; if a message's id chooses its shard, a process without this \
+             setting looks for its record in another one, and repeats its effect"
+        );
+    }
+    Ok(order)
+}
+
 fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) -> Result<()> {
     for (place, schedule) in schedules.iter().enumerate() {
         Slot::group(inbox.group())?;

@@ -203,13 +203,10 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &O
             ),
         ));
     }
-    for other in recorded.into_iter().filter(|form| *form != id.id) {
-        inbox.forget(other).await?;
+    for other in recorded.iter().filter(|form| **form != id.id) {
+        inbox.forget(*other).await?;
     }
-    if let Some(ordered) = typed.ordered().filter(|_| !had_record) {
-        let remedy = session.suggest.in_group(inbox.group(), &format!("forget {ordered}"));
-        note(&format!("if this group has ordered ids, also run `{remedy}`"));
-    }
+    note_other_form(session, &inbox, typed, recorded.len()).await;
     let group = inbox.group().as_str();
     tracing::info!(group = %clean(group), change = "forget", message_ids = ?[id.id.as_uuid()], had_record, "an operator deleted a record");
     if may_be_skipped(&inbox, id.id).await? {
@@ -233,6 +230,35 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id }: &O
             clean(group)
         ),
     )
+}
+
+/// Says so if a group with ordered ids may know the message by another id than those that were forgotten.
+async fn note_other_form<S: Store>(session: &Session<S>, inbox: &Inbox<S>, id: &Id, records: usize) {
+    let Some(setting) = order_of_ids(inbox).await else {
+        return;
+    };
+    match id.ordered() {
+        Some(ordered) if records == 0 => {
+            let remedy = session.suggest.in_group(inbox.group(), &format!("forget {ordered}"));
+            note(&format!("this group has ordered ids, so also run `{remedy}`"));
+        }
+        None if setting["switching"] == true => note(
+            "this group is switching to ordered ids, so the message may have a second record, by which it is still skipped; \
+             also forget the id that `inbox show` now finds for its producer's id, or publish it again if its id is a position",
+        ),
+        _ => {}
+    }
+}
+
+/// Returns the row that consumers with ordered ids write, if this user can read it.
+async fn order_of_ids<S: Store>(inbox: &Inbox<S>) -> Option<serde_json::Value> {
+    let read = inbox
+        .store()
+        .checkpoints()?
+        .read_checkpoints(inbox.group(), "ids")
+        .await
+        .ok()?;
+    serde_json::from_str(read.rows.get("ids")?).ok()
 }
 
 /// Returns the forms of an id that have a record. While a group switches to ordered ids, both have one.

@@ -1,6 +1,7 @@
 //! Operators name a message with an ordered id as its producer does.
 
-use inbox::MessageId;
+use inbox::sqlite::SqliteInbox;
+use inbox::{BoxError, Consumer, IdSource, Inbox, MemoryBroker, MessageId};
 
 use crate::page::Page;
 use crate::store::{Store, dead};
@@ -41,4 +42,24 @@ fn second_record_of_a_switch_hides_no_dead_letter_and_is_forgotten_too() {
         store.shell("forget order-17").success();
         store.shell("show order-17").fails(3, "orders its ids");
     }
+}
+
+#[tokio::test]
+async fn forget_says_that_a_second_record_may_remain() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("inbox.db");
+    let inbox = Inbox::new(SqliteInbox::open(&file).await.unwrap(), "billing").unwrap();
+    inbox.setup().await.unwrap();
+    let broker = MemoryBroker::new().ids(IdSource::header("Message-Id").ordered().switching_at(0));
+    broker.publish("orders", "order-17", "250");
+    let consumer = Consumer::new(broker.clone(), inbox).until(async move { broker.drained().await });
+    Box::pin(consumer.run(async |_, _| Ok::<_, BoxError>(())))
+        .await
+        .unwrap();
+
+    let store = format!("sqlite:{}", file.display());
+    let mut forget = crate::store::inbox(["forget", &ordered().to_string(), "--store", &store]);
+    let output = forget.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("second record"));
 }

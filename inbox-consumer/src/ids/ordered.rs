@@ -59,7 +59,8 @@ impl IdSource {
     }
 
     /// Like [`ordered`](Self::ordered), but your function finds the number in the [producer's id](Message::original_id). It
-    /// must always give the same answer for the same text. If it panics, the message becomes a dead letter.
+    /// must always give the same answer for the same text, also in later versions of your program, which nothing checks. If it
+    /// panics, the message becomes a dead letter.
     ///
     /// To find such a message, operators type its number and its id, with a space between them.
     pub fn ordered_by(self, number_in: impl Fn(&str) -> Option<u64> + Send + Sync + 'static) -> OrderedIds {

@@ -68,6 +68,10 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     pub(crate) async fn apply(&mut self, job: Job<T>, decision: Decision) -> Result<()> {
         // The rare cases are boxed, so that the future of each message stays small.
         match decision {
+            Decision::Done(done @ Done::Parked(Parking::Dead)) => {
+                Box::pin(early_end::account_for(self.shard, job.aliases)).await?;
+                self.done(job, done);
+            }
             Decision::Done(done) => self.done(job, done),
             Decision::Again(again) => self.run_again(job, again),
             Decision::Retry(error, delay) => {

@@ -52,6 +52,12 @@ pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T
     })
 }
 
+/// Once a message is a dead letter, the records of its other ids are no longer unfinished. They would make a second one.
+pub(super) async fn account_for<S: Transactions>(shard: &Shard<S>, aliases: Aliases) -> Result<()> {
+    let deliveries: Vec<_> = aliases.deliveries(None).collect();
+    mark_processed(shard, &deliveries).await
+}
+
 async fn mark_processed<S: Transactions>(shard: &Shard<S>, deliveries: &[Delivery]) -> Result<()> {
     if deliveries.is_empty() {
         return Ok(());
@@ -92,9 +98,7 @@ pub(super) async fn rescue<S: Transactions, T>(
         job.pending.error = error.stored_text();
         park(shard, store, &job.pending, job.aliases).await??;
     }
-    // The dead letter also accounts for the records of its other ids.
-    let aliases: Vec<_> = job.aliases.deliveries(None).collect();
-    mark_processed(shard, &aliases).await?;
+    account_for(shard, job.aliases).await?;
     if error.may_have_effects() {
         counts.failed(job, &error);
         return Ok(Parking::Dead);

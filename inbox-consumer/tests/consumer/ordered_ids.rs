@@ -177,6 +177,16 @@ async fn what_cannot_be_checked_is_a_warning() {
         1
     );
 
+    let with_shards = async {
+        let consumer = process(&billing(), ordered().switching_at(20), &[]);
+        consumer
+            .sharded(vec![billing(), billing()], |_| 0)
+            .run(handle)
+            .await
+            .unwrap();
+    };
+    assert_eq!(warnings("chooses its shard", with_shards).await.len(), 1);
+
     let without_a_consumer = async { drop(identify(ordered(), "17")) };
     assert_eq!(warnings("nothing has checked", without_a_consumer).await.len(), 1);
 }
