@@ -43,7 +43,7 @@ async fn rate(ids: Ids, records: u32) -> Result<f64> {
     let broker = Kafka::new(config.set("group.id", unique_name()), &[&orders])?.ids(source);
     let consumer = Consumer::new(broker, inbox).batch(250);
     let relay = outbox.relay(publisher);
-    let (consumed, published) = (consumer.counts(), relay.counts());
+    let (handled, sent) = (consumer.counts(), relay.counts());
     let consuming = consumer.run_batches(async |tx, orders| {
         let invoice = |order: &&Message| outbox.follow_up_as(order, "invoice", "250").subject(&invoices);
         outbox
@@ -53,10 +53,10 @@ async fn rate(ids: Ids, records: u32) -> Result<f64> {
     });
     let measuring = async {
         // This leaves out the time to join the group.
-        reaches(&consumed, 1).await;
-        let start = Reading::of(&published);
-        reaches(&published, MESSAGES).await;
-        Reading::of(&published).rate_since(start)
+        reaches(&handled, 1).await;
+        let start = Reading::of(&sent);
+        reaches(&sent, MESSAGES).await;
+        Reading::of(&sent).rate_since(start)
     };
     tokio::select! {
         rate = measuring => rate,

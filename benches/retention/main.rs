@@ -186,7 +186,7 @@ async fn keep_purging<D: Database>(database: &D, table: &Table<D::Store>, purger
             table
                 .inbox
                 .purge_every(RETENTION / 4, Purge::older_than(RETENTION))?
-                .await
+                .await;
         }
         Some(Purger::ByHand) => loop {
             let (deleted, ()) = tokio::join!(database.delete_by_hand(table, RETENTION), sleep(RETENTION / 6));
