@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox::mysql::MySqlInbox;
 use inbox::postgres::PostgresInbox;
 use inbox::sqlite::SqliteInbox;
+use inbox::uuid::Uuid;
 use inbox::{Inbox, Transactions, Upkeep};
 use inbox_test_servers::unique_name;
 use sqlx::{AssertSqlSafe, MySqlPool, PgPool};
@@ -100,6 +101,19 @@ impl Postgres {
             pool: PgPool::connect(&server.url()).await?,
             _server: server,
         })
+    }
+
+    /// Returns the number of new records.
+    pub(crate) async fn claim_by_hand(&self, table: &Table<PostgresInbox>, mut ids: Vec<Uuid>) -> Result<u64> {
+        ids.sort_unstable();
+        let sql = format!(
+            "INSERT INTO {} (event_id, consumer_group) SELECT unnest($1), 'billing' ON CONFLICT DO NOTHING",
+            table.name
+        );
+        let mut tx = self.pool.begin().await?;
+        let inserted = sqlx::query(AssertSqlSafe(sql)).bind(ids).execute(&mut *tx).await?;
+        tx.commit().await?;
+        Ok(inserted.rows_affected())
     }
 }
 

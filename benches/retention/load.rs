@@ -16,7 +16,7 @@ pub(crate) enum Ids {
 }
 
 impl Ids {
-    fn next(self) -> inbox::Result<MessageId> {
+    pub(crate) fn next(self) -> inbox::Result<MessageId> {
         static SENT: AtomicU64 = AtomicU64::new(0);
         let number = SENT.fetch_add(1, Ordering::Relaxed);
         match self {

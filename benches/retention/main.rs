@@ -3,6 +3,7 @@
 //! ```sh
 //! cargo bench --features mysql,postgres --bench retention                               # with a purge, on all SQL stores
 //! cargo bench --features mysql,postgres --bench retention -- postgres --until 20000000  # without a purge
+//! cargo bench --features mysql,postgres --bench retention -- --turns 20000000           # the same in turns, and by hand
 //! cargo bench --features mysql,postgres --bench retention -- --only-purge 1000000       # without a consumer
 //! cargo bench --features kafka,mysql,postgres --bench retention -- --kafka 10000000     # from Kafka, with an outbox
 //! ```
@@ -13,18 +14,21 @@ mod databases;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod load;
+mod turns;
 
 use std::future::pending;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-use inbox::{BoxError, Consumer, LiveCounts, Purge, Upkeep};
+use inbox::{BoxError, Consumer, LiveCounts, Purge, Transactions, Upkeep};
 use tokio::time::sleep;
 
 use self::databases::{Database, MariaDb, Postgres, Sqlite, Table};
 use self::load::{Endless, Ids};
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
+
+const BATCH: usize = 250;
 
 const RETENTION: Duration = Duration::from_secs(20);
 
@@ -53,6 +57,9 @@ struct Arguments {
     /// Purges nothing, and runs until the table has this many records.
     #[arg(long)]
     until: Option<u64>,
+    /// Fills a table of PostgreSQL with this many records, and measures it in turns with empty ones.
+    #[arg(long)]
+    turns: Option<u32>,
     /// Runs no consumer, and purges this many records.
     #[arg(long)]
     only_purge: Option<u32>,
@@ -88,9 +95,15 @@ async fn main() -> Result {
     if let Some(records) = arguments.kafka {
         return kafka::compare(records).await;
     }
+    if let Some(records) = arguments.turns {
+        for &ids in &arguments.ids {
+            turns::compare(ids, records).await?;
+        }
+        return Ok(());
+    }
     for store in &arguments.stores {
         for &ids in &arguments.ids {
-            println!("{store:?}, {ids:?}: batches of 250, without effects");
+            println!("{store:?}, {ids:?}: batches of {BATCH}, without effects");
             match store {
                 Store::Sqlite => compare(&Sqlite::start()?, ids, &arguments).await?,
                 Store::Postgres => compare(&Postgres::start().await?, ids, &arguments).await?,
@@ -146,20 +159,21 @@ async fn only_purge(database: &impl Database, ids: Ids, purgers: &[Purger], reco
 }
 
 async fn on_empty_tables(database: &impl Database, ids: Ids) -> Result<Vec<f64>> {
-    let short = async |_: &Table<_>, counts: &LiveCounts| {
-        sleep(EMPTY_RUN / 10).await;
-        let start = Reading::of(counts);
-        sleep(EMPTY_RUN).await;
-        Reading::of(counts).rate_since(start)
-    };
     let mut rates = Vec::new();
     for _ in 0..EMPTY_RUNS {
-        rates.push(run(database, ids, None, short).await?);
+        rates.push(run(database, ids, None, briefly).await?);
     }
     Ok(rates)
 }
 
-/// Runs a consumer on a new table until `observe` returns its rate.
+async fn briefly<S>(_: &Table<S>, counts: &LiveCounts) -> Result<f64> {
+    sleep(EMPTY_RUN / 10).await;
+    let start = Reading::of(counts);
+    sleep(EMPTY_RUN).await;
+    Reading::of(counts).rate_since(start)
+}
+
+/// Like [`consume`], on a new table.
 async fn run<D: Database>(
     database: &D,
     ids: Ids,
@@ -167,15 +181,26 @@ async fn run<D: Database>(
     observe: impl AsyncFnOnce(&Table<D::Store>, &LiveCounts) -> Result<f64>,
 ) -> Result<f64> {
     let table = database.create().await?;
-    let consumer = Consumer::new(Endless(ids), table.inbox.clone()).batch(250);
-    let counts = consumer.counts();
     let rate = tokio::select! {
-        rate = observe(&table, &counts) => rate,
+        rate = consume(&table, ids, observe) => rate,
         ended = keep_purging(database, &table, purger) => Err(format!("the purge has ended: {ended:?}").into()),
-        ended = consumer.run_batches(async |_, _| Ok::<_, BoxError>(())) => Err(format!("the consumer has ended: {ended:?}").into()),
     };
     database.remove(table).await?;
     rate
+}
+
+/// Runs a consumer until `observe` returns its rate.
+async fn consume<S: Transactions>(
+    table: &Table<S>,
+    ids: Ids,
+    observe: impl AsyncFnOnce(&Table<S>, &LiveCounts) -> Result<f64>,
+) -> Result<f64> {
+    let consumer = Consumer::new(Endless(ids), table.inbox.clone()).batch(BATCH);
+    let counts = consumer.counts();
+    tokio::select! {
+        rate = observe(table, &counts) => rate,
+        ended = consumer.run_batches(async |_, _| Ok::<_, BoxError>(())) => Err(format!("the consumer has ended: {ended:?}").into()),
+    }
 }
 
 async fn keep_purging<D: Database>(database: &D, table: &Table<D::Store>, purger: Option<Purger>) -> Result {
