@@ -26,8 +26,8 @@ pub(crate) struct PurgeSql {
     /// Returns the number of deleted records, their last minute, and the last minute that it has looked at unless that is
     /// the end. If all records are from one minute, and the server can read a range of rows, also returns their last `ctid`.
     pub(crate) by_index: String,
-    /// Takes a minute, and two `ctid`s between which it looks at one step of old records of that minute. Returns the number
-    /// of deleted records, and the last `ctid` if there were enough to look at.
+    /// Takes a minute, and two `ctid`s between which it looks at one step of old records of that minute. Deletes from one
+    /// partition. Returns the number of deleted records, and the last `ctid` if there were enough to look at.
     pub(crate) by_place: String,
     /// Takes only the group, and the first minute or NULL. Returns the minute of the first record without a pending message,
     /// or else the last minute.
@@ -40,19 +40,8 @@ impl PurgeSql {
     pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
         let is_free = is_free(pending);
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
-        // The minute uses the index, and the time is exact. A `ctid` saves a search in the primary key.
-        let delete = |is_free: &str, which: &str| {
-            format!(
-                "locked AS (
-                     SELECT tableoid, ctid, processed_at FROM {table} AS record
-                     WHERE processed_at < (SELECT {CUTOFF}) AND {is_free} AND {which} LIMIT $3 FOR UPDATE SKIP LOCKED
-                 ), removed AS (
-                     DELETE FROM {table} AS record USING locked
-                     WHERE record.ctid = locked.ctid AND record.tableoid = locked.tableoid RETURNING true
-                 )"
-            )
-        };
-        let last_place = "(array_agg(ctid ORDER BY ctid DESC))[1]";
+        // The minute uses the index, and the time is exact.
+        let is_old = format!("processed_at < (SELECT {CUTOFF})");
         let minute = "(timestamp 'epoch' + $4 * interval '1 minute')";
         let from_minute = format!("consumer_group = $1 AND {MINUTE} >= coalesce({minute}, '-infinity')");
         // `IS TRUE` keeps the planner from using an index. The server computes a subquery once, and not for each row.
@@ -100,36 +89,44 @@ impl PurgeSql {
                  )
                  SELECT count(*) FROM removed"
             ),
+            // A `ctid` saves a search in the primary key.
             by_index: format!(
                 "WITH bound AS (
                      SELECT {MINUTE} AS minute FROM {table}
                      WHERE $5 IS NOT NULL AND {from_minute} AND {MINUTE} <= {last_old_minute}
                      ORDER BY {MINUTE} OFFSET $5 LIMIT 1
-                 ), {delete}
+                 ), locked AS (
+                     SELECT tableoid, ctid, processed_at FROM {table} AS record
+                     WHERE {is_old} AND {is_free} AND {from_minute}
+                         AND {MINUTE} <= coalesce((SELECT minute FROM bound), {last_old_minute})
+                     ORDER BY {MINUTE} LIMIT $3 FOR UPDATE SKIP LOCKED
+                 ), removed AS (
+                     DELETE FROM {table} AS record USING locked
+                     WHERE record.ctid = locked.ctid AND record.tableoid = locked.tableoid RETURNING true
+                 )
                  SELECT (SELECT count(*) FROM removed), {last_minute}, (SELECT {bound} FROM bound),
                      CASE WHEN min({MINUTE}) = max({MINUTE}) AND current_setting('server_version_num')::int >= 140000
-                         THEN {last_place}::text END
+                         THEN (array_agg(ctid ORDER BY ctid DESC))[1]::text END
                  FROM locked",
-                delete = delete(
-                    &is_free,
-                    &format!(
-                        "{from_minute} AND {MINUTE} <= coalesce((SELECT minute FROM bound), {last_old_minute}) ORDER BY {MINUTE}"
-                    )
-                ),
                 last_minute = number(&format!("max({MINUTE})")),
                 bound = number("minute"),
             ),
+            // Within one partition, a `ctid` names one row. So this needs no join, which would double its time.
             by_place: format!(
                 "WITH seen AS (
-                     SELECT count(*), {last_place} AS last FROM (
-                         SELECT ctid FROM {table} WHERE ctid > $5::tid AND ctid < $6::tid AND {is_of_minute}
-                             AND processed_at < (SELECT {CUTOFF}) LIMIT $3) AS places
-                 ), {delete}
+                     SELECT count(*), max(ctid) AS last, min(tableoid) AS part FROM (
+                         SELECT tableoid, ctid FROM {table}
+                         WHERE ctid > $5::tid AND ctid < $6::tid AND {is_of_minute} AND {is_old} LIMIT $3) AS places
+                 ), removed AS (
+                     DELETE FROM {table} WHERE tableoid = (SELECT part FROM seen) AND ctid = ANY (ARRAY(
+                         SELECT ctid FROM {table} AS record
+                         WHERE tableoid = (SELECT part FROM seen) AND ctid > $5::tid AND ctid <= (SELECT last FROM seen)
+                             AND {is_of_minute} AND {is_old} AND {is_free}
+                         LIMIT $3 FOR UPDATE SKIP LOCKED))
+                     RETURNING true
+                 )
                  SELECT (SELECT count(*) FROM removed), CASE WHEN count = $3 THEN last::text END FROM seen",
-                delete = delete(
-                    &is_free_in_full_step(pending),
-                    &format!("ctid > $5::tid AND ctid <= (SELECT last FROM seen) AND {is_of_minute}")
-                ),
+                is_free = is_free_in_full_step(pending),
             ),
             first_minute: first_minute(table, &is_free),
             ages: ages(table, &is_free),

@@ -101,6 +101,38 @@ async fn one_purge_deletes_a_busy_minute_with_many_discarded_messages_from_all_p
     }
 }
 
+/// Each partition has the same `ctid`s, at which the others have records that must stay.
+#[tokio::test]
+async fn step_in_a_busy_minute_keeps_its_size_and_skips_locked_records_in_all_partitions() {
+    for partitions in [1, 4] {
+        let database = Database::new(1).await;
+        let inbox = database.inbox_with(|builder| builder.hash_partitions(partitions)).await;
+        fill(&database, 3_000, "1 millisecond", "n % 10 = 0", "dead").await;
+        let tenth = |rest| format!("SELECT md5(n::text)::uuid FROM generate_series({rest}, 3000, 10) n");
+        let rival = database.observer().await;
+        let lock = format!(
+            "BEGIN; SELECT FROM inbox_events WHERE event_id IN ({}) FOR UPDATE",
+            tenth(1)
+        );
+        rival.run(&lock).await;
+
+        let mut before = 0;
+        let purge = Purge::older_than(7 * DAY).in_steps_of(STEP.try_into().unwrap());
+        let purged = inbox.purge_with(purge, |progress| {
+            assert!(progress.removed - before <= STEP.into(), "{partitions} partitions");
+            before = progress.removed;
+        });
+        assert_eq!(purged.await.unwrap(), 2_400);
+        let kept = format!(
+            "SELECT count(*) FROM inbox_events WHERE consumer_group = 'shipping' OR event_id IN ({} UNION {})",
+            tenth(1),
+            tenth(10)
+        );
+        assert_eq!(database.number(&kept).await, 3_600);
+        rival.pool.close().await;
+    }
+}
+
 /// The table of pending messages is so small that a step reads it whole.
 #[tokio::test]
 async fn busy_minute_keeps_the_records_of_a_few_dead_letters_only_in_their_group() {
