@@ -32,7 +32,7 @@ use inbox::store::internal::Hooked;
 use inbox::{Inbox, Pending, Transactions, Upkeep};
 
 use crate::args::{Command, Options, TIMEOUT};
-use crate::commands::{checkpoints, holds, pause, pending, setup, show, stats, timers, ui, upkeep};
+use crate::commands::{checkpoints, forget, holds, pause, pending, setup, show, stats, timers, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print};
 use crate::suggest::Suggester;
@@ -162,7 +162,7 @@ async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> R
         #[cfg(unix)]
         Command::Exec(options) => commands::exec::exec(session, options).await,
         Command::Purge(options) => upkeep::purge(session, options).await,
-        Command::Forget(message) => upkeep::forget(session, message).await,
+        Command::Forget(message) => forget::forget(session, message).await,
         Command::Setup(_) => setup::setup(session).await,
         Command::Ui(options) => ui::ui(session, options).await,
         Command::Completions { .. } => Ok(()), // needs no store

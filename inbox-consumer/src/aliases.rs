@@ -7,7 +7,7 @@ use inbox_core::{Claim, Delivery, Fingerprint, MessageId, Result};
 pub(crate) struct Aliases {
     /// Without the [fallback](crate::IdSource::or), it becomes a dead letter with this id.
     pub(crate) position: Option<MessageId>,
-    /// While the group [switches](crate::OrderedIds::switching_at) to ordered ids.
+    /// If the message is part of the group's [switch](crate::OrderedIds::switching_at) to ordered ids.
     pub(crate) unordered: Option<MessageId>,
 }
 

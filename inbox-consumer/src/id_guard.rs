@@ -1,78 +1,157 @@
 //! Keeps a process from starting with ids by which it would not recognize the group's records.
 //!
-//! A group's [`Order`] is in a row among its checkpoints, which is part of the stored format. Without the row, it is unordered.
+//! Two processes agree on a message if they claim one of its ids in common. That fails only if one claims just the unordered id,
+//! and the other just the ordered one. So a group passes through a switch, in which it claims both.
 //!
 //! | the group is | an unordered process | a switching one | an ordered one |
 //! | --- | --- | --- | --- |
 //! | unordered | starts | begins the switch | starts if the group is new |
-//! | switching | ends the switch | begins it again if its number differs | starts after a retention, with the same number |
-//! | ordered | is refused | starts with the same number | starts with the same number |
+//! | switching | ends the switch | begins it again if its first number differs | starts after a retention, with the same one |
+//! | ordered | is refused | starts with the same first number | starts with the same numbers, or a later end |
 
-use std::time::{Duration, SystemTime};
-
+use inbox_core::for_consumers::ordered::{IdOrder, IdOrderRow};
 use inbox_core::for_consumers::{CheckpointTable, answer};
-use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, Result, Transactions, from_ticks, to_ticks};
-use serde_json::{Value, json};
+use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, Result, Transactions};
 
-use crate::ids::Order;
+use crate::broker::Broker;
+use crate::ids::OrderedIds;
+use crate::options::Sources;
+use crate::parts::Parts;
 use crate::retention::Retention;
 use crate::rows;
 
-const ROW: &str = "ids";
+const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.switched_during(..)` one retention later. If \
+                             this is a new shard of an ordered group, copy the row `ids` of the checkpoints with its records";
 
-const TICK: Duration = Duration::from_millis(1);
+/// How many pending messages are read at once.
+const PAGE: u32 = 1_000;
 
-const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.starting_at(..)` with the same number one \
-                             retention later. If this is a new shard of an ordered group, copy the row `ids` of \
-                             the checkpoints with its records";
+/// The ids that a consumer gives to the messages of its broker.
+pub(crate) enum Ids {
+    Unordered,
+    Ordered(OrderedIds),
+}
+
+impl Ids {
+    /// Returns `None` for a consumer without a broker.
+    pub(crate) fn of<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<Option<Self>> {
+        if parts.options.sources == Sources::Store {
+            return Ok(None);
+        }
+        let ordered = match parts.broker.id_source() {
+            Some(source) => source.ordered_to_check()?,
+            None => None,
+        };
+        Ok(Some(ordered.map_or(Self::Unordered, Self::Ordered)))
+    }
+}
 
 /// Refuses a consumer whose ids do not fit those of its group, and otherwise notes them.
 ///
 /// Returns [`ErrorKind::Conflict`] if another process has changed the row meanwhile.
 pub(crate) async fn check_consumer<S: Transactions>(
     inbox: &Inbox<S>,
-    own: Order,
+    ids: &Ids,
     retention: Option<&Retention<S>>,
 ) -> Result<()> {
-    let Some(row) = Row::read(inbox, own).await? else {
-        return Ok(());
-    };
+    match ids {
+        Ids::Unordered => check_unordered(inbox).await,
+        Ids::Ordered(ids) => check_ordered(inbox, ids, retention).await,
+    }
+}
+
+async fn check_unordered<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
     let group = inbox.group();
-    match (row.order, own) {
-        (stored, own) if stored == own => return Ok(()),
-        (Order::Ordered { first }, own) if own.first() == Some(first) => return Ok(()),
-        (Order::Ordered { first }, _) => {
-            return Err(refusal(format!(
-                "the group {group} has records with ordered ids, which this consumer would not recognize; add \
-                 `.ordered().starting_at({first})` to its source of ids"
-            )));
+    let read = match rows::read(inbox, IdOrderRow::NAME).await {
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            tracing::warn!(
+                %group, error = format!("{error:#}"),
+                "cannot read whether the group uses ordered ids; if it does, this consumer processes redelivered messages \
+                 again. Let its user read the table of checkpoints"
+            );
+            return Ok(());
         }
-        (_, Order::Unordered) => tracing::warn!(
-            %group,
-            "this consumer has unordered ids, so the group's switch to ordered ones has to begin again"
-        ),
-        (_, Order::Switching { first }) => tracing::warn!(
-            %group, first,
+        // Without the table, no consumer with ordered ids has started.
+        Err(error) if rows::is_refusal(&error) => return Ok(()),
+        read => read?,
+    };
+    match IdOrderRow::among(&read)?.order {
+        IdOrder::Unordered => Ok(()),
+        IdOrder::Switching { .. } => {
+            tracing::warn!(%group, "this consumer has unordered ids, so the group's switch to ordered ones has to begin again");
+            note(inbox, &read, IdOrder::Unordered).await
+        }
+        IdOrder::Ordered { first, end } => Err(other_ids(inbox, first, end)),
+    }
+}
+
+async fn check_ordered<S: Transactions>(
+    inbox: &Inbox<S>,
+    ids: &OrderedIds,
+    retention: Option<&Retention<S>>,
+) -> Result<()> {
+    let read = match rows::read(inbox, IdOrderRow::NAME).await {
+        Err(error) if rows::is_refusal(&error) => {
+            let text = format!("ordered ids need the table of checkpoints: {error}");
+            return Err(Error::new(error.kind(), text).with_source(error));
+        }
+        read => read?,
+    };
+    let own = ids.order();
+    match (IdOrderRow::among(&read)?.order, own) {
+        (noted, own) if noted == own => return Ok(()),
+        (IdOrder::Ordered { first, end }, own) => {
+            let has_fewer_second_records = first < end && !own.records_twice(end - 1);
+            if own.first() != Some(first) || has_fewer_second_records {
+                return Err(other_ids(inbox, first, end));
+            }
+            return Ok(());
+        }
+        (IdOrder::Unordered, IdOrder::Ordered { .. }) => check_that_it_is_new(inbox, own, retention).await?,
+        (IdOrder::Switching { first }, IdOrder::Ordered { end, .. }) => {
+            check_numbers(inbox, first, own)?;
+            check_age_of_switch(inbox, &read, first, retention)?;
+            check_pending_messages(inbox, ids, end).await?;
+            tracing::warn!(
+                group = %inbox.group(), first, end,
+                "the group ends its switch to ordered ids; before messages reach the end of that range, all its processes \
+                 need ordered ids, and must not return to version 0.1.4 or earlier"
+            );
+        }
+        _ => tracing::warn!(
+            group = %inbox.group(), first = own.first(),
             "the group begins its switch to ordered ids; all its processes need this setting before messages reach that \
              number, or checkpoints begin again, and a restore can repeat follow-ups"
         ),
-        (Order::Switching { first }, Order::Ordered { .. }) => row.check_end_of_switch(first, own, retention)?,
-        (Order::Unordered, Order::Ordered { .. }) => check_that_it_is_new(inbox, own, retention).await?,
     }
-    row.replace(own).await
+    note(inbox, &read, own).await
 }
 
 /// Warns if the ids of an outbox's follow-ups have changed. A refusal would not help, because consumers create them.
-pub(crate) async fn check_relay<S: Transactions>(inbox: &Inbox<S>, own: Order) -> Result<()> {
-    let Some(row) = Row::read(inbox, own).await?.filter(|row| row.order != own) else {
-        return Ok(());
+pub(crate) async fn check_relay<S: Transactions>(inbox: &Inbox<S>, own: IdOrder) -> Result<()> {
+    let group = inbox.group();
+    let read = match rows::read(inbox, IdOrderRow::NAME).await {
+        Err(error) if rows::is_refusal(&error) => {
+            if own != IdOrder::Unordered {
+                tracing::warn!(
+                    %group, error = format!("{error:#}"),
+                    "cannot check that `ordered_ids_from` has stayed the same; after a change, a restore can repeat follow-ups"
+                );
+            }
+            return Ok(());
+        }
+        read => read?,
     };
+    let noted = IdOrderRow::among(&read)?.order;
+    if noted == own {
+        return Ok(());
+    }
     tracing::warn!(
-        group = %inbox.group(), first = own.first(), before = row.order.first(),
+        %group, first = own.first(), before = noted.first(),
         "this outbox has a new setting of `ordered_ids_from`; if it has sent follow-ups that would now get other ids, \
          receivers process them again after a restore. All processes need the same setting before causes reach its number"
     );
-    match row.replace(own).await {
+    match note(inbox, &read, own).await {
         // It then warns at each start.
         Err(error) if rows::is_refusal(&error) => Ok(()),
         noted => noted,
@@ -81,7 +160,7 @@ pub(crate) async fn check_relay<S: Transactions>(inbox: &Inbox<S>, own: Order) -
 
 async fn check_that_it_is_new<S: Transactions>(
     inbox: &Inbox<S>,
-    own: Order,
+    own: IdOrder,
     retention: Option<&Retention<S>>,
 ) -> Result<()> {
     let group = inbox.group();
@@ -91,10 +170,8 @@ async fn check_that_it_is_new<S: Transactions>(
     };
     if has_records == Some(true) || has_had_consumers(inbox).await? {
         // The evidence may be from a process that has started beside this one.
-        if Row::read(inbox, own)
-            .await?
-            .is_some_and(|row| row.order != Order::Unordered)
-        {
+        let read = rows::read(inbox, IdOrderRow::NAME).await?;
+        if IdOrderRow::among(&read)?.order != IdOrder::Unordered {
             return Err(changed());
         }
         return Err(refusal(format!(
@@ -121,89 +198,88 @@ async fn has_had_consumers<S: Transactions>(inbox: &Inbox<S>) -> Result<bool> {
     Ok(!table.checkpoints()?.is_empty() || !table.notes()?.sources.is_empty())
 }
 
-struct Row<'i, S> {
-    inbox: &'i Inbox<S>,
-    read: CheckpointRows,
-    order: Order,
-    /// By the store's clock.
-    since: SystemTime,
+fn check_numbers<S: Transactions>(inbox: &Inbox<S>, first: u64, own: IdOrder) -> Result<()> {
+    if own.first() == Some(first) && own.records_twice(first) {
+        return Ok(());
+    }
+    Err(refusal(format!(
+        "the group {} switches to ordered ids at {first}, so this consumer would not recognize its records; use \
+         `.switched_during({first}..END)`, where END is a number that messages reach only after this deployment",
+        inbox.group()
+    )))
 }
 
-impl<'i, S: Transactions> Row<'i, S> {
-    /// Returns `None` if the store keeps no such rows.
-    async fn read(inbox: &'i Inbox<S>, own: Order) -> Result<Option<Self>> {
-        let read = match rows::read(inbox, ROW).await {
-            Err(error) if rows::is_refusal(&error) => {
-                if own != Order::Unordered {
-                    tracing::warn!(
-                        group = %inbox.group(), error = format!("{error:#}"),
-                        "cannot check that ordered ids fit the group's records; a change of this setting can repeat effects"
-                    );
-                }
-                return Ok(None);
-            }
-            read => read?,
-        };
-        let (order, since) = match read.rows.get(ROW) {
-            Some(text) => parse(text).ok_or_else(unreadable)?,
-            None => (Order::Unordered, read.now),
-        };
-        Ok(Some(Self {
-            inbox,
-            read,
-            order,
-            since,
-        }))
-    }
-
-    /// A message from before the switch has only an unordered record, even if its number is far ahead of the others.
-    fn check_end_of_switch(&self, first: u64, own: Order, retention: Option<&Retention<S>>) -> Result<()> {
-        let group = self.inbox.group();
-        if own.first() != Some(first) {
-            return Err(refusal(format!(
-                "the group {group} switches to ordered ids at {first}, so this consumer would not recognize its records; use \
-                 `.starting_at({first})`"
-            )));
+/// A message from before the switch has only an unordered record, even if its number is far ahead of the others.
+fn check_age_of_switch<S: Transactions>(
+    inbox: &Inbox<S>,
+    read: &CheckpointRows,
+    first: u64,
+    retention: Option<&Retention<S>>,
+) -> Result<()> {
+    let since = IdOrderRow::among(read)?.since;
+    let age = read.now.duration_since(since).unwrap_or_default();
+    let retention = retention.map(Retention::duration).or(inbox.store().retention());
+    match retention {
+        Some(retention) if age < retention => Err(refusal(format!(
+            "the group {} began its switch to ordered ids at {}, and still needs its earlier records; keep \
+             `.switching_at({first})` until {} after that",
+            inbox.group(),
+            humantime::format_rfc3339_seconds(since),
+            humantime::format_duration(retention)
+        ))),
+        Some(_) => Ok(()),
+        None => {
+            tracing::warn!(
+                group = %inbox.group(), since = %humantime::format_rfc3339_seconds(since),
+                "without a retention, this consumer cannot tell whether the switch to ordered ids has lasted long enough; if \
+                 a message from before it can come again with a number beyond its end, return to `switching_at`"
+            );
+            Ok(())
         }
-        let since = humantime::format_rfc3339_seconds(self.since);
-        let elapsed = self.read.now.duration_since(self.since).unwrap_or_default();
-        let retention = retention
-            .map(Retention::duration)
-            .or_else(|| self.inbox.store().retention());
-        if let Some(retention) = retention.filter(|retention| elapsed < *retention) {
-            return Err(refusal(format!(
-                "the group {group} began its switch to ordered ids at {since}, and still needs its earlier records; keep \
-                 `.switching_at({first})` until {} after that",
-                humantime::format_duration(retention)
-            )));
-        }
-        // A process that kept running, or one of an earlier version, leaves no trace in the row.
-        tracing::warn!(
-            %group, first, %since,
-            "the group ends its switch to ordered ids; if a process without that setting has had a message from this number \
-             on, and a copy can still come, return to `switching_at`"
-        );
-        Ok(())
-    }
-
-    async fn replace(&self, order: Order) -> Result<()> {
-        let since = to_ticks(self.read.now, TICK);
-        let is_switching = matches!(order, Order::Switching { .. });
-        let text = |first| json!({ "first": first, "switching": is_switching, "since": since }).to_string();
-        let is_written = rows::swap(self.inbox, &self.read, ROW, order.first().map(text).as_deref()).await?;
-        if is_written { Ok(()) } else { Err(changed()) }
     }
 }
 
-fn parse(text: &str) -> Option<(Order, SystemTime)> {
-    let row: Value = serde_json::from_str(text).ok()?;
-    let first = row["first"].as_u64()?;
-    let order = if row["switching"].as_bool()? {
-        Order::Switching { first }
-    } else {
-        Order::Ordered { first }
+/// The record of a pending message outlasts the retention. Its copy would not see it, and so run beside its retry.
+async fn check_pending_messages<S: Transactions>(inbox: &Inbox<S>, ids: &OrderedIds, end: u64) -> Result<()> {
+    let group = inbox.group();
+    let Some(store) = inbox.store().pending() else {
+        return Ok(());
     };
-    Some((order, from_ticks(row["since"].as_i64()?, TICK)?))
+    let mut last = None;
+    loop {
+        let mut page = answer(inbox, store.list_pending(group, None, last.as_ref(), PAGE)).await?;
+        for message in page.iter().map(|pending| &pending.message) {
+            if let Some(number) = ids.number_of_unordered(message).filter(|number| *number >= end) {
+                return Err(refusal(format!(
+                    "the pending message {} of the group {group} has an unordered id, so a copy of it would run too; retry \
+                     it, or discard and forget it, or end the switch above its number {number}",
+                    message.id
+                )));
+            }
+        }
+        last = page.pop();
+        if last.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+async fn note<S: Transactions>(inbox: &Inbox<S>, read: &CheckpointRows, order: IdOrder) -> Result<()> {
+    let text = IdOrderRow { order, since: read.now }.text();
+    let is_written = rows::swap(inbox, read, IdOrderRow::NAME, text.as_deref()).await?;
+    if is_written { Ok(()) } else { Err(changed()) }
+}
+
+fn other_ids<S: Transactions>(inbox: &Inbox<S>, first: u64, end: u64) -> Error {
+    let setting = match (first, end) {
+        (0, 0) => ".ordered()".to_owned(),
+        _ => format!(".ordered().switched_during({first}..{end})"),
+    };
+    refusal(format!(
+        "the group {} has records that this consumer would not recognize; its source of ids must end with `{setting}`, and \
+         a broker of your own must implement `Broker::id_source`",
+        inbox.group()
+    ))
 }
 
 fn refusal(text: String) -> Error {
@@ -215,10 +291,4 @@ fn changed() -> Error {
         ErrorKind::Conflict,
         "another process has just noted the group's ids; try again",
     )
-}
-
-fn unreadable() -> Error {
-    let text = "cannot read which ids the group uses; a newer version of the inbox, or another program, has written the row \
-                `ids` among the checkpoints";
-    Error::new(ErrorKind::Schema, text)
 }

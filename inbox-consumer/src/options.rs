@@ -4,11 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::for_consumers::ordered::IdOrder;
 use inbox_core::{Message, RetryPolicy};
 
 use crate::checkpointing::Checkpointing;
 pub(crate) use crate::durations::YEAR;
-use crate::ids::Order;
 use crate::policy::{Cap, Policy};
 use crate::rate::Rate;
 use crate::schedule::Schedule;
@@ -109,7 +109,7 @@ impl Patience {
 pub(crate) enum GroupUse {
     Handlers,
     /// With the order of its follow-ups.
-    Outbox(Order),
+    Outbox(IdOrder),
 }
 
 /// A function of the application that derives a value from a message.

@@ -21,6 +21,7 @@ use crate::checkpoints::Keepers;
 use crate::counts::ConsumerCounts;
 use crate::dispatch::Dispatcher;
 use crate::handler::application::{Application, Parallel, Threaded};
+use crate::id_guard::Ids;
 use crate::options::{Clock, Sources, Step};
 use crate::parts::Parts;
 use crate::retention::Retention;
@@ -72,7 +73,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
         } = self;
         let _running = parts.status.run(&parts.options);
         let _reading = start::check(&parts)?;
-        let ids = start::order_of_ids(&parts)?;
+        let ids = Ids::of(&parts)?;
         let mut background = Background::start(&parts, retention.as_ref())?;
         let mut keepers = Keepers::default();
         let error = OnceLock::new();
@@ -90,7 +91,15 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             let has_log = parts.options.checkpointing != Checkpointing::Off && parts.broker.log().is_some();
             let start = async |(position, shard)| {
                 let limits = parts.limits.as_deref().filter(|_| position == 0);
-                start::shard(shard, parts.options.group, ids, has_log, retention.as_ref(), limits).await
+                start::shard(
+                    shard,
+                    parts.options.group,
+                    ids.as_ref(),
+                    has_log,
+                    retention.as_ref(),
+                    limits,
+                )
+                .await
             };
             let mut starts: FuturesUnordered<_> = parts.shards.iter().enumerate().map(start).collect();
             starts.next().await.transpose()?;

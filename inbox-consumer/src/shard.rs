@@ -2,6 +2,7 @@
 
 use inbox_core::{Error, ErrorKind, Message, Result};
 
+use crate::broker::Fetched;
 use crate::handler::guard::without_panic;
 use crate::options::Selector;
 
@@ -19,4 +20,26 @@ pub(crate) fn shard_of(select: Option<&Selector<usize>>, shards: usize, message:
         return Err(Error::new(ErrorKind::InvalidInput, text));
     }
     Ok(shard)
+}
+
+/// Fails if a switch to ordered ids would move a message to another shard, which does not have its record.
+pub(crate) fn check_switch<R>(select: Option<&Selector<usize>>, shards: usize, fetched: &Fetched<R>) -> Result<()> {
+    let Some(other_id) = fetched.other_form.filter(|_| shards > 1) else {
+        return Ok(());
+    };
+    let own = &fetched.message;
+    let mut other = own.clone();
+    other.id = other_id;
+    if own.original_id == own.id.to_string() {
+        other.original_id = other_id.to_string();
+    }
+    if shard_of(select, shards, own).ok() == shard_of(select, shards, &other).ok() {
+        return Ok(());
+    }
+    let text = format!(
+        "the group cannot switch to ordered ids, because the id chooses the shard of the message at {}, so its effect could \
+         be repeated in another one; remove `.ordered()`",
+        own.origin
+    );
+    Err(Error::new(ErrorKind::InvalidInput, text))
 }

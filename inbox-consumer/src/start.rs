@@ -6,8 +6,7 @@ use inbox_core::store::try_rollback;
 use inbox_core::{Error, ErrorKind, Inbox, Pending, Result, Transactions};
 
 use crate::broker::Broker;
-use crate::id_guard;
-use crate::ids::Order;
+use crate::id_guard::{self, Ids};
 use crate::limits::Limits;
 use crate::options::{GroupUse, Sources};
 use crate::outbox::mark;
@@ -49,19 +48,6 @@ pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<O
         .map(|source| for_consumers::reading(inbox, &source)))
 }
 
-/// Returns which messages get ordered ids, if the broker tells that.
-pub(crate) fn order_of_ids<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<Option<Order>> {
-    let order = parts.broker.id_source().map(|ids| ids.order_to_check()).transpose()?;
-    if matches!(order, Some(Order::Switching { .. })) && parts.shards.len() > 1 {
-        tracing::warn!(
-            group = %parts.shards[0].inbox.group(),
-            "a consumer with shards switches to ordered ids; if a message's id chooses its shard, a process without this \
-             setting looks for its record in another one, and repeats its effect"
-        );
-    }
-    Ok(order)
-}
-
 fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) -> Result<()> {
     for (place, schedule) in schedules.iter().enumerate() {
         Slot::group(inbox.group())?;
@@ -84,7 +70,7 @@ fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) ->
 pub(crate) async fn shard<S: Transactions>(
     shard: &Shard<S>,
     group: GroupUse,
-    ids: Option<Order>,
+    ids: Option<&Ids>,
     has_log: bool,
     retention: Option<&Retention<S>>,
     limits: Option<&Limits<S>>,

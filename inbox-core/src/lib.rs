@@ -59,6 +59,7 @@ mod delay;
 mod deprecated;
 mod early_end;
 mod error;
+mod id_order;
 mod inbox;
 pub mod input;
 mod limit;

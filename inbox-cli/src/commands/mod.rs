@@ -3,6 +3,7 @@
 pub(crate) mod checkpoints;
 #[cfg(unix)]
 pub(crate) mod exec;
+pub(crate) mod forget;
 pub(crate) mod holds;
 pub(crate) mod pause;
 pub(crate) mod pending;

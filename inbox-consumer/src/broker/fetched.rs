@@ -1,6 +1,6 @@
 //! [`Fetched`]: one delivery of a message.
 
-use inbox_core::{Error, Message};
+use inbox_core::{Error, Message, MessageId};
 
 use super::log::LogPosition;
 #[cfg(doc)]
@@ -32,6 +32,8 @@ pub struct Fetched<R> {
     /// numbers, they have to read the log wherever they have acknowledged nothing.
     pub number: Option<u64>,
     pub(crate) aliases: Aliases,
+    /// While the group switches to ordered ids, the message's id of the other kind.
+    pub(crate) other_form: Option<MessageId>,
 }
 
 impl<R> Fetched<R> {
@@ -47,6 +49,7 @@ impl<R> Fetched<R> {
             position: None,
             number: None,
             aliases: Aliases::NONE,
+            other_form: None,
         }
     }
 }

@@ -117,7 +117,8 @@ pub trait Broker: Send + Sync + 'static {
     }
 
     /// Returns the source with which it [identifies](IdSource::identify) messages. With it, the consumer refuses to start if its
-    /// ids are not [ordered](crate::OrderedIds) like the group's records. The default implementation returns `None`, for unknown.
+    /// ids are not [ordered](crate::OrderedIds) like the group's records. The default implementation returns `None`, which
+    /// counts as unordered.
     fn id_source(&self) -> Option<IdSource> {
         None
     }

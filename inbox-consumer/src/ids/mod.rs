@@ -2,18 +2,16 @@
 
 mod cloud_events;
 mod header;
-mod order;
 mod ordered;
 
 use std::fmt;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Once};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{BoxError, Message, MessageId, Result};
 
 use self::header::{NoId, header, invalid};
-pub(crate) use self::order::Order;
 pub use self::ordered::OrderedIds;
 use crate::aliases::Aliases;
 use crate::broker::Fetched;
@@ -32,6 +30,7 @@ enum Place {
     CloudEvents,
     Position,
     Function(Arc<Derive>),
+    TextFunction(Arc<Derive>),
     Either {
         sources: Arc<[IdSource; 2]>,
         has_position: bool,
@@ -80,9 +79,17 @@ impl IdSource {
     /// and `original_id`, which are not set yet. A panic counts as an error.
     ///
     /// Logs and the page then show only a UUID. If the producer's id is a text, prefer [`from_text_fn`](Self::from_text_fn).
+    ///
+    /// For ordered ids, use that with [`ordered`](Self::ordered). If this function returns a UUIDv8, as
+    /// [`MessageId::ordered`] does, the source warns once, because no start can check it against the group's records.
     pub fn from_fn<E: Into<BoxError>>(read: impl Fn(&Message) -> Result<MessageId, E> + Send + Sync + 'static) -> Self {
+        let warning = Once::new();
         Self(Place::Function(Arc::new(move |message| {
-            read(message).map(without_text).map_err(Into::into)
+            let id = read(message).map_err(Into::into)?;
+            if id.as_uuid().get_version_num() == 8 {
+                warning.call_once(warn_of_unchecked_order);
+            }
+            Ok(without_text(id))
         })))
     }
 
@@ -93,7 +100,7 @@ impl IdSource {
     pub fn from_text_fn<E: Into<BoxError>>(
         read: impl Fn(&Message) -> Result<String, E> + Send + Sync + 'static,
     ) -> Self {
-        Self(Place::Function(Arc::new(move |message| {
+        Self(Place::TextFunction(Arc::new(move |message| {
             let text = read(message).map_err(Into::into)?;
             Ok((MessageId::new(&text)?, text))
         })))
@@ -155,27 +162,10 @@ impl IdSource {
             position: position.filter(|id| *id != found.id && Some(*id) != found.unordered),
             unordered: found.unordered,
         };
-        (message.id, message.original_id) = (found.id, found.text);
+        fetched.other_form = found.other_form;
+        message.id = found.id;
+        message.original_id = found.text;
         fetched
-    }
-
-    /// Returns which messages get ordered ids, for a consumer that is about to check that.
-    pub(crate) fn order_to_check(&self) -> Result<Order> {
-        match self.orders_to_check()[..] {
-            [] => Ok(Order::Unordered),
-            [order] => Ok(order),
-            _ => Err(invalid(
-                "the source of ids is ordered twice; call `ordered` once, after the last `or`".into(),
-            )),
-        }
-    }
-
-    fn orders_to_check(&self) -> Vec<Order> {
-        match &self.0 {
-            Place::Ordered { ids, .. } => ids.orders_to_check(),
-            Place::Either { sources, .. } => sources.iter().flat_map(Self::orders_to_check).collect(),
-            Place::Header(_) | Place::CloudEvents | Place::Position | Place::Function(_) => Vec::new(),
-        }
     }
 
     fn read(&self, message: &Message) -> Result<Found, NoId> {
@@ -191,11 +181,11 @@ impl IdSource {
                 Err(NoId::Absent(invalid(text.into())))
             }
             Place::Position => Ok(Found {
-                position_millis: u64::try_from(since_1970(message).as_millis()).ok(),
+                position_millis: millis(message),
                 ..without_text(position(message)).into()
             }),
             Place::Ordered { ids, .. } => ids.read(message),
-            Place::Function(derive) => {
+            Place::Function(derive) | Place::TextFunction(derive) => {
                 let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);
                 let derived = without_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
                 derived.map(Found::from).map_err(NoId::Malformed)
@@ -231,6 +221,8 @@ struct Found {
     position_millis: Option<u64>,
     /// See [`Aliases::unordered`].
     unordered: Option<MessageId>,
+    /// See [`Fetched::other_form`].
+    other_form: Option<MessageId>,
 }
 
 impl From<(MessageId, String)> for Found {
@@ -241,12 +233,21 @@ impl From<(MessageId, String)> for Found {
             is_fallback: false,
             position_millis: None,
             unordered: None,
+            other_form: None,
         }
     }
 }
 
 fn without_text(id: MessageId) -> (MessageId, String) {
     (id, id.to_string())
+}
+
+fn warn_of_unchecked_order() {
+    tracing::warn!(
+        "the function of `from_fn` returns a UUIDv8. If it calls `MessageId::ordered`, messages that the group has recorded \
+         under unordered ids are processed again; use `from_text_fn(..).ordered()` instead. If the producer has made this id, \
+         return its text from `from_text_fn`"
+    );
 }
 
 impl fmt::Debug for IdSource {
@@ -260,6 +261,11 @@ fn position(message: &Message) -> MessageId {
     let nanos = since_1970(message).as_nanos().to_string();
     let id = MessageId::from_parts([&message.origin, &nanos]).or_else(|_| MessageId::new(&nanos));
     id.unwrap_or_else(|_| unreachable!("a number is not blank"))
+}
+
+/// Returns the message's time in milliseconds since 1970.
+fn millis(message: &Message) -> Option<u64> {
+    u64::try_from(since_1970(message).as_millis()).ok()
 }
 
 fn since_1970(message: &Message) -> Duration {

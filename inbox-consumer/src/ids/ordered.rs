@@ -1,18 +1,19 @@
 //! [`OrderedIds`]: a source whose ids sort by a number.
 //!
 //! Anchors of checkpoints, follow-ups and keys for other services all derive from a message's id. So a group that switches
-//! changes no message's id: the message's own number decides which kind it gets.
+//! changes no message's id: the message's own number decides which kind it gets, and whether it has a second record.
+//!
+//! Only this library finds that number. A start could not notice that a function of the application finds another one.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, Once};
 
-use inbox_core::Message;
-use inbox_core::for_consumers::ordered::{number_in, with_number};
+use inbox_core::for_consumers::ordered::{IdOrder, number_in, with_number};
+use inbox_core::{Message, Result};
 
-use super::header::NoId;
-use super::order::Order;
-use super::{Found, IdSource, Place};
-use crate::handler::guard::without_panic;
+use super::header::{NoId, invalid};
+use super::{Found, IdSource, Place, millis};
 
 /// An [`IdSource`] whose ids [sort by a number](inbox_core::MessageId::ordered), so that a large table of records stays fast.
 /// Create it with [`IdSource::ordered`], and pass it to the broker's `ids`.
@@ -24,24 +25,23 @@ use crate::handler::guard::without_panic;
 ///
 /// /// A time after the first deployment, in milliseconds since 1970.
 /// const FIRST: u64 = 1_830_000_000_000;
-///
 /// let today = MemoryBroker::new().ids(IdSource::position().ordered().switching_at(FIRST));
-/// let one_retention_later = MemoryBroker::new().ids(IdSource::position().ordered().starting_at(FIRST));
+///
+/// /// A time after the second one.
+/// const END: u64 = 1_831_000_000_000;
+/// let one_retention_later = MemoryBroker::new().ids(IdSource::position().ordered().switched_during(FIRST..END));
 /// ```
 ///
-/// The group's consumers note their setting in the table of checkpoints. One that would not recognize the group's records
-/// refuses to start. If it cannot tell, it warns.
+/// The group's consumers note their setting in the table of checkpoints, and do not start without it. One that would not
+/// recognize the group's records refuses to start. If it cannot tell, it warns.
 #[derive(Clone)]
 #[must_use = "pass it to the broker's `ids`"]
 pub struct OrderedIds {
     source: IdSource,
-    number_in: Arc<NumberIn>,
-    order: Order,
+    order: IdOrder,
     /// Completed by the start of a consumer, or else by a warning.
     guard: Arc<Once>,
 }
-
-type NumberIn = dyn Fn(&str) -> Option<u64> + Send + Sync;
 
 impl IdSource {
     /// Makes the ids sort by the number that they contain. See [`OrderedIds`] for a group that has run before.
@@ -54,21 +54,48 @@ impl IdSource {
     /// | is a UUID, or any other text | none, so the id stays as it is |
     ///
     /// No ASCII letter or digit may stand directly before the number or the ULID.
-    pub fn ordered(self) -> OrderedIds {
-        self.ordered_by(number_in)
-    }
-
-    /// Like [`ordered`](Self::ordered), but your function finds the number in the [producer's id](Message::original_id). It
-    /// must always give the same answer for the same text, also in later versions of your program, which nothing checks. If it
-    /// panics, the message becomes a dead letter.
     ///
-    /// To find such a message, operators type its number and its id, with a space between them.
-    pub fn ordered_by(self, number_in: impl Fn(&str) -> Option<u64> + Send + Sync + 'static) -> OrderedIds {
+    /// Call it once, after the last [`or`](Self::or). Use [`from_text_fn`](Self::from_text_fn) instead of
+    /// [`from_fn`](Self::from_fn), which gives no text. Otherwise, the consumer refuses to start.
+    pub fn ordered(self) -> OrderedIds {
         OrderedIds {
             source: self,
-            number_in: Arc::new(number_in),
-            order: Order::Ordered { first: 0 },
+            order: IdOrder::Ordered { first: 0, end: 0 },
             guard: Arc::new(Once::new()),
+        }
+    }
+
+    /// Returns the ordered source that this is, for a consumer that is about to check it against its group.
+    ///
+    /// Refuses a source whose ids could later change although its [`IdOrder`] stays.
+    pub(crate) fn ordered_to_check(&self) -> Result<Option<OrderedIds>> {
+        let is_ordered = |place: &Place| matches!(place, Place::Ordered { .. });
+        let misplaced = || {
+            invalid("the source of ids is ordered in part or twice; call `ordered` once, after the last `or`".into())
+        };
+        let Place::Ordered { ids, .. } = &self.0 else {
+            return if self.has(is_ordered) {
+                Err(misplaced())
+            } else {
+                Ok(None)
+            };
+        };
+        if ids.source.has(is_ordered) {
+            return Err(misplaced());
+        }
+        if ids.source.has(|place| matches!(place, Place::Function(_))) {
+            return Err(invalid(
+                "`from_fn` gives no text in which `ordered` could find a number; use `from_text_fn`".into(),
+            ));
+        }
+        ids.guard.call_once(|| ());
+        Ok(Some(OrderedIds::clone(ids)))
+    }
+
+    fn has(&self, is_wanted: fn(&Place) -> bool) -> bool {
+        match &self.0 {
+            Place::Either { sources, .. } => sources.iter().any(|source| source.has(is_wanted)),
+            place => is_wanted(place),
         }
     }
 }
@@ -80,41 +107,62 @@ impl OrderedIds {
     /// **Choose a constant that messages reach only after the deployment.** Otherwise, the second record still prevents a
     /// second effect. But checkpoints no longer recognize their log, and after a restore, follow-ups get other ids.
     pub const fn switching_at(mut self, first: u64) -> Self {
-        self.order = Order::Switching { first };
+        self.order = IdOrder::Switching { first };
         self
     }
 
-    /// The second deployment, which ends the second records. It replaces [`switching_at`](Self::switching_at), with the same
-    /// number, once all processes have had that for one [retention](crate::Consumer::retention).
+    /// The second deployment, after which only the messages with these `numbers` have a second record. It replaces
+    /// [`switching_at`](Self::switching_at) once the group has had that for one [retention](crate::Consumer::retention).
+    ///
+    /// The range begins at the same number. **Let it end at a constant that messages reach only after this deployment.** Then
+    /// it includes whatever a process without ordered ids has recorded, for example during a rollback.
     ///
     /// Keep this setting for good. The group cannot return to unordered ids.
-    pub const fn starting_at(mut self, first: u64) -> Self {
-        self.order = Order::Ordered { first };
+    pub const fn switched_during(mut self, numbers: Range<u64>) -> Self {
+        self.order = IdOrder::Ordered {
+            first: numbers.start,
+            end: numbers.end,
+        };
         self
     }
 
-    /// Returns its own order and those within its source, for a consumer that is about to check them.
-    pub(super) fn orders_to_check(&self) -> Vec<Order> {
-        self.guard.call_once(|| ());
-        let mut orders = self.source.orders_to_check();
-        orders.push(self.order);
-        orders
+    pub(crate) const fn order(&self) -> IdOrder {
+        self.order
+    }
+
+    /// Returns the number of a message that a broker has delivered, if the store keeps it under an unordered id. It needs no
+    /// headers or payload.
+    pub(crate) fn number_of_unordered(&self, stored: &Message) -> Option<u64> {
+        let is_hashed = stored.id.as_uuid().get_version_num() == 5;
+        let is_from_a_broker = !stored.origin.is_empty() || stored.published_at.is_some();
+        if !is_hashed || !is_from_a_broker {
+            return None;
+        }
+        let is_position = self.source.is_position() && stored.original_id == stored.id.to_string();
+        if is_position {
+            millis(stored)
+        } else {
+            number_in(&stored.original_id)
+        }
     }
 
     pub(super) fn read(&self, message: &Message) -> Result<Found, NoId> {
         self.guard.call_once(warn_of_missing_check);
         let mut found = self.source.read(message)?;
-        let number = match found.position_millis {
-            Some(millis) => Some(millis),
-            None => without_panic(|| (self.number_in)(&found.text)).map_err(NoId::Malformed)?,
-        };
-        let Some(number) = number.filter(|number| self.order.applies_to(*number)) else {
+        let Some(number) = found.position_millis.or_else(|| number_in(&found.text)) else {
             return Ok(found);
         };
-        if matches!(self.order, Order::Switching { .. }) {
-            found.unordered.get_or_insert(found.id);
+        let unordered = found.id;
+        if !self.order.applies_to(number) {
+            let is_switching = matches!(self.order, IdOrder::Switching { .. });
+            found.other_form = is_switching.then(|| with_number(unordered, number));
+            return Ok(found);
         }
-        found.id = with_number(found.id, number);
+        if self.order.records_twice(number) {
+            found.unordered = Some(unordered);
+            found.other_form = Some(unordered);
+        }
+        found.id = with_number(unordered, number);
         if found.position_millis.is_some() {
             found.text = found.id.to_string();
         }

@@ -11,7 +11,7 @@ mod settle;
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::for_consumers::ordered::{number_of, with_number};
+use inbox_core::for_consumers::ordered::{IdOrder, number_of, with_number};
 use inbox_core::{
     Cancellation, EnqueueIn, Enqueued, Error, ErrorKind, Inbox, Message, MessageId, NewMessage, PendingCounts, Result,
     Timer, Transactions, for_consumers,
@@ -19,7 +19,6 @@ use inbox_core::{
 use tokio::time::{Instant, sleep};
 
 pub use self::relay::Relay;
-use crate::ids::Order;
 use crate::publisher::{FOLLOW_UP_ORIGIN, Publisher};
 
 /// The longest id that all brokers can carry, in bytes. A longer one is sent as its UUID.
@@ -57,7 +56,7 @@ const LONGEST_ID: usize = 255;
 /// ```
 pub struct Outbox<S> {
     inbox: Inbox<S>,
-    order: Order,
+    order: IdOrder,
 }
 
 impl<S: Transactions> Outbox<S> {
@@ -75,7 +74,7 @@ impl<S: Transactions> Outbox<S> {
         for_consumers::meter::record_in_background(&inbox);
         Ok(Self {
             inbox,
-            order: Order::Unordered,
+            order: IdOrder::Unordered,
         })
     }
 
@@ -89,7 +88,7 @@ impl<S: Transactions> Outbox<S> {
     /// All processes need the same setting. A relay warns at its start if the setting has changed.
     #[must_use]
     pub const fn ordered_ids_from(mut self, first: u64) -> Self {
-        self.order = Order::Ordered { first };
+        self.order = IdOrder::Ordered { first, end: first };
         self
     }
 

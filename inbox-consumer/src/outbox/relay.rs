@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
+use inbox_core::for_consumers::ordered::IdOrder;
 use inbox_core::{Inbox, Result, Transactions, Upkeep};
 use tracing::Instrument;
 
 use super::publish::Sender;
 use crate::consumer::Consumer;
 use crate::counts::{ConsumerCounts, LiveCounts};
-use crate::ids::Order;
 use crate::no_broker::NoBroker;
 use crate::options::{GroupUse, YEAR};
 use crate::publisher::Publisher;
@@ -35,7 +35,7 @@ pub struct Relay<P, S> {
 }
 
 impl<P: Publisher, S: Transactions> Relay<P, S> {
-    pub(super) fn new(publisher: P, inbox: Inbox<S>, follow_ups: Order) -> Self {
+    pub(super) fn new(publisher: P, inbox: Inbox<S>, follow_ups: IdOrder) -> Self {
         let mut consumer = Consumer::from_store(inbox)
             .batch(250)
             .concurrency(2)

@@ -18,7 +18,7 @@ use crate::parts::Parts;
 use crate::receipts::DeliveryNumber;
 use crate::retention::AgeCheck;
 use crate::scheduler::{Scheduler, Source};
-use crate::shard::shard_of;
+use crate::shard::{check_switch, shard_of};
 use crate::sightings::Sighting;
 
 /// A message with more deliveries than this may have crashed its process each time.
@@ -89,7 +89,12 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
     /// Gives new jobs to the scheduler. An error stops the consumer.
     pub(crate) fn receive(&mut self, event: Event<B>, scheduler: &mut Scheduler<T>) -> Result<()> {
         match event {
-            Event::Fetched(deliveries) => self.admit(deliveries, scheduler),
+            Event::Fetched(deliveries) => {
+                let checked = deliveries.iter().try_for_each(|fetched| self.check(fetched));
+                // After an error, the shutdown returns them to the broker.
+                self.admit(deliveries, scheduler);
+                checked?;
+            }
             Event::News(shard, News::Ready) => self.gate.set_ready(shard),
             Event::News(shard, News::Answers(partition, answers)) => {
                 let pass = |job| pass(job, &mut self.age_check, scheduler);
@@ -99,6 +104,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
             Event::News(_, News::Lost(messages)) => {
                 let parts = self.parts;
                 for (mut fetched, acked) in messages {
+                    self.check(&fetched)?;
                     fetched.is_out_of_order &= parts.options.ordering_key.is_some();
                     scheduler.add(job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked)));
                 }
@@ -107,6 +113,10 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
             Event::Room => {}
         }
         Ok(())
+    }
+
+    fn check<R>(&self, fetched: &Fetched<R>) -> Result<()> {
+        check_switch(self.parts.options.shard.as_ref(), self.parts.shards.len(), fetched)
     }
 
     fn admit(&mut self, deliveries: Deliveries<B>, scheduler: &mut Scheduler<T>) {

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use inbox_consumer::{Broker, Consumer, IdSource, MemoryBroker, OrderedIds, Outbox};
-use inbox_core::{BoxError, ErrorKind, Inbox, MemoryInbox, Message, MessageId, PendingState, Timer};
+use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, MemoryInbox, Message, MessageId, PendingState, Timer};
 use tokio::time::{sleep, timeout};
 
 use crate::events::warnings;
@@ -81,14 +81,12 @@ fn number_is_taken_from_the_id() {
         let message = identify(ordered(), text);
         assert_eq!((message.id, &*message.original_id), (expected.unwrap(), text));
     }
-    let own = unordered().ordered_by(|id| id.split(':').next()?.parse().ok());
-    assert_eq!(identify(own, "5:17").id, MessageId::ordered(5, "5:17").unwrap());
     assert_eq!(
-        identify(ordered().starting_at(18), "17").id,
+        identify(ordered().switched_during(18..30), "17").id,
         MessageId::new("17").unwrap()
     );
     assert_eq!(
-        identify(ordered().starting_at(17), "17").id,
+        identify(ordered().switched_during(17..30), "17").id,
         MessageId::ordered(17, "17").unwrap()
     );
 }
@@ -110,27 +108,110 @@ async fn start_says_why_it_cannot_switch() {
         let refusal = deploy(&inbox, ids).await.unwrap_err();
         assert!(refusal.contains(reason), "{refusal}");
     };
+    let switched = |numbers| IdSource::from(ordered().switched_during(numbers));
     deploy(&inbox, unordered()).await.unwrap();
     refuses(ordered().into(), "has run with unordered ids").await;
-    refuses(ordered().starting_at(20).into(), "has run with unordered ids").await;
-    refuses(IdSource::from(ordered()).ordered().into(), "ordered twice").await;
+    refuses(switched(20..30), "has run with unordered ids").await;
 
     deploy(&inbox, ordered().switching_at(20)).await.unwrap();
     inbox.store().advance_clock(RETENTION);
     // After a rollback, the wait begins again.
     deploy(&inbox, unordered()).await.unwrap();
     deploy(&inbox, ordered().switching_at(20)).await.unwrap();
-    refuses(ordered().starting_at(20).into(), "still needs its earlier records").await;
+    refuses(switched(20..30), "still needs its earlier records").await;
 
     inbox.store().advance_clock(RETENTION);
-    refuses(ordered().into(), "use `.starting_at(20)`").await;
-    deploy(&inbox, ordered().starting_at(20)).await.unwrap();
-    deploy(&inbox, ordered().switching_at(20)).await.unwrap();
+    for ids in [ordered().into(), switched(19..30), switched(20..20)] {
+        refuses(ids, "use `.switched_during(20..END)`").await;
+    }
+    for ids in [switched(20..30), switched(20..31), ordered().switching_at(20).into()] {
+        deploy(&inbox, ids).await.unwrap();
+    }
     inbox.reset_checkpoints().await.unwrap();
-    for ids in [unordered(), ordered().into(), ordered().switching_at(21).into()] {
-        refuses(ids, "add `.ordered().starting_at(20)`").await;
+    for ids in [
+        unordered(),
+        ordered().into(),
+        ordered().switching_at(21).into(),
+        switched(20..29),
+    ] {
+        refuses(ids, "must end with `.ordered().switched_during(20..30)`").await;
     }
     assert_eq!(inbox.store().state(Clone::clone), ["order-17"]);
+}
+
+/// A later change of such a source would give other ids, and look the same to a start.
+#[tokio::test(start_paused = true)]
+async fn source_is_ordered_as_a_whole_and_by_texts() {
+    let function = || IdSource::from_fn(|message| MessageId::from_bytes(&message.payload));
+    for (ids, reason) in [
+        (IdSource::from(ordered()).ordered().into(), "in part or twice"),
+        (IdSource::from(ordered()).or(IdSource::position()), "in part or twice"),
+        (IdSource::cloud_events().or(ordered().into()), "in part or twice"),
+        (function().ordered().into(), "use `from_text_fn`"),
+        (unordered().or(function()).ordered().into(), "use `from_text_fn`"),
+    ] {
+        let refusal = deploy(&billing(), ids).await.unwrap_err();
+        assert!(refusal.contains(reason), "{refusal}");
+    }
+    let text = IdSource::from_text_fn(|message| String::from_utf8(message.payload.clone()));
+    let inbox = billing();
+    deploy(&inbox, IdSource::cloud_events().or(text).ordered())
+        .await
+        .unwrap();
+    let record = inbox.find(MessageId::ordered(17, "order-17").unwrap()).await;
+    assert!(record.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn switch_does_not_end_while_a_copy_could_run_beside_a_retry() {
+    let inbox = billing();
+    let run = async |ids: IdSource| {
+        let consumer = process(&inbox, ids, &["bad-25", "bad-900"]).retention(RETENTION);
+        consumer.attempts(1).run(handle).await
+    };
+    run(unordered()).await.unwrap();
+    deploy(&inbox, ordered().switching_at(20)).await.unwrap();
+    inbox.store().advance_clock(2 * RETENTION);
+
+    let far_ahead = MessageId::new("bad-900").unwrap();
+    let refuses = async || {
+        let refusal = deploy(&inbox, ordered().switched_during(20..30)).await.unwrap_err();
+        assert!(
+            refusal.contains(&far_ahead.to_string()) && refusal.contains("900"),
+            "{refusal}"
+        );
+    };
+    refuses().await;
+    // An operator can still retry a discarded message.
+    assert!(inbox.discard(far_ahead).await.unwrap());
+    refuses().await;
+
+    let counts = run(ordered().switched_during(20..901).into()).await.unwrap();
+    assert_eq!((counts.duplicates, counts.dead), (2, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn id_that_chooses_the_shard_stops_the_switch_before_any_effect() {
+    let orders: Vec<String> = (0..20).map(|number| format!("order-{number}")).collect();
+    let orders: Vec<&str> = orders.iter().map(String::as_str).collect();
+    let by_id: fn(&Message) -> usize = |message| usize::from(message.id.as_bytes()[15] % 2);
+    let by_payload: fn(&Message) -> usize = |message| message.payload.len() % 2;
+    // The consumer notices it also while no message has reached the number.
+    for (first, shard, is_refused) in [(0, by_id, true), (100, by_id, true), (0, by_payload, false)] {
+        let shards = [billing(), billing()];
+        let run = async |ids: IdSource| {
+            let consumer = process(&shards[0], ids, &orders).sharded(shards.to_vec(), shard);
+            consumer.batch(20).run(handle).await
+        };
+        run(unordered()).await.unwrap();
+        let ended = run(ordered().switching_at(first).into()).await;
+        let refusal = ended
+            .err()
+            .filter(|error| error.to_string().contains("chooses the shard"));
+        assert_eq!(refusal.is_some(), is_refused);
+        let effects: usize = shards.iter().map(|inbox| inbox.store().state(Vec::len)).sum();
+        assert_eq!(effects, orders.len());
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,29 +247,35 @@ async fn what_cannot_be_checked_is_a_warning() {
         1
     );
 
-    let without_checkpoints = async {
-        let consumer = Consumer::new(MemoryBroker::new().ids(ordered()), Setup::new().inbox);
-        consumer.until(sleep(SECOND)).run(handle).await.unwrap();
+    let by_a_function = async {
+        let ids = IdSource::from_fn(|message| MessageId::ordered(17, String::from_utf8_lossy(&message.payload)));
+        process(&billing(), ids, &["a", "b"]).run(handle).await.unwrap();
+    };
+    assert_eq!(warnings("returns a UUIDv8", by_a_function).await.len(), 1);
+
+    let inbox = billing();
+    deploy(&inbox, ordered().switching_at(20)).await.unwrap();
+    let end_without_a_retention = async {
+        let consumer = process(&inbox, ordered().switched_during(20..30), &[]);
+        consumer.run(handle).await.unwrap();
     };
     assert_eq!(
-        warnings("cannot check that ordered ids", without_checkpoints)
-            .await
-            .len(),
+        warnings("has lasted long enough", end_without_a_retention).await.len(),
         1
     );
 
-    let with_shards = async {
-        let consumer = process(&billing(), ordered().switching_at(20), &[]);
-        consumer
-            .sharded(vec![billing(), billing()], |_| 0)
-            .run(handle)
-            .await
-            .unwrap();
-    };
-    assert_eq!(warnings("chooses its shard", with_shards).await.len(), 1);
-
     let without_a_consumer = async { drop(identify(ordered(), "17")) };
     assert_eq!(warnings("nothing has checked", without_a_consumer).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ordered_ids_need_the_table_of_checkpoints() {
+    let consumer = Consumer::new(MemoryBroker::new().ids(ordered()), Setup::new().inbox);
+    let refusal = consumer.until(sleep(SECOND)).run(handle).await.unwrap_err();
+    assert!(
+        refusal.to_string().contains("need the table of checkpoints"),
+        "{refusal}"
+    );
 }
 
 /// Runs two processes side by side, which get copies of the same orders. Some ids are used for a second payload. Handlers fail at
@@ -199,11 +286,7 @@ async fn roll_out(inbox: &Billing, versions: [IdSource; 2], orders: &[u32], rand
         let mut copies = [orders, orders].concat();
         copies.sort_by_cached_key(|_| random.below(1_000));
         for order in copies {
-            broker.publish(
-                "orders",
-                &format!("order-{}", order - order % 10 / 9),
-                order.to_string(),
-            );
+            publish(&broker, order);
         }
         let consumer = Consumer::new(broker, inbox.clone())
             .retention(RETENTION)
@@ -228,12 +311,43 @@ async fn roll_out(inbox: &Billing, versions: [IdSource; 2], orders: &[u32], rand
     tokio::join!(run(old, random.millis(600)), later);
 }
 
+/// Does what version 0.1.4 does, which neither reads nor writes the group's setting. Some orders stay dead letters.
+async fn run_released_version(inbox: &Billing, orders: &[u32]) {
+    let (store, group) = (inbox.store(), inbox.group());
+    let replace_row = async |new: Option<&str>| {
+        let read = store.read_checkpoints(group, "ids").await.unwrap();
+        assert!(store.swap_checkpoint(group, read.swap("ids", new)).await.unwrap());
+        read.rows.get("ids").cloned()
+    };
+    let row = replace_row(None).await;
+    let broker = MemoryBroker::new();
+    for order in orders {
+        publish(&broker, *order);
+    }
+    let consumer = Consumer::new(broker, inbox.clone()).compare_payloads().attempts(1);
+    let running = consumer.until(sleep(5 * SECOND)).run(async |tx, message| {
+        write(tx, message);
+        if message.payload.ends_with(b"3") {
+            return Err("test failure".into());
+        }
+        Ok::<_, BoxError>(())
+    });
+    Box::pin(running).await.unwrap();
+    replace_row(row.as_deref()).await;
+}
+
+/// The last two of every ten orders have the same id.
+fn publish(broker: &MemoryBroker, order: u32) {
+    let id = format!("order-{}", order - order % 10 / 9);
+    broker.publish("orders", &id, order.to_string());
+}
+
 #[tokio::test(start_paused = true)]
 async fn rolling_deployments_with_redeliveries_give_each_effect_once() {
     let seeds = std::env::var("INBOX_TEST_SEEDS").map_or(12, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let (inbox, random) = (billing(), Random::new(seed));
-        let orders: Vec<u32> = (0..100).collect();
+        let orders: Vec<u32> = (0..120).collect();
         // Most of these are too low, so that both versions get messages beyond them.
         let first = random.below(70).into();
         let switching = || IdSource::from(ordered().switching_at(first));
@@ -241,8 +355,13 @@ async fn rolling_deployments_with_redeliveries_give_each_effect_once() {
         roll_out(&inbox, [switching(), unordered()], &orders[..40], &random).await;
         roll_out(&inbox, [unordered(), switching()], &orders[..60], &random).await;
         inbox.store().advance_clock(RETENTION);
-        let last = || IdSource::from(ordered().starting_at(first));
+
+        // Rollbacks leave no trace, neither just before the second deployment nor after it.
+        run_released_version(&inbox, &orders[60..80]).await;
+        let end = (90 + random.below(20)).into();
+        let last = || IdSource::from(ordered().switched_during(first..end));
         roll_out(&inbox, [switching(), last()], &orders[60..80], &random).await;
+        run_released_version(&inbox, &orders[60..90]).await;
         roll_out(&inbox, [last(), switching()], &orders[60..], &random).await;
 
         // This ends the leases of crashed processes.

@@ -31,9 +31,10 @@ pub mod timers {
     pub use crate::timer::slot::{Content, Recurrence, Slot, TICK, Version, whole};
 }
 
-/// How ordered ids are derived. Only for the crates of this project.
+/// How ordered ids are derived and noted. Only for the crates of this project.
 #[doc(hidden)]
 pub mod ordered {
+    pub use crate::id_order::{IdOrder, IdOrderRow};
     pub use crate::message::ordered::{number_in, number_of, with_number};
 }
 

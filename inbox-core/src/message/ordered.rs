@@ -22,7 +22,7 @@ impl MessageId {
     ///
     /// **The number must be the same in every copy of the message**, so take it from `text`, and never from a clock. The
     /// result differs from that of [`new`](Self::new), so a message with such a record would be processed again. In a
-    /// consumer, use `IdSource::ordered`, which guards against both mistakes.
+    /// consumer, use `IdSource::ordered` instead, which guards against both mistakes.
     ///
     /// The id is a UUIDv8 with the layout of a UUIDv7. Its first 48 bits are the number. From 2⁴⁷ on, they are 2⁴⁷ plus the
     /// number without its last 17 bits. Its 74 free bits are those of a UUIDv5, whose namespace is `MessageId::new(text)`, and

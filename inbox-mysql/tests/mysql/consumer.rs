@@ -3,10 +3,12 @@
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use inbox_consumer::{Consumer, MemoryBroker};
+use futures_util::FutureExt;
+use inbox_consumer::{Consumer, IdSource, MemoryBroker};
 use inbox_core::{Inbox, PendingState};
 use inbox_mysql::{MySqlInbox, sqlx};
 use sqlx::raw_sql;
+use tokio::sync::oneshot;
 
 use crate::database::{Database, Server, process, write_effect};
 use crate::early_ends::{lose_deadlock, with_accounts};
@@ -82,6 +84,32 @@ async fn handler_that_commits_and_fails_is_the_only_dead_letter_of_its_batch() {
         assert_eq!(dead_letters(&inbox).await, ["2"]);
         assert_eq!(database.counts().await, (6, 5));
         assert_eq!(database.number("SELECT COUNT(DISTINCT id) FROM effects").await, 5);
+    }
+}
+
+/// A second record that stayed unfinished would become another dead letter after a rollback to unordered ids.
+#[tokio::test]
+async fn commit_of_a_handler_during_a_switch_to_ordered_ids_leaves_one_dead_letter() {
+    for database in Database::both(3).await {
+        let inbox = database.inbox().await;
+        let unordered = || IdSource::header("Message-Id");
+        for ids in [unordered().ordered().switching_at(0).into(), unordered()] {
+            let (broker, (stop, stopped)) = (broker(6).ids(ids), oneshot::channel());
+            let consumer = Consumer::new(broker.clone(), inbox.clone()).batch(6).attempts(1);
+            let consumer = consumer.until(stopped.map(drop)).run(async |tx, message| {
+                if message.original_id == "2" {
+                    raw_sql("COMMIT; SELECT * FROM missing").execute(&mut **tx).await?;
+                }
+                write_effect(tx, &message.original_id).await
+            });
+            let watch = async {
+                eventually("the work is done", async || is_done(&broker, 0, &inbox).await).await;
+                let _ = stop.send(());
+            };
+            tokio::join!(Box::pin(consumer), watch).0.unwrap();
+            assert_eq!(dead_letters(&inbox).await, ["2"]);
+            assert_eq!(database.counts().await, (12, 5));
+        }
     }
 }
 

@@ -170,7 +170,7 @@ async fn checkpoint_outlasts_a_switch_to_ordered_ids() {
     purge(&inbox).await;
     server.create_again(json!({})).await;
     server.publish_both(30..40).await;
-    let counts = run(consumer(ordered().starting_at(20)).await).await;
+    let counts = run(consumer(ordered().switched_during(20..35)).await).await;
     assert_eq!((counts.skipped, counts.processed), (30, 10));
     assert_orders(&inbox, 0..40);
 }

@@ -21,6 +21,7 @@ mod language;
 mod migration;
 mod moved;
 mod optimistic;
+mod ordered_ids;
 mod outages;
 mod pending;
 mod places;

@@ -1,0 +1,142 @@
+//! `inbox forget`
+
+use inbox::for_consumers::ordered::{IdOrder, IdOrderRow, number_of};
+use inbox::{ErrorKind, Inbox, MessageId};
+use serde_json::json;
+
+use super::checkpoints;
+use crate::args::{Id, OneMessage};
+use crate::failure::{Failure, Result, code};
+use crate::session::{Session, Store, form_in, has_checkpoints, note};
+use crate::text::{clean, echo};
+
+pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id: typed }: &OneMessage) -> Result<()> {
+    let name = echo(&typed.text);
+    refuse_guess(session, typed).await?;
+    let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(form_in(inbox, typed).await?).await?.is_some());
+    let (inbox, had_record) = match session.inbox_with(typed, is_known).await? {
+        Some(inbox) => (inbox, true),
+        None => (inbox_without_record(session, typed).await?, false),
+    };
+    let id = form_in(&inbox, typed).await?;
+    if !inbox.forget(id).await? && had_record {
+        return Err(Failure::new(
+            code::FAILED,
+            format!(
+                "the message {name} still needs work; retry or discard it first; `{}` shows why",
+                session.suggest.in_group(inbox.group(), &format!("show {id}"))
+            ),
+        ));
+    }
+    forget_other_form(session, &inbox, typed, id, had_record).await?;
+    let group = inbox.group().as_str();
+    tracing::info!(group = %clean(group), change = "forget", message_ids = ?[id.as_uuid()], had_record, "an operator deleted a record");
+    if may_be_skipped(&inbox, id).await? {
+        let problem = "this user may not change the checkpoints, so they may still skip a replay of the message";
+        let remedy = session.suggest.in_group(inbox.group(), &format!("forget {id}"));
+        let text = format!("{problem}; run `{remedy}` as a user who may");
+        if !had_record {
+            return Err(Failure::new(code::FAILED, text));
+        }
+        note(&text);
+    }
+    let result = if had_record {
+        "forgotten"
+    } else {
+        "has no record, and no checkpoint skips it now"
+    };
+    session.print(
+        &json!({"id": id.to_string(), "group": group, "result": "forgotten", "had_record": had_record}),
+        &format!(
+            "{name}: {result}. If it is delivered again, {} will process it again.",
+            clean(group)
+        ),
+    )
+}
+
+/// Forgetting the wrong message would repeat its effect, so this command does not guess.
+async fn refuse_guess<S: Store>(session: &Session<S>, typed: &Id) -> Result<()> {
+    let similar = session.resolve(typed).await?.id;
+    if similar == typed.id || Some(similar) == typed.ordered() {
+        return Ok(());
+    }
+    Err(Failure::not_found(format!(
+        "no message has exactly the id {}; if you mean the one that `{}` shows, run `{}`",
+        echo(&typed.text),
+        session.suggest.command(&format!("show {similar}")),
+        session.suggest.command(&format!("forget {similar}"))
+    )))
+}
+
+/// A message from a switch to ordered ids has two records. Forgets the second one, or says how.
+async fn forget_other_form<S: Store>(
+    session: &Session<S>,
+    inbox: &Inbox<S>,
+    typed: &Id,
+    forgotten: MessageId,
+    had_record: bool,
+) -> Result<()> {
+    let Some(ordered) = typed.ordered() else {
+        if may_have_second_record(order_of_ids(inbox).await, forgotten) {
+            note(
+                "this group has switched to ordered ids, so the message may have a second record, by which it is still \
+                 skipped; also forget the id that `inbox show` now finds for its producer's id, or publish it again if its id \
+                 is a position",
+            );
+        }
+        return Ok(());
+    };
+    let other = if forgotten == ordered { typed.id } else { ordered };
+    if inbox.find(other).await?.is_some() {
+        inbox.forget(other).await?;
+    } else if !had_record && order_of_ids(inbox).await != IdOrder::Unordered {
+        let remedy = session.suggest.in_group(inbox.group(), &format!("forget {ordered}"));
+        note(&format!("this group has ordered ids, so also run `{remedy}`"));
+    }
+    Ok(())
+}
+
+fn may_have_second_record(order: IdOrder, id: MessageId) -> bool {
+    match order {
+        IdOrder::Unordered => false,
+        IdOrder::Switching { .. } => true,
+        // An id can keep less than its whole number, and an unordered one keeps none.
+        IdOrder::Ordered { first, end } => first < end && number_of(id).is_none_or(|number| number < end),
+    }
+}
+
+/// Returns what the group's consumers have noted, if this user can read it.
+async fn order_of_ids<S: Store>(inbox: &Inbox<S>) -> IdOrder {
+    let Some(store) = inbox.store().checkpoints() else {
+        return IdOrder::Unordered;
+    };
+    let read = store.read_checkpoints(inbox.group(), IdOrderRow::NAME).await;
+    let row = read.and_then(|read| IdOrderRow::among(&read));
+    row.map_or(IdOrder::Unordered, |row| row.order)
+}
+
+/// Returns the chosen group if it has checkpoints. They hold no ids, so nothing tells which group has processed the message.
+async fn inbox_without_record<S: Store>(session: &Session<S>, id: &Id) -> Result<Inbox<S>> {
+    let name = echo(&id.text);
+    for inbox in session.inboxes().await? {
+        if has_checkpoints(&inbox).await? {
+            return session.group.as_ref().map(|_| inbox).ok_or_else(|| {
+                Failure::not_found(format!(
+                    "no group has a record of the message {name}; if it was purged, checkpoints still skip a replay; to \
+                     change that, name the group with --group"
+                ))
+            });
+        }
+    }
+    Err(Failure::not_found(format!("no group has processed the message {name}")))
+}
+
+/// Finds out whether [`Inbox::forget`] has lacked a privilege for the checkpoints, which it only logs.
+async fn may_be_skipped<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<bool> {
+    match checkpoints::read(inbox).await {
+        Ok(table) if table.checkpoints().is_ok_and(|all| all.is_empty()) => Ok(false),
+        // A consumer removes the mark when it has processed the message again.
+        Ok(table) => Ok(!table.forgotten().await?.contains(&id) && inbox.find(id).await?.is_none()),
+        Err(error) => Ok(error.kind() == ErrorKind::Denied),
+    }
+}
