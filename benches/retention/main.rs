@@ -14,6 +14,7 @@ mod databases;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod load;
+mod ticks;
 mod turns;
 
 use std::future::pending;
@@ -25,6 +26,7 @@ use tokio::time::sleep;
 
 use self::databases::{Database, MariaDb, Postgres, Sqlite, Table};
 use self::load::{Endless, Ids};
+use self::ticks::Ticks;
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
 
@@ -129,7 +131,6 @@ async fn compare(database: &impl Database, ids: Ids, arguments: &Arguments) -> R
         rates.push((purger, run(database, ids, purger, long).await?));
     }
     empty.extend(on_empty_tables(database, ids).await?);
-    println!("empty tables: {empty:.0?}/s");
     empty.sort_by(f64::total_cmp);
     let empty = f64::midpoint(empty[EMPTY_RUNS - 1], empty[EMPTY_RUNS]);
     for (purger, rate) in rates {
@@ -159,10 +160,13 @@ async fn only_purge(database: &impl Database, ids: Ids, purgers: &[Purger], reco
 }
 
 async fn on_empty_tables(database: &impl Database, ids: Ids) -> Result<Vec<f64>> {
+    let began = Ticks::now();
     let mut rates = Vec::new();
     for _ in 0..EMPTY_RUNS {
         rates.push(run(database, ids, None, briefly).await?);
     }
+    let stolen = Ticks::now().percent_stolen_since(began);
+    println!("empty tables: {rates:.0?}/s   stolen: {stolen}%");
     Ok(rates)
 }
 
@@ -241,10 +245,11 @@ async fn observe<S: Upkeep>(table: &Table<S>, counts: &LiveCounts, arguments: &A
         sleep(PERIOD).await;
         let now = Reading::of(counts);
         println!(
-            "{:>5} s {:>10} messages {:>8.0}/s   oldest record: {} s",
+            "{:>5} s {:>10} messages {:>8.0}/s   stolen: {:>2}%   oldest record: {} s",
             (now.at - began.at).as_secs(),
             now.messages,
             now.rate_since(last)?,
+            now.ticks.percent_stolen_since(last.ticks),
             table
                 .inbox
                 .store()
@@ -262,6 +267,7 @@ async fn observe<S: Upkeep>(table: &Table<S>, counts: &LiveCounts, arguments: &A
 struct Reading {
     at: Instant,
     messages: u64,
+    ticks: Ticks,
 }
 
 impl Reading {
@@ -269,6 +275,7 @@ impl Reading {
         Self {
             at: Instant::now(),
             messages: counts.get().processed,
+            ticks: Ticks::now(),
         }
     }
 
