@@ -27,7 +27,8 @@ use crate::brake::{Brake, Target};
 use crate::ledgers::{Ledger, MySql, Postgres, Redis, Result, Sqlite};
 use crate::run::Run;
 
-const TIME_AT_FULL_SPEED: Duration = Duration::from_secs(4);
+/// The takes of a relay need a few seconds to grow.
+const TIME_AT_FULL_SPEED: Duration = Duration::from_secs(20);
 
 #[derive(Parser)]
 struct Arguments {
@@ -37,7 +38,7 @@ struct Arguments {
     /// The share of the time in which the slow server runs.
     #[arg(long, default_value_t = 0.1, value_parser = parse_share)]
     share: f64,
-    /// How long the server is slow. Half of that without progress is a stall. By default, that is as long as a lease.
+    /// How long the server is slow. A fifth of that without progress is a stall.
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     time: Duration,
     /// Makes this process a brake.
@@ -134,7 +135,7 @@ fn compare(ledger: &impl Ledger, target: Target, arguments: &Arguments) -> Resul
             full.longest_gap.as_secs_f64(),
             slow.longest_gap.as_secs_f64(),
         );
-        if slow.longest_gap > arguments.time / 2 {
+        if slow.longest_gap > arguments.time / 5 {
             stalled.push(slow.name);
         }
     }

@@ -19,8 +19,14 @@ const STEPS: usize = 10;
 /// The time between two sweeps after the last key, and while there are other messages to take.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// A take waits for its sweep and holds locks meanwhile. So a sweep begins no further step after this time.
+const BUDGET: Duration = Duration::from_millis(500);
+
+/// After a slow sweep, the time until the next is this many times as long.
+const REST: u32 = 20;
+
 struct LastSweep {
-    ended_at: Instant,
+    next_at: Instant,
     /// `None` if it reached the last key.
     key: Option<Vec<u8>>,
 }
@@ -30,7 +36,7 @@ pub(crate) struct Sweeps(Mutex<HashMap<ConsumerGroup, LastSweep>>);
 
 impl Sweeps {
     pub(crate) fn is_due(&self, group: &ConsumerGroup, is_idle: bool) -> bool {
-        let is_due = |last: &LastSweep| (is_idle && last.key.is_some()) || last.ended_at.elapsed() >= INTERVAL;
+        let is_due = |last: &LastSweep| (is_idle && last.key.is_some()) || last.next_at <= Instant::now();
         self.0.lock().get(group).is_none_or(is_due)
     }
 
@@ -38,6 +44,7 @@ impl Sweeps {
     pub(crate) async fn run(&self, tx: &mut MySqlTx, sql: &Statements, group: &ConsumerGroup) -> Result<bool> {
         let mut key = self.0.lock().get(group).and_then(|last| last.key.clone());
         let mut locks = Vec::new();
+        let began = Instant::now();
         for _ in 0..STEPS {
             let step = sql.queue.of_next_keys(group, key.as_deref(), ROWS_PER_STEP);
             let entries = Entry::select(tx, vec![step]).await?;
@@ -50,15 +57,17 @@ impl Sweeps {
             key = entries
                 .get(ROWS_PER_STEP - 1)
                 .and_then(|last| last.ordering_key.clone());
-            if key.is_none() {
+            if key.is_none() || began.elapsed() >= BUDGET {
                 break;
             }
         }
         let wrong: Vec<_> = tx.script(locks).await?.ids()?;
         tx.script(for_ids(&wrong, |ids| sql.queue.set_behind(group, ids, false)))
             .await?;
-        let ended_at = Instant::now();
-        self.0.lock().insert(group.clone(), LastSweep { ended_at, key });
+        let took = began.elapsed();
+        let rest = if took >= BUDGET { took * REST } else { INTERVAL };
+        let next_at = Instant::now() + rest;
+        self.0.lock().insert(group.clone(), LastSweep { next_at, key });
         Ok(!wrong.is_empty())
     }
 }

@@ -61,7 +61,8 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
 
     /// Works on up to this many batches at the same time. The default is 2.
     ///
-    /// The relay takes as many more in advance, and up to five times as many while the broker confirms quickly.
+    /// The relay takes as many more in advance, and up to five times as many while the broker confirms quickly. It
+    /// begins with a few messages, and takes more only while the store answers in time.
     pub fn concurrency(mut self, batches: usize) -> Self {
         self.consumer = self.consumer.concurrency(batches);
         self

@@ -179,6 +179,22 @@ async fn relay_gets_large_takes_unless_its_broker_is_slow() {
     }
 }
 
+/// Returns the longest time in the next five minutes in which the broker gets no message.
+async fn longest_pause(broker: &Scripted) -> Duration {
+    let (mut longest, mut pause) = (Duration::ZERO, Duration::ZERO);
+    for _ in 0..300 {
+        let before = broker.ids().len();
+        sleep(SECOND).await;
+        pause = if broker.ids().len() == before {
+            pause + SECOND
+        } else {
+            Duration::ZERO
+        };
+        longest = longest.max(pause);
+    }
+    longest
+}
+
 #[tokio::test(start_paused = true)]
 async fn takes_shrink_until_a_slow_store_answers_in_time_and_grow_when_it_recovers() {
     let outbox = outbox_with((0..3_000).map(|n| event(n.to_string()))).await;
@@ -193,4 +209,20 @@ async fn takes_shrink_until_a_slow_store_answers_in_time_and_grow_when_it_recove
     assert_eq!(broker.ids().len(), 3_000);
     assert!(largest_take(store) >= 500);
     relay.abort();
+}
+
+/// A take has 15 s. The store is slow from the start, or becomes so while the takes are large.
+#[tokio::test(start_paused = true)]
+async fn slow_store_costs_a_relay_at_most_one_time_limit() {
+    for (time_per_message, longest) in [(SECOND / 5, 5 * SECOND), (SECOND / 1_000, 20 * SECOND)] {
+        let outbox = outbox_with((0..6_000).map(|n| event(n.to_string()))).await;
+        let (store, broker) = (outbox.inbox().store(), Scripted::new(|_, _| Answer::Confirms));
+        *store.time_per_message.lock().unwrap() = time_per_message;
+        let relay = tokio::spawn(outbox.relay(broker.clone()).run());
+        sleep(SECOND).await;
+        *store.time_per_message.lock().unwrap() = SECOND / 5;
+        let pause = longest_pause(&broker).await;
+        assert!(pause <= longest, "{pause:?} after {time_per_message:?}");
+        relay.abort();
+    }
 }

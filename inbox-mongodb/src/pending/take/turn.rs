@@ -11,10 +11,11 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use inbox_core::{ConsumerGroup, ErrorKind, Result};
 use mongodb::bson::{DateTime, doc};
 use mongodb::options::{ReadConcern, WriteConcern};
+use tokio::time::sleep;
 
 use super::candidates::now_if_due;
 use crate::error::During;
@@ -30,12 +31,16 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const FIRST_PAUSE: Duration = Duration::from_millis(40);
 /// While the turn is rarely free, more takes get no more messages, and their tries only cost the server time.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// On a slow server, a pause also lasts this many times as long as the try. That leaves the server to the take whose turn it is.
+const REST: u32 = 2;
 
 pub(super) struct Turn<'g> {
     group: &'g ConsumerGroup,
     tx: MongoTx,
     /// The server's time just before the turn, when a message was due.
     pub(super) began: DateTime,
+    /// When that time was read.
+    read_at: Instant,
     /// The first slot that it does not have.
     next_slot: i64,
 }
@@ -51,8 +56,10 @@ impl<'g> Turn<'g> {
         let mut options = store.0.transaction.clone();
         (options.read_concern, options.write_concern) = (Some(ReadConcern::local()), Some(WriteConcern::nodes(1)));
         while let Some(began) = now_if_due(store, group).await? {
+            let read_at = Instant::now();
             let mut turn = Self {
                 group,
+                read_at,
                 tx: MongoTx::begin(store, options.clone()).await?,
                 began,
                 next_slot: slot_of(began),
@@ -64,10 +71,11 @@ impl<'g> Turn<'g> {
             if error.kind() != ErrorKind::Conflict {
                 return Err(error);
             }
+            let rest = read_at.elapsed() * REST;
+            join(pauses.next(), sleep(rest.min(PATIENCE))).await;
             if Instant::now() >= end {
                 break;
             }
-            pauses.next().await;
         }
         Ok(None)
     }
@@ -75,10 +83,9 @@ impl<'g> Turn<'g> {
     /// Keeps the turn until `take` has ended.
     pub(super) async fn run<T>(mut self, take: impl Future<Output = T>) -> T {
         let keep = async {
-            let start = Instant::now();
             loop {
-                tokio::time::sleep(SLOT / 4).await;
-                if self.extend(later(self.began, start.elapsed())).await.is_err() {
+                sleep(SLOT / 4).await;
+                if self.extend(later(self.began, self.read_at.elapsed())).await.is_err() {
                     // Without its turn, a take only risks a conflict.
                     return pending().await;
                 }
