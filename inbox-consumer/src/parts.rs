@@ -95,7 +95,7 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
         let shutdown = CancellationToken::new();
         let shard = |inbox: Inbox<S>| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
-            ceiling: Ceiling::new(&options, inbox.store().longest_wait()),
+            ceiling: Ceiling::new(&options),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             throttle: Throttle::new(&options),

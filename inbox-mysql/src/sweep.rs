@@ -22,8 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// A take waits for its sweep and holds locks meanwhile. So a sweep begins no further step after this time.
 const BUDGET: Duration = Duration::from_millis(500);
 
-/// After a slow sweep, the time until the next is this many times as long.
-const REST: u32 = 20;
+/// It replaces the interval after such a slow sweep.
+const REST: Duration = Duration::from_secs(20);
 
 struct LastSweep {
     next_at: Instant,
@@ -64,8 +64,7 @@ impl Sweeps {
         let wrong: Vec<_> = tx.script(locks).await?.ids()?;
         tx.script(for_ids(&wrong, |ids| sql.queue.set_behind(group, ids, false)))
             .await?;
-        let took = began.elapsed();
-        let rest = if took >= BUDGET { took * REST } else { INTERVAL };
+        let rest = if began.elapsed() >= BUDGET { REST } else { INTERVAL };
         let next_at = Instant::now() + rest;
         self.0.lock().insert(group.clone(), LastSweep { next_at, key });
         Ok(!wrong.is_empty())

@@ -214,7 +214,7 @@ async fn takes_shrink_until_a_slow_store_answers_in_time_and_grow_when_it_recove
 /// A take has 15 s. The store is slow from the start, or becomes so while the takes are large.
 #[tokio::test(start_paused = true)]
 async fn slow_store_costs_a_relay_at_most_one_time_limit() {
-    for (time_per_message, longest) in [(SECOND / 5, 5 * SECOND), (SECOND / 1_000, 20 * SECOND)] {
+    for (time_per_message, longest) in [(SECOND / 5, 7 * SECOND), (SECOND / 1_000, 20 * SECOND)] {
         let outbox = outbox_with((0..6_000).map(|n| event(n.to_string()))).await;
         let (store, broker) = (outbox.inbox().store(), Scripted::new(|_, _| Answer::Confirms));
         *store.time_per_message.lock().unwrap() = time_per_message;

@@ -79,7 +79,7 @@ async fn request<S: Transactions>(shard: &Shard<S>, mut take: Take) -> Result<Ve
     let began = Instant::now();
     let answer = for_consumers::answer(inbox, request).await;
     match &answer {
-        Ok(messages) => shard.ceiling.answered(take.limit, messages.len(), began.elapsed()),
+        Ok(messages) => shard.ceiling.answered(messages.len(), began.elapsed()),
         Err(_) => shard.ceiling.failed(take.limit, began.elapsed()),
     }
     answer

@@ -71,11 +71,12 @@ impl<'g> Turn<'g> {
             if error.kind() != ErrorKind::Conflict {
                 return Err(error);
             }
-            let rest = read_at.elapsed() * REST;
-            join(pauses.next(), sleep(rest.min(PATIENCE))).await;
-            if Instant::now() >= end {
+            let left = end.saturating_duration_since(Instant::now());
+            if left.is_zero() {
                 break;
             }
+            let rest = left.min(read_at.elapsed() * REST);
+            join(pauses.next(), sleep(rest)).await;
         }
         Ok(None)
     }
