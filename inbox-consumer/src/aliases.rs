@@ -7,14 +7,14 @@ use inbox_core::{Claim, Delivery, Fingerprint, MessageId, Result};
 pub(crate) struct Aliases {
     /// Without the [fallback](crate::IdSource::or), it becomes a dead letter with this id.
     pub(crate) position: Option<MessageId>,
-    /// If the message is part of the group's [switch](crate::OrderedIds::switching_at) to ordered ids.
-    pub(crate) unordered: Option<MessageId>,
+    /// If the message is part of the group's [switch](crate::OrderedIds::switching_at) to ordered ids, its id of the other kind.
+    pub(crate) other_form: Option<MessageId>,
 }
 
 impl Aliases {
     pub(crate) const NONE: Self = Self {
         position: None,
-        unordered: None,
+        other_form: None,
     };
 
     pub(crate) fn count(self) -> usize {
@@ -23,11 +23,11 @@ impl Aliases {
 
     /// Returns what the other process claims, if it has the same `fingerprint`.
     pub(crate) fn deliveries(self, fingerprint: Option<Fingerprint>) -> impl Iterator<Item = Delivery> {
-        let unordered = self.unordered.map(|id| match fingerprint {
+        let other_form = self.other_form.map(|id| match fingerprint {
             Some(fingerprint) => Delivery::new(id).with_fingerprint(fingerprint),
             None => Delivery::new(id),
         });
-        self.position.map(Delivery::new).into_iter().chain(unordered)
+        self.position.map(Delivery::new).into_iter().chain(other_form)
     }
 }
 

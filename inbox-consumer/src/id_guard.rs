@@ -7,7 +7,7 @@
 //! | --- | --- | --- | --- |
 //! | unordered | starts | begins the switch | starts if the group is new |
 //! | switching | ends the switch | begins it again if its first number differs | starts after a retention, with the same one |
-//! | ordered | is refused | starts with the same first number | starts with the same numbers, or a later end |
+//! | ordered | is refused | starts with the same first number | starts with the same numbers, or notes a later end |
 
 use inbox_core::for_consumers::ordered::{IdOrder, IdOrderRow};
 use inbox_core::for_consumers::{CheckpointTable, answer};
@@ -21,7 +21,8 @@ use crate::retention::Retention;
 use crate::rows;
 
 const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.switched_during(..)` one retention later. If \
-                             this is a new shard of an ordered group, copy the row `ids` of the checkpoints with its records";
+                             the group has had ordered ids and has lost its checkpoints, use its former first number, or \
+                             else 0. If this is a new shard of an ordered group, copy the row `ids` of the checkpoints";
 
 /// How many pending messages are read at once.
 const PAGE: u32 = 1_000;
@@ -78,7 +79,8 @@ async fn check_unordered<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
     match IdOrderRow::among(&read)?.order {
         IdOrder::Unordered => Ok(()),
         IdOrder::Switching { .. } => {
-            tracing::warn!(%group, "this consumer has unordered ids, so the group's switch to ordered ones has to begin again");
+            tracing::warn!(%group, "this consumer has unordered ids, so the group's switch to ordered ones has to begin again; finish the \
+                 pending messages, because a late copy of one with an ordered id would run too");
             note(inbox, &read, IdOrder::Unordered).await
         }
         IdOrder::Ordered { first, end } => Err(other_ids(inbox, first, end)),
@@ -100,23 +102,19 @@ async fn check_ordered<S: Transactions>(
     let own = ids.order();
     match (IdOrderRow::among(&read)?.order, own) {
         (noted, own) if noted == own => return Ok(()),
-        (IdOrder::Ordered { first, end }, own) => {
-            let has_fewer_second_records = first < end && !own.records_twice(end - 1);
-            if own.first() != Some(first) || has_fewer_second_records {
-                return Err(other_ids(inbox, first, end));
+        (IdOrder::Ordered { first, end }, _) if own.first() != Some(first) => return Err(other_ids(inbox, first, end)),
+        (IdOrder::Ordered { .. }, IdOrder::Switching { .. }) => return Ok(()),
+        (IdOrder::Ordered { first, end: noted }, IdOrder::Ordered { end, .. }) => {
+            if end < noted {
+                return Err(other_ids(inbox, first, noted));
             }
-            return Ok(());
+            end_switch(inbox, ids, end).await?;
         }
         (IdOrder::Unordered, IdOrder::Ordered { .. }) => check_that_it_is_new(inbox, own, retention).await?,
         (IdOrder::Switching { first }, IdOrder::Ordered { end, .. }) => {
             check_numbers(inbox, first, own)?;
             check_age_of_switch(inbox, &read, first, retention)?;
-            check_pending_messages(inbox, ids, end).await?;
-            tracing::warn!(
-                group = %inbox.group(), first, end,
-                "the group ends its switch to ordered ids; before messages reach the end of that range, all its processes \
-                 need ordered ids, and must not return to version 0.1.4 or earlier"
-            );
+            end_switch(inbox, ids, end).await?;
         }
         _ => tracing::warn!(
             group = %inbox.group(), first = own.first(),
@@ -237,6 +235,17 @@ fn check_age_of_switch<S: Transactions>(
             Ok(())
         }
     }
+}
+
+async fn end_switch<S: Transactions>(inbox: &Inbox<S>, ids: &OrderedIds, end: u64) -> Result<()> {
+    check_pending_messages(inbox, ids, end).await?;
+    // A released version leaves no trace in the row.
+    tracing::warn!(
+        group = %inbox.group(), end,
+        "the group ends its switch to ordered ids; version 0.1.4 and earlier must get no message from this number on. If \
+         one has had such a message within the retention, return to `switching_at` until no copy of it can come"
+    );
+    Ok(())
 }
 
 /// The record of a pending message outlasts the retention. Its copy would not see it, and so run beside its retry.

@@ -24,7 +24,11 @@ pub(crate) fn shard_of(select: Option<&Selector<usize>>, shards: usize, message:
 
 /// Fails if a switch to ordered ids would move a message to another shard, which does not have its record.
 pub(crate) fn check_switch<R>(select: Option<&Selector<usize>>, shards: usize, fetched: &Fetched<R>) -> Result<()> {
-    let Some(other_id) = fetched.other_form.filter(|_| shards > 1) else {
+    let Some(other_id) = fetched
+        .aliases
+        .other_form
+        .filter(|_| fetched.is_switching && shards > 1)
+    else {
         return Ok(());
     };
     let own = &fetched.message;

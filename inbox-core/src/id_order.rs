@@ -13,7 +13,7 @@ const TICK: Duration = Duration::from_millis(1);
 pub enum IdOrder {
     /// None.
     Unordered,
-    /// All from a number on. Each has a second record under its unordered id.
+    /// All from a number on. Each message with a number has a second record, under its id of the other kind.
     Switching {
         /// The lowest number with an ordered id.
         first: u64,
@@ -45,7 +45,7 @@ impl IdOrder {
     pub fn records_twice(self, number: u64) -> bool {
         match self {
             Self::Unordered => false,
-            Self::Switching { first } => first <= number,
+            Self::Switching { .. } => true,
             Self::Ordered { first, end } => (first..end).contains(&number),
         }
     }

@@ -1,6 +1,6 @@
 //! [`Fetched`]: one delivery of a message.
 
-use inbox_core::{Error, Message, MessageId};
+use inbox_core::{Error, Message};
 
 use super::log::LogPosition;
 #[cfg(doc)]
@@ -32,8 +32,8 @@ pub struct Fetched<R> {
     /// numbers, they have to read the log wherever they have acknowledged nothing.
     pub number: Option<u64>,
     pub(crate) aliases: Aliases,
-    /// While the group switches to ordered ids, the message's id of the other kind.
-    pub(crate) other_form: Option<MessageId>,
+    /// Whether its id is from the first deployment of a switch to ordered ids.
+    pub(crate) is_switching: bool,
 }
 
 impl<R> Fetched<R> {
@@ -49,7 +49,7 @@ impl<R> Fetched<R> {
             position: None,
             number: None,
             aliases: Aliases::NONE,
-            other_form: None,
+            is_switching: false,
         }
     }
 }

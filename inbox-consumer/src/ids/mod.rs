@@ -159,10 +159,10 @@ impl IdSource {
         let has_position = message.published_at.is_some() && !message.origin.is_empty();
         let position = (found.is_fallback && has_position).then(|| position(message));
         fetched.aliases = Aliases {
-            position: position.filter(|id| *id != found.id && Some(*id) != found.unordered),
-            unordered: found.unordered,
+            position: position.filter(|id| *id != found.id && Some(*id) != found.other_form),
+            other_form: found.other_form,
         };
-        fetched.other_form = found.other_form;
+        fetched.is_switching = found.is_switching;
         message.id = found.id;
         message.original_id = found.text;
         fetched
@@ -219,10 +219,9 @@ struct Found {
     is_fallback: bool,
     /// The time that is part of an id by position.
     position_millis: Option<u64>,
-    /// See [`Aliases::unordered`].
-    unordered: Option<MessageId>,
-    /// See [`Fetched::other_form`].
+    /// See [`Aliases::other_form`].
     other_form: Option<MessageId>,
+    is_switching: bool,
 }
 
 impl From<(MessageId, String)> for Found {
@@ -232,8 +231,8 @@ impl From<(MessageId, String)> for Found {
             text,
             is_fallback: false,
             position_millis: None,
-            unordered: None,
             other_form: None,
+            is_switching: false,
         }
     }
 }

@@ -101,8 +101,8 @@ impl IdSource {
 }
 
 impl OrderedIds {
-    /// The first of two deployments. Messages whose number is below `first` keep their ids. The others get ordered ids, and
-    /// a second record under the unordered one, which processes without this setting recognize.
+    /// The first of two deployments. Messages whose number is below `first` keep their ids. The others get ordered ids. All
+    /// are recorded under both kinds of id, so this consumer agrees with a process that has any other setting.
     ///
     /// **Choose a constant that messages reach only after the deployment.** Otherwise, the second record still prevents a
     /// second effect. But checkpoints no longer recognize their log, and after a restore, follow-ups get other ids.
@@ -112,7 +112,7 @@ impl OrderedIds {
     }
 
     /// The second deployment, after which only the messages with these `numbers` have a second record. It replaces
-    /// [`switching_at`](Self::switching_at) once the group has had that for one [retention](crate::Consumer::retention).
+    /// [`switching_at`](Self::switching_at) once all processes have had that for one [retention](crate::Consumer::retention).
     ///
     /// The range begins at the same number. **Let it end at a constant that messages reach only after this deployment.** Then
     /// it includes whatever a process without ordered ids has recorded, for example during a rollback.
@@ -153,16 +153,14 @@ impl OrderedIds {
             return Ok(found);
         };
         let unordered = found.id;
+        let records_twice = self.order.records_twice(number);
+        found.is_switching = matches!(self.order, IdOrder::Switching { .. });
         if !self.order.applies_to(number) {
-            let is_switching = matches!(self.order, IdOrder::Switching { .. });
-            found.other_form = is_switching.then(|| with_number(unordered, number));
+            found.other_form = records_twice.then(|| with_number(unordered, number));
             return Ok(found);
         }
-        if self.order.records_twice(number) {
-            found.unordered = Some(unordered);
-            found.other_form = Some(unordered);
-        }
         found.id = with_number(unordered, number);
+        found.other_form = records_twice.then_some(unordered);
         if found.position_millis.is_some() {
             found.text = found.id.to_string();
         }

@@ -171,7 +171,7 @@ fn separate<T>(job: &mut Job<T>) -> Result<(), Error> {
     let message = &mut job.pending.message;
     let fingerprint = Fingerprint::of(&message.payload);
     message.id = separate_id(message.id, fingerprint)?;
-    if let Some(id) = &mut job.aliases.unordered {
+    if let Some(id) = &mut job.aliases.other_form {
         *id = separate_id(*id, fingerprint)?;
     }
     Ok(())

@@ -132,11 +132,31 @@ async fn start_says_why_it_cannot_switch() {
         unordered(),
         ordered().into(),
         ordered().switching_at(21).into(),
-        switched(20..29),
+        switched(20..30),
     ] {
-        refuses(ids, "must end with `.ordered().switched_during(20..30)`").await;
+        refuses(ids, "must end with `.ordered().switched_during(20..31)`").await;
     }
     assert_eq!(inbox.store().state(Clone::clone), ["order-17"]);
+}
+
+/// The group's setting is lost, as in a restore without the checkpoints.
+#[tokio::test(start_paused = true)]
+async fn switch_recognizes_ordered_records_whatever_its_number() {
+    let inbox = billing();
+    deploy(&inbox, ordered()).await.unwrap();
+    replace_row(&inbox, None).await;
+    let refusal = deploy(&inbox, ordered()).await.unwrap_err();
+    assert!(refusal.contains("has lost its checkpoints"), "{refusal}");
+    deploy(&inbox, ordered().switching_at(1_000)).await.unwrap();
+    assert_eq!(inbox.store().state(Clone::clone), ["order-17"]);
+}
+
+/// Changes the group's setting, and returns the one before.
+async fn replace_row(inbox: &Billing, new: Option<&str>) -> Option<String> {
+    let (store, group) = (inbox.store(), inbox.group());
+    let read = store.read_checkpoints(group, "ids").await.unwrap();
+    assert!(store.swap_checkpoint(group, read.swap("ids", new)).await.unwrap());
+    read.rows.get("ids").cloned()
 }
 
 /// A later change of such a source would give other ids, and look the same to a start.
@@ -313,13 +333,7 @@ async fn roll_out(inbox: &Billing, versions: [IdSource; 2], orders: &[u32], rand
 
 /// Does what version 0.1.4 does, which neither reads nor writes the group's setting. Some orders stay dead letters.
 async fn run_released_version(inbox: &Billing, orders: &[u32]) {
-    let (store, group) = (inbox.store(), inbox.group());
-    let replace_row = async |new: Option<&str>| {
-        let read = store.read_checkpoints(group, "ids").await.unwrap();
-        assert!(store.swap_checkpoint(group, read.swap("ids", new)).await.unwrap());
-        read.rows.get("ids").cloned()
-    };
-    let row = replace_row(None).await;
+    let row = replace_row(inbox, None).await;
     let broker = MemoryBroker::new();
     for order in orders {
         publish(&broker, *order);
@@ -333,7 +347,7 @@ async fn run_released_version(inbox: &Billing, orders: &[u32]) {
         Ok::<_, BoxError>(())
     });
     Box::pin(running).await.unwrap();
-    replace_row(row.as_deref()).await;
+    replace_row(inbox, row.as_deref()).await;
 }
 
 /// The last two of every ten orders have the same id.
