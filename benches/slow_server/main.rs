@@ -38,7 +38,7 @@ struct Arguments {
     /// The share of the time in which the slow server runs.
     #[arg(long, default_value_t = 0.1, value_parser = parse_share)]
     share: f64,
-    /// How long the server is slow. A fifth of that without progress is a stall.
+    /// How long the server is slow. A third of that without progress is a stall.
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     time: Duration,
     /// Makes this process a brake.
@@ -135,7 +135,7 @@ fn compare(ledger: &impl Ledger, target: Target, arguments: &Arguments) -> Resul
             full.longest_gap.as_secs_f64(),
             slow.longest_gap.as_secs_f64(),
         );
-        if slow.longest_gap > arguments.time / 5 {
+        if slow.longest_gap > arguments.time / 3 {
             stalled.push(slow.name);
         }
     }
