@@ -4,15 +4,14 @@ use std::io::{IsTerminal, stdout};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use console::style;
-use inbox::{ErrorKind, Health, Inbox, Severity};
+use inbox::{ErrorKind, Health, Severity};
 use serde_json::json;
 
-use super::checkpoints;
 use crate::args::Purge;
 use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result, code};
 use crate::progress::Progress;
-use crate::session::{Session, Store, note, print, print_json};
+use crate::session::{Session, Store, print, print_json};
 use crate::text::{clean, clean_lines, count, duration, in_words, time};
 
 /// Brokers often keep messages for this long, so a shorter age may be a slip, such as `6m` for months.
