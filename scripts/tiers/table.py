@@ -193,6 +193,7 @@ PARTS: dict[str, list[Row]] = {
         release(CI, "version dependencies api old-examples"),
         release(ALL, "docs oldest-rust"),
         Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
+        Command(ALL, "scripts/check-release oldest-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
     ],
 }
 

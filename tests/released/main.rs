@@ -1,7 +1,7 @@
 //! Compares today's programs with those of a released commit, and runs both side by side.
 //!
-//! `scripts/check-release old-programs` builds the programs and runs these tests for each released commit but the oldest,
-//! which has the step `oldest-programs`.
+//! `scripts/check-release old-programs` builds the programs and runs these tests for the newest released commit.
+//! The step `oldest-programs` has the others.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
