@@ -13,6 +13,8 @@ STARTED_BY_SCRIPTS = {
     ("inbox-system-tests", "released"),
     ("inbox-conformance", "first_failure"),
     ("inbox-sqlite", "first_failure"),
+    # Plain `cargo test` runs it.
+    ("inbox-system-tests", "sqlite_laws"),
 }
 
 # Further to the right, `#[test]` is part of a macro that creates tests in other crates.

@@ -44,7 +44,7 @@ def each_fault_once(tier: Tier, *stores: str) -> Command:
 PARTS: dict[str, list[Row]] = {
     "core": [
         Tests(QUICK, "inbox-core", "lib"),
-        Tests(QUICK, "inbox-core-tests", "core"),
+        Tests(QUICK, "inbox-core-tests", "core", features=("full",)),
     ],
     "consumer": [
         Tests(QUICK, "inbox-consumer", "lib"),
@@ -190,6 +190,8 @@ PARTS: dict[str, list[Row]] = {
     ],
     "release": [
         Tests(ALL, "api", "bin"),
+        # In its own folder, because it would replace the examples that other rows run.
+        Command(ALL, "cargo test --locked --target-dir target/plain", load=HEAVY),
         release(CI, "version dependencies api old-examples"),
         release(ALL, "docs oldest-rust"),
         Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),

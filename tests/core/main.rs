@@ -13,8 +13,10 @@ mod input;
 mod lease;
 mod memory;
 mod message_id;
+#[cfg(feature = "full")]
 mod metrics;
 mod model;
+#[cfg(feature = "full")]
 mod opentelemetry;
 mod operators;
 mod ordered_id;

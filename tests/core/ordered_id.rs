@@ -38,6 +38,7 @@ fn format_is_fixed() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs Python")]
 fn python_of_the_guide_computes_the_same_ids() {
     let (_, rest) = include_str!("../../docs/src/ordered-ids.md")
         .split_once("```python")

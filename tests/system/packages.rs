@@ -152,7 +152,7 @@ fn first_example_compiles_few_crates() {
     let graph: Value = serde_json::from_slice(&output.stdout).unwrap();
     let units = graph["units"].as_array().unwrap();
     let crates: BTreeSet<&str> = units.iter().map(|unit| text(unit, "pkg_id")).collect();
-    assert!((1..=75).contains(&crates.len()), "{crates:#?}");
+    assert!((1..=72).contains(&crates.len()), "{crates:#?}");
 }
 
 /// Includes the dev-dependencies, which `cargo run --example billing` compiles too.

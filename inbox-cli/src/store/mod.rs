@@ -166,9 +166,6 @@ pub(crate) async fn open_redis(servers: Box<Servers>, prefix: Option<&str>, pati
     /// Redis keeps the records of discarded messages and of `inbox exec` for this long. The application's own retention
     /// is unknown, and a record that is deleted too early would let a message run twice.
     const RETENTION: Duration = Duration::from_hours(365 * 24);
-    // Redis's driver uses the default cryptography of rustls, and panics if there is none. rustls chooses one only if it is
-    // built with exactly one, and newer versions of MongoDB's driver add a second.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let address = servers.to_string();
     let mut store = RedisInbox::builder().retention(RETENTION).timeout(patience.request);
     if let Some(prefix) = prefix {

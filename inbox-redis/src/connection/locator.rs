@@ -33,6 +33,8 @@ pub(super) struct Locator {
 
 impl Locator {
     pub(super) fn new(servers: &Servers, slot: Slot, timeout: Duration) -> Self {
+        #[cfg(feature = "tls")]
+        provide_cryptography(servers);
         Self {
             servers: servers.clone(),
             slot,
@@ -132,6 +134,17 @@ impl Locator {
                 known.push_back(member);
             }
         }
+    }
+}
+
+/// The driver uses the process's default provider of rustls, and panics if there is none. rustls chooses one by itself only
+/// if it is built with exactly one.
+#[cfg(feature = "tls")]
+fn provide_cryptography(servers: &Servers) {
+    let uses_tls = |server: &ConnectionInfo| matches!(server.addr(), ConnectionAddr::TcpTls { .. });
+    if servers.addresses.iter().any(uses_tls) {
+        // This fails if the application has installed its own, which then stays.
+        let _ = rustls::crypto::ring::default_provider().install_default();
     }
 }
 
