@@ -32,7 +32,6 @@ pages! {
     Retention: "retention.md",
     Browser: "browser.md",
     Monitoring: "monitoring.md",
-    Deploying: "deploying.md",
     OwnTransaction: "own-transaction.md",
     Processing: "processing.md",
     Consumer: "consumer.md",
