@@ -77,7 +77,8 @@ mod tests {
     use super::COMPILED;
     use super::markdown::{anchors, is_stub, targets};
 
-    const WORD_LIMIT: usize = 74_000;
+    const WORD_LIMIT: usize = 102_000;
+    const MANUAL_WORD_LIMIT: usize = 10_000;
 
     fn read(page: &str) -> String {
         fs::read_to_string(source().join(page)).unwrap()
@@ -100,14 +101,26 @@ mod tests {
         assert_eq!(listed, found.into_iter().collect());
     }
 
-    /// Counts as `find docs/src -name '*.md' | xargs cat | wc -w` does.
+    /// Counts as `wc -w` does.
+    fn words(file: PathBuf) -> usize {
+        fs::read_to_string(file).unwrap().split_whitespace().count()
+    }
+
+    /// Counts all Markdown, because text that moves out of the guide is no shorter.
     #[test]
-    fn the_guide_stays_short() {
-        let texts = files(source(), &["md"]).into_iter().map(fs::read_to_string);
-        let words: usize = texts.map(|text| text.unwrap().split_whitespace().count()).sum();
+    fn the_documents_stay_short() {
+        let count: usize = files(repository(), &["md"]).into_iter().map(words).sum();
+        assert!(count < WORD_LIMIT, "all Markdown has {count} words; delete repetitions");
+    }
+
+    #[test]
+    fn the_manual_stays_short() {
+        let summary = read("SUMMARY.md");
+        let (manual, _) = summary.split_once("# The operators' handbook").unwrap();
+        let count: usize = targets(manual).iter().map(|page| words(source().join(page))).sum();
         assert!(
-            words < WORD_LIMIT,
-            "the guide has {words} words; delete repetitions, or move internals beside their code"
+            count < MANUAL_WORD_LIMIT,
+            "the manual has {count} words; move what few readers need to the reference"
         );
     }
 
