@@ -4,6 +4,8 @@
 
 #[path = "../../tests/released/data/check.rs"]
 mod check;
+#[path = "../../tests/released/data/check_states.rs"]
+mod check_states;
 #[path = "../../tests/released/data/check_timers.rs"]
 mod check_timers;
 #[path = "../../tests/released/data/check_checkpoints.rs"]
@@ -43,4 +45,29 @@ async fn checkpoints_of_84f0403_open_whole_and_skip_a_replay() {
 async fn timers_of_84f0403_open_whole_and_continue() {
     let (_folder, store) = load(include_str!("fixtures/84f0403.txt")).await;
     check_timers::open_whole_and_continue(store).await;
+}
+
+#[tokio::test]
+async fn data_of_83baed9_opens_whole_and_is_worked_off() {
+    let (_folder, store) = load(include_str!("fixtures/83baed9.txt")).await;
+    check::opens_whole_and_is_worked_off(store, None).await;
+}
+
+#[tokio::test]
+async fn checkpoints_of_83baed9_open_whole_and_skip_a_replay() {
+    let (_first, first) = load(include_str!("fixtures/83baed9.txt")).await;
+    let (_second, second) = load(include_str!("fixtures/83baed9-shard-1.txt")).await;
+    checkpoints::open_whole_and_skip_a_replay(first.clone(), &[first, second]).await;
+}
+
+#[tokio::test]
+async fn timers_of_83baed9_open_whole_and_continue() {
+    let (_folder, store) = load(include_str!("fixtures/83baed9.txt")).await;
+    check_timers::open_whole_and_continue(store).await;
+}
+
+#[tokio::test]
+async fn states_of_83baed9_open_whole_and_continue() {
+    let (_folder, store) = load(include_str!("fixtures/83baed9.txt")).await;
+    check_states::open_whole_and_continue(store).await;
 }

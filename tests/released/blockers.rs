@@ -13,6 +13,7 @@ use crate::program::Store;
 async fn only_todays_command_retries_a_blocking_dead_letter_that_may_have_effects() {
     // The command of 0a1ab31 cannot open today's tables, and later ones know such dead letters.
     if released_commit() != "09cf252" {
+        inbox_test_servers::skip("it concerns only the commit 09cf252");
         return;
     }
     for store in Store::one_of_each() {

@@ -20,6 +20,7 @@ use crate::program::{Store, assert_right};
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn checkpoints_keep_their_coverage_beside_the_other_version_and_after_a_rollback() {
     if !released_has_checkpoints() {
+        inbox_test_servers::skip("this release has no checkpoints");
         return;
     }
     let stores = Store::one_of_each().into_iter().map(|store| (store, 1));

@@ -48,6 +48,11 @@ pub(crate) fn released_has_timers() -> bool {
     released_has_checkpoints() && released_commit() != "6abc485"
 }
 
+/// Returns whether [`Version::Released`] can list holds, and pause timers.
+pub(crate) fn released_has_holds() -> bool {
+    released_has_timers() && released_commit() != "84f0403"
+}
+
 /// Returns the 400 events of the sample. A second copy would be processed again after a purge.
 pub(crate) fn distinct_events() -> Vec<String> {
     let (sample, mut ids) = (std::fs::read_to_string(capture()).unwrap(), HashSet::new());

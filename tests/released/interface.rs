@@ -11,7 +11,9 @@ use inbox::{Inbox, Timer, Transactions};
 use serde_json::Value;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, released_has_checkpoints, released_has_timers, succeed};
+use crate::deployment::{
+    Deployment, Process, released_has_checkpoints, released_has_holds, released_has_timers, succeed,
+};
 use crate::program::Store;
 
 /// What a script could rely on, such as `stats .dead: number`.
@@ -145,9 +147,16 @@ async fn json_fields_and_exit_codes_stay() {
         "timers run remind",
         "timers cancel remind",
     ];
+    const SINCE_HOLDS: &[&str] = &[
+        "holds",
+        "holds end unknown",
+        "timers pause --group billing",
+        "timers resume --group billing",
+    ];
     let first = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
     let second = SINCE_TIMERS.iter().filter(|_| released_has_timers());
-    let commands: Vec<_> = first.chain(second).chain(COMMANDS).collect();
+    let third = SINCE_HOLDS.iter().filter(|_| released_has_holds());
+    let commands: Vec<_> = first.chain(second).chain(third).chain(COMMANDS).collect();
     let observe = async |version| {
         let (deployment, id) = with_dead_letter(version).await;
         let mut facts = Facts::new();
@@ -215,9 +224,14 @@ async fn routes_of_the_page_stay() {
         ("GET /timers?group=billing&name=remind&request=cancel", ""),
         ("POST /request-timer", "group=billing&name=remind&request=cancel"),
     ];
+    const SINCE_HOLDS: &[(&str, &str)] = &[
+        ("POST /pause-timers", "group=billing"),
+        ("POST /resume-timers", "group=billing"),
+    ];
     let pauses = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
     let timers = SINCE_TIMERS.iter().filter(|_| released_has_timers());
-    let requests: Vec<_> = REQUESTS.iter().chain(pauses).chain(timers).collect();
+    let holds = SINCE_HOLDS.iter().filter(|_| released_has_holds());
+    let requests: Vec<_> = REQUESTS.iter().chain(pauses).chain(timers).chain(holds).collect();
     let observe = async |version| {
         let (deployment, id) = with_dead_letter(version).await;
         let mut command = deployment.inbox(version, "ui --json --listen 127.0.0.1:0");

@@ -11,6 +11,7 @@ use crate::program::{Store, assert_right};
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn checkpoints_repeat_and_lose_nothing_after_a_rollback() {
     if released_has_checkpoints() {
+        inbox_test_servers::skip("this release has checkpoints");
         return;
     }
     let tests: JoinSet<()> = Store::one_of_each().into_iter().map(roll_back_twice).collect();

@@ -21,6 +21,7 @@ const MESSAGES: usize = 40;
 #[tokio::test]
 async fn schedules_and_limits_outlast_an_upgrade_and_a_rollback() {
     if !released_has_timers() {
+        inbox_test_servers::skip("this release has no timers");
         return;
     }
     let store = Store::sqlite();

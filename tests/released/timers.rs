@@ -12,6 +12,7 @@ use crate::program::Store;
 #[tokio::test]
 async fn timer_fires_once_and_not_early_beside_a_released_process() {
     if !released_has_checkpoints() {
+        inbox_test_servers::skip("this release has no checkpoints");
         return;
     }
     for store in Store::one_of_each() {

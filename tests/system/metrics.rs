@@ -221,6 +221,12 @@ fn released_metrics_stay() {
         inbox_paused{GROUP}
         # TYPE inbox_timers_lateness_seconds gauge
         inbox_timers_lateness_seconds{GROUP}
+        # TYPE inbox_timers_paused gauge
+        inbox_timers_paused{GROUP}
+        # TYPE inbox_schedules_skipped_total counter
+        inbox_schedules_skipped_total{GROUP}
+        # TYPE inbox_limits_hold_seconds gauge
+        inbox_limits_hold_seconds{GROUP}
         # TYPE inbox_cancelled_enqueues_total counter
         inbox_cancelled_enqueues_total{GROUP}
         # TYPE inbox_postponed_total counter

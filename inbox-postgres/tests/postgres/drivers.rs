@@ -272,7 +272,7 @@ mod others {
 
         use super::*;
 
-        /// `scripts/release/diesel-2.3` gives this the form of diesel-async 0.8.
+        /// `scripts/release/diesel` gives this the form of diesel-async 0.8.
         macro_rules! transaction {
             ($conn:ident, $body:block) => {
                 $conn.transaction(async |$conn| $body)

@@ -82,7 +82,7 @@ async fn python_a_trigger_and_rust_keep_one_order_per_key() {
         END $$;
         CREATE TRIGGER announce AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION announce()";
     database.run(trigger).await;
-    let mut python = Command::new("/usr/bin/python3");
+    let mut python = Command::new("python3");
     python.args(["-c", include_str!("enqueue.py"), &url, &database.schema]);
     let mut python = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let (mut input, mut answers) = (

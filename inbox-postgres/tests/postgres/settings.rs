@@ -18,9 +18,9 @@ async fn check_names_a_timeout_that_ends_the_listener() {
     const SETTING: &str = "idle_session_timeout";
     let database = Database::new(1).await;
     assert!(!names(database.inbox().await.store(), SETTING).await);
-    // Servers before version 14 lack the setting.
     let exists = format!("SELECT count(*) FROM pg_settings WHERE name = '{SETTING}'");
     if database.number(&exists).await == 0 {
+        inbox_test_servers::skip("servers before version 14 lack the setting");
         return;
     }
     for (timeout, is_named) in [("9s", true), ("1min", false)] {

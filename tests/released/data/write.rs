@@ -1,4 +1,4 @@
-//! Writes the fixtures `09cf252.*`, `6abc485.*` and `84f0403.*`. It compiles as an example of these commits: see README.md.
+//! Writes the fixtures of the releases from 09cf252 on. It compiles as an example of these commits: see README.md.
 
 mod messages;
 mod requests;

@@ -1,4 +1,4 @@
-//! Adds checkpoints to the fixtures `6abc485*` and `84f0403*`. It compiles as an example of these commits: see README.md.
+//! Adds checkpoints to the fixtures from 6abc485 on. It compiles as an example of these commits: see README.md.
 
 mod groups;
 mod log;

@@ -1,4 +1,5 @@
-//! Adds timers, schedules and rate limits to the fixtures `84f0403.*`. It compiles as an example of that commit: see README.md.
+//! Adds timers, schedules and rate limits to the fixtures from 84f0403 on. It compiles as an example of these commits:
+//! see README.md.
 
 mod timers;
 

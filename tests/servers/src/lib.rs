@@ -43,6 +43,7 @@ mod redis_cluster;
 mod redis_replicated;
 mod redis_sentinel;
 mod shell;
+mod skip;
 mod warnings;
 
 pub use aws::{ElasticMq, Moto, aws_environment};
@@ -72,6 +73,7 @@ pub use redis_cluster::RedisCluster;
 pub use redis_replicated::ReplicatedRedis;
 pub use redis_sentinel::RedisSentinel;
 pub use shell::free_port;
+pub use skip::skip;
 pub use warnings::Warnings;
 
 /// Returns a unique name of letters, digits and underscores, at most 40 bytes long.
