@@ -188,6 +188,18 @@ pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
             ErrorKind::Store,
             format!("could not connect: {text}; check the name of the database"),
         ),
+        // invalid_authorization_specification: the role is unknown, or no line of pg_hba.conf admits this connection
+        (_, "28000") => (
+            kind,
+            format!(
+                "access to the database was denied: {text}; check the role's name and pg_hba.conf; if the server demands \
+                 TLS, {ENABLE_TLS}"
+            ),
+        ),
+        _ if is_about_tls(&error) => (
+            kind,
+            format!("could not connect with TLS: {text}; {ENABLE_TLS}, and check `sslmode` and `sslrootcert`"),
+        ),
         (ErrorKind::Denied, _) => (
             kind,
             format!("access to the database was denied: {text}; check the role's password and privileges"),
@@ -198,6 +210,25 @@ pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
         _ => (ErrorKind::Unavailable, format!("the database is unavailable: {text}")),
     };
     Error::new(kind, message).with_source(error)
+}
+
+const ENABLE_TLS: &str = "enable it in your driver (for sqlx, with its feature `tls-rustls-ring-native-roots`)";
+
+/// Only sqlx has a kind of error for that.
+#[cfg_attr(
+    not(any(feature = "sqlx", feature = "sqlx-0_8")),
+    allow(unused_variables, reason = "other drivers are not asked")
+)]
+fn is_about_tls(error: &BoxError) -> bool {
+    #[cfg(feature = "sqlx")]
+    if let Some(sqlx::Error::Tls(_)) = error.downcast_ref() {
+        return true;
+    }
+    #[cfg(feature = "sqlx-0_8")]
+    if let Some(sqlx_core_0_8::Error::Tls(_)) = error.downcast_ref() {
+        return true;
+    }
+    false
 }
 
 /// Does not quote the URL, which can contain a password.
