@@ -20,6 +20,10 @@ macro_rules! pages {
     };
 }
 
+#[cfg(all(doctest, feature = "programs"))]
+#[doc = include_str!("../README.md")]
+pub struct Readme;
+
 // The pages that have Rust code.
 pages! {
     Claim: "claim.md",

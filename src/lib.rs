@@ -160,8 +160,3 @@ pub use inbox_sqs as sqs;
 #[cfg(feature = "ui")]
 #[doc(inline)]
 pub use inbox_ui as ui;
-
-/// Compiles the example in the README.
-#[cfg(all(doctest, feature = "sqlite"))]
-#[doc = include_str!("../README.md")]
-pub struct Readme;
