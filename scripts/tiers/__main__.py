@@ -9,6 +9,7 @@ from build import build
 from rows import Row, Tests, Tier
 from run import run_all
 from table import PARTS
+from watch import count_tests
 
 ROWS = [row for rows in PARTS.values() for row in rows]
 
@@ -69,8 +70,8 @@ def main() -> None:
         failures += [f"== FAILED: the first tier builds {crate}" for crate in built.crates if SLOW_CRATES.search(crate)]
     if failures:
         sys.exit("\n".join(failures))
-    counts = [count for result in results for count in re.findall(r"^test result: ok\. (\d+)", result.output, re.M)]
-    print(f"== {sum(map(int, counts))} tests passed in {time.monotonic() - started:.0f} s")
+    passed, skipped = count_tests("".join(result.output for result in results))
+    print(f"== {passed} tests passed in {time.monotonic() - started:.0f} s, and {skipped} were skipped")
     if not arguments.names:
         print(describe_rest(rows))
 

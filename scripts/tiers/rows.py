@@ -1,6 +1,6 @@
 """The types of the rows in table.py."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 # So many ordinary rows run at a time. That is more than there are cores, because their tests mostly wait.
@@ -10,6 +10,7 @@ SLOTS = 4
 class Tier(Enum):
     """The first command that runs a row."""
 
+    EARLY = "scripts/test early"
     QUICK = "scripts/test"
     CI = ".ci/run"
     ALL = "scripts/test all"
@@ -39,6 +40,8 @@ class Row:
     needs_everything: bool = False
     # Variables of the environment, as `NAME=VALUE`.
     settings: tuple[str, ...] = ()
+    # It hangs if it prints nothing for so many seconds.
+    patience: float = 15 * 60
 
 
 @dataclass(frozen=True)
@@ -74,6 +77,8 @@ class Command(Row):
 
     tier: Tier
     line: str
+    # Many build something quietly.
+    patience: float = field(default=45 * 60, kw_only=True)
 
     def __str__(self) -> str:
         return " ".join([*self.settings, self.line])

@@ -12,9 +12,13 @@ from dataclasses import dataclass
 from build import Build, Program
 from rows import SLOTS, Load, Row, Tests
 from table import rows_of_program
+from watch import ends_by_itself, mark_skipped, running_tests
 
 # So many rows compute beside the others.
 COMPUTING = 2
+
+# They get so many times their patience, because they wait for the processor and for each other's builds.
+PATIENCE_OF_COMPUTING = 3
 
 
 @dataclass(frozen=True)
@@ -94,9 +98,10 @@ def tests_of(row: Tests, program: Program) -> list[str]:
 
 def execute(row: Row, command: list[str], folder: str, settings: dict[str, str]) -> tuple[bool, str]:
     priority = ["nice", "-n", "19"] if row.load is Load.COMPUTES else []
+    patience = row.patience * (PATIENCE_OF_COMPUTING if row.load is Load.COMPUTES else 1)
     # A file, because a server that a test has started would keep a pipe open.
     with tempfile.TemporaryFile() as log:
-        ended = subprocess.run(
+        process = subprocess.Popen(
             [*priority, "env", *row.settings, *command],
             cwd=folder,
             env=os.environ | settings,
@@ -104,5 +109,10 @@ def execute(row: Row, command: list[str], folder: str, settings: dict[str, str])
             stdout=log,
             stderr=log,
         )
+        has_ended = ends_by_itself(process, log, patience)
         log.seek(0)
-        return ended.returncode == 0, log.read().decode(errors="replace")
+        output = log.read().decode(errors="replace")
+    if not has_ended:
+        running = ", ".join(running_tests(output)) or "no test"
+        output += f"\n== killed after {patience:.0f} s without output; still running: {running}\n"
+    return process.returncode == 0, mark_skipped(output)

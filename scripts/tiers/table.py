@@ -2,10 +2,10 @@
 
 from rows import Command, Load, Row, Tests, Tier
 
-QUICK, CI, ALL = Tier.QUICK, Tier.CI, Tier.ALL
+EARLY, QUICK, CI, ALL = Tier.EARLY, Tier.QUICK, Tier.CI, Tier.ALL
 HEAVY, COMPUTES = Load.HEAVY, Load.COMPUTES
 
-POSTGRES = "postgresql pgbouncer psycopg2"
+POSTGRES = "postgresql pgbouncer"
 RABBITMQ = "rabbitmq openssl pika"
 KAFKA = "kafka librdkafka openssl postgresql"
 STORES = "postgresql mariadb redis"
@@ -81,6 +81,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(ALL, "inbox-postgres", "postgres", "^conformance::(?!with_defaults)", needs=POSTGRES, is_slow=True),
     ],
     "postgres": [
+        Tests(CI, "inbox-postgres", "postgres", "^functions::python_", needs="postgresql psycopg2"),
         Tests(QUICK, "inbox-postgres", "postgres", needs=POSTGRES, is_slow=True),
         Tests(QUICK, "inbox-postgres", "lib"),
     ],
@@ -147,6 +148,10 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-cli", "lib", needs_everything=True),
         Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
     ],
+    "tls": [
+        Tests(CI, "inbox-tls-tests", "tls", "^redis", needs="redis openssl", threads=1, is_slow=True),
+        Tests(ALL, "inbox-tls-tests", "tls", needs=f"{SERVERS} {KAFKA} mongodb", threads=1, load=HEAVY),
+    ],
     "replicated": [
         Tests(ALL, "inbox-postgres", "replicated", needs=POSTGRES, needs_everything=True, load=HEAVY),
         Tests(ALL, "inbox-mysql", "replicated", needs="mariadb galera", load=HEAVY),
@@ -180,20 +185,26 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "guide", "old_links", needs_everything=True),
         Command(CI, "scripts/cargo test --no-fail-fast --doc", needs="nats-server", load=COMPUTES),
     ],
-    "lint": [
+    "early": [
         Command(QUICK, "cargo fmt --all --check", load=COMPUTES),
         Command(QUICK, "cargo fmt --check --manifest-path examples/etcd-store/Cargo.toml", load=COMPUTES),
+        Command(QUICK, "rustfmt --check --edition 2024 tests/tls/applications/*.rs", load=COMPUTES),
         Command(QUICK, "python3 scripts/tiers/complete.py"),
+        Command(EARLY, "scripts/lint-scripts", needs="pip"),
+        Command(EARLY, "scripts/check-release commits version packaging dependencies"),
+    ],
+    "lint": [
+        Command(CI, "python3 scripts/tiers/test_watch.py"),
         Command(CI, "scripts/etcd-store --lint", needs="protoc", load=COMPUTES),
-        Command(CI, "scripts/lint-scripts", needs="pip", load=COMPUTES),
         Command(CI, "python3 scripts/tiers/lint.py", needs_everything=True, load=COMPUTES),
     ],
     "release": [
         Tests(ALL, "api", "bin"),
         # In its own folder, because it would replace the examples that other rows run.
         Command(ALL, "cargo test --locked --target-dir target/plain", load=HEAVY),
-        release(CI, "version dependencies api old-examples"),
-        release(ALL, "docs oldest-rust"),
+        release(CI, "api old-examples"),
+        release(ALL, "docs oldest-rust oldest-examples oldest-api packages install"),
+        Command(ALL, "scripts/check-release diesel", needs=POSTGRES, load=HEAVY),
         Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
         Command(ALL, "scripts/check-release oldest-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
     ],

@@ -1,0 +1,149 @@
+//! Each feature with TLS works alone, with exactly the dependencies that the guide lists.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod application;
+mod certificates;
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+
+use inbox_test_servers::{Kafka, MongoDb, MySql, Nats, Postgres, RabbitMq, Redis, Stop, free_port};
+
+use application::{Application, guide};
+use certificates::Certificates;
+
+fn works_on_redis(name: &str, source: &str, further_dependency: &str) {
+    let dependencies = guide("stores/redis.md", "redis-tls") + further_dependency;
+    let application = Application::build(name, source, &dependencies);
+    let certificates = Certificates::new();
+    let both = certificates.path("both.pem");
+    let port = free_port().to_string();
+    let settings = [
+        ["--tls-port", &port],
+        ["--tls-cert-file", &both],
+        ["--tls-key-file", &both],
+        ["--tls-auth-clients", "no"],
+    ];
+    let _server = Redis::start(settings.as_flattened());
+    application.works_only_with(&format!("rediss://127.0.0.1:{port}"), &certificates);
+}
+
+#[test]
+fn redis() {
+    works_on_redis("redis", "redis.rs", "");
+}
+
+#[test]
+fn redis_keeps_the_provider_of_the_application() {
+    let rustls = "rustls = { version = '0.23', default-features = false, features = ['ring'] }";
+    works_on_redis("own-provider", "own_provider.rs", rustls);
+}
+
+/// The default features of rustls add aws-lc-rs.
+#[test]
+fn two_providers_do_not_confuse_redis() {
+    works_on_redis("two-providers", "redis.rs", "rustls = '0.23'");
+}
+
+fn postgres_that_demands_tls(certificates: &Certificates) -> Postgres {
+    let mut server = Postgres::start();
+    server.stop(Stop::Fast);
+    let data = server.socket_folder().join("data");
+    // It looks for these names, and refuses a key that others can read.
+    for file in ["server.crt", "server.key"].map(|name| data.join(name)) {
+        fs::copy(certificates.path("both.pem"), &file).unwrap();
+        fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
+        chown(&file, Some(data.metadata().unwrap().uid()), None).unwrap();
+    }
+    fs::write(data.join("postgresql.auto.conf"), "ssl = on\n").unwrap();
+    fs::write(data.join("pg_hba.conf"), "hostssl all all 127.0.0.1/32 trust\n").unwrap();
+    server.start_again();
+    server
+}
+
+#[test]
+fn postgres() {
+    let application = Application::build("postgres", "postgres.rs", &guide("getting-started.md", "postgres"));
+    let certificates = Certificates::new();
+    let server = postgres_that_demands_tls(&certificates);
+    let url = server.url() + "?sslmode=verify-full&sslrootcert=ca.pem";
+    application.works_only_with(&url, &certificates);
+}
+
+#[test]
+fn postgres_names_the_missing_feature_of_sqlx() {
+    const FEATURE: &str = "tls-rustls-ring-native-roots";
+    let dependencies = guide("getting-started.md", "postgres").replace(&format!(", {FEATURE:?}"), "");
+    let application = Application::build("postgres-without-tls", "postgres.rs", &dependencies);
+    let certificates = Certificates::new();
+    let server = postgres_that_demands_tls(&certificates);
+    for options in ["", "?sslmode=require"] {
+        application.fails(&(server.url() + options), &certificates, FEATURE);
+    }
+}
+
+#[test]
+fn mysql() {
+    let application = Application::build("mysql", "mysql.rs", &guide("stores/mysql.md", "mysql"));
+    let certificates = Certificates::new();
+    let both = certificates.path("both.pem");
+    let server = MySql::start_with(&format!("ssl-cert = {both}\nssl-key = {both}"));
+    let url = server.url() + "?ssl-mode=verify_identity&ssl-ca=ca.pem";
+    application.works_only_with(&url, &certificates);
+}
+
+#[test]
+fn mongodb() {
+    let application = Application::build("mongodb", "mongodb.rs", &guide("stores/mongodb.md", "mongodb"));
+    let certificates = Certificates::new();
+    // The replica set is initiated without TLS.
+    let server = MongoDb::start_with(&format!(
+        "--tlsMode allowTLS --tlsCertificateKeyFile {} --tlsCAFile {} --tlsAllowConnectionsWithoutCertificates",
+        certificates.path("both.pem"),
+        certificates.path("ca.pem")
+    ));
+    let url = server.url("shop") + "?tls=true&tlsCAFile=ca.pem";
+    application.works_only_with(&url, &certificates);
+}
+
+#[test]
+fn nats() {
+    let application = Application::build("nats", "nats.rs", &guide("consumer.md", "nats"));
+    let certificates = Certificates::new();
+    let both = certificates.path("both.pem");
+    let server = Nats::start_with(&format!("tls {{ cert_file: {both:?}, key_file: {both:?} }}"));
+    application.works_only_with(&format!("tls://127.0.0.1:{}", server.port()), &certificates);
+}
+
+#[test]
+fn rabbitmq() {
+    let application = Application::build("rabbitmq", "rabbitmq.rs", &guide("brokers/rabbitmq.md", "rabbitmq-tls"));
+    let certificates = Certificates::new();
+    let both = certificates.path("both.pem");
+    let port = free_port();
+    let _server = RabbitMq::start_with(&format!(
+        "listeners.ssl.1 = 127.0.0.1:{port}\nssl_options.certfile = {both}\nssl_options.keyfile = {both}"
+    ));
+    let url = RabbitMq::url_at(port).replace("amqp:", "amqps:");
+    application.works_only_with(&url, &certificates);
+}
+
+#[test]
+fn kafka() {
+    let application = Application::build("kafka", "kafka.rs", &guide("brokers/kafka.md", "kafka-tls"));
+    let certificates = Certificates::new();
+    let server = Kafka::start_with(&format!(
+        "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,PROXIED:PLAINTEXT,SECOND:SSL\n\
+         ssl.keystore.type=PEM\nssl.keystore.location={}",
+        certificates.path("both.pem")
+    ));
+    server.create_topic("orders", 1, &[]);
+    application.works_only_with(server.second_address(), &certificates);
+}
+
+/// It is not run, because it would look for credentials of AWS.
+#[test]
+fn sqs_builds() {
+    Application::build("sqs", "sqs.rs", &guide("brokers/sqs.md", "sqs"));
+}
