@@ -10,7 +10,8 @@ import time
 from typing import IO
 
 # Rust's test programs print these.
-SLOW = re.compile(r"^test (.+?) has been running for over|^test (.+?) \.\.\. ", re.MULTILINE)
+SLOW = re.compile(r"^test (.+?) has been running for over", re.MULTILINE)
+BEGUN = re.compile(r"^test (.+?)(?: - should panic)? \.\.\. ", re.MULTILINE)
 ENDED = re.compile(r"^test (.+?)(?: - should panic)? \.\.\. (?:ok|FAILED|ignored)", re.MULTILINE)
 TOTALS = re.compile(r"^test result: ok\. (\d+) passed; 0 failed; (\d+) ignored", re.MULTILINE)
 
@@ -52,8 +53,9 @@ def family(ancestor: int) -> list[int]:
 
 def running_tests(output: str) -> list[str]:
     """Returns the tests that have run for a minute, and have not ended."""
-    slow = {among_others or alone for among_others, alone in SLOW.findall(output)}
-    return sorted(slow - set(ENDED.findall(output)))
+    # With one thread, the program instead prints each name before it runs that test.
+    candidates = SLOW.findall(output) + BEGUN.findall(output)[-1:]
+    return sorted(set(candidates) - set(ENDED.findall(output)))
 
 
 def mark_skipped(output: str) -> str:

@@ -37,6 +37,7 @@ pub(crate) enum Restriction {
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
     Succeeds,
+    #[allow(dead_code, reason = "only `write_states.rs` needs it")]
     HoldsBack,
     LastsUntilTheStop,
 }
@@ -70,12 +71,13 @@ impl Run {
         self.consume(MemoryBroker::new(), inbox, is_done).await.unwrap();
     }
 
+    /// Returns how many messages were processed. A step can also run for a duplicate.
     async fn consume<S: Transactions>(
         &self,
         broker: MemoryBroker,
         inbox: &Inbox<S>,
         mut is_done: impl AsyncFnMut() -> bool,
-    ) -> Result<()> {
+    ) -> Result<u64> {
         let running = self.running.write().await;
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let consumer = Consumer::new(broker, inbox.clone()).concurrency(2 * ROUTES);
@@ -88,7 +90,8 @@ impl Run {
             drop(running);
             Ok(())
         };
-        tokio::try_join!(Box::pin(consumer.run_parallel(self.routes())), watch).map(drop)
+        let (counts, ()) = tokio::try_join!(Box::pin(consumer.run_parallel(self.routes())), watch)?;
+        Ok(counts.processed)
     }
 
     fn routes<Tx: Send + 'static>(&self) -> Routes<Tx, Self> {
@@ -188,15 +191,14 @@ pub(crate) fn ids_of(group: &str) -> OrderedIds {
 }
 
 /// Returns how many of the orders were new.
-pub(crate) async fn deliver<S: Transactions>(inbox: &Inbox<S>, ids: IdSource, orders: &[&str]) -> Result<usize> {
+pub(crate) async fn deliver<S: Transactions>(inbox: &Inbox<S>, ids: IdSource, orders: &[&str]) -> Result<u64> {
     let broker = MemoryBroker::new().ids(ids);
     for order in orders {
         broker.publish_with_headers("orders", [("id", *order)].into_iter().collect(), "{}");
     }
     let run = Run::new(Restriction::None, Step::Succeeds);
     run.consume(broker.clone(), inbox, async || broker.unacknowledged() == 0)
-        .await?;
-    Ok(run.calls().len())
+        .await
 }
 
 /// Sends the follow-up of a message with an ordered id. Returns the number of messages in the outbox.
