@@ -64,7 +64,7 @@ fn postgres_that_demands_tls(certificates: &Certificates) -> Postgres {
 
 #[test]
 fn postgres() {
-    let application = Application::build("postgres", "postgres.rs", &guide("getting-started.md", "postgres"));
+    let application = Application::build("postgres", "postgres.rs", &guide("servers.md", "postgres"));
     let certificates = Certificates::new();
     let server = postgres_that_demands_tls(&certificates);
     let url = server.url() + "?sslmode=verify-full&sslrootcert=ca.pem";
@@ -74,7 +74,7 @@ fn postgres() {
 #[test]
 fn postgres_names_the_missing_feature_of_sqlx() {
     const FEATURE: &str = "tls-rustls-ring-native-roots";
-    let dependencies = guide("getting-started.md", "postgres").replace(&format!(", {FEATURE:?}"), "");
+    let dependencies = guide("servers.md", "postgres").replace(&format!(", {FEATURE:?}"), "");
     let application = Application::build("postgres-without-tls", "postgres.rs", &dependencies);
     let certificates = Certificates::new();
     let server = postgres_that_demands_tls(&certificates);
@@ -109,7 +109,7 @@ fn mongodb() {
 
 #[test]
 fn nats() {
-    let application = Application::build("nats", "nats.rs", &guide("consumer.md", "nats"));
+    let application = Application::build("nats", "nats.rs", &guide("servers.md", "nats"));
     let certificates = Certificates::new();
     let both = certificates.path("both.pem");
     let server = Nats::start_with(&format!("tls {{ cert_file: {both:?}, key_file: {both:?} }}"));
