@@ -88,7 +88,7 @@ impl Consumer {
 
     async fn try_begin(&self) -> Result<Tx> {
         match &self.isolation {
-            Some(level) => self.store.begin_at(level).await,
+            Some(level) => self.store.fixture.begin_at(level).await,
             None => self.store.begin().await,
         }
     }
@@ -129,7 +129,7 @@ impl Consumer {
     /// Writes the effect of a message.
     pub(crate) async fn write_effect(&self, tx: &mut Tx, id: MessageId) -> Check {
         self.cx.step(format!("wrote the effect of message {id}"));
-        Ok(self.store.write_effect(tx, &effect_of(id)).await?)
+        Ok(self.store.fixture.write_effect(tx, &effect_of(id)).await?)
     }
 
     pub(crate) async fn commit(&self, tx: Tx) -> Check {
@@ -186,7 +186,7 @@ impl Consumer {
         if self.cx.fixture().cannot(Law::Clock).is_some() {
             return Ok(false);
         }
-        match self.store.advance_clock(by).await {
+        match self.store.fixture.advance_clock(by).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(false),
             advanced => advanced?,
         }
@@ -241,7 +241,11 @@ impl Consumer {
     async fn finish(&self, mut tx: Tx, delivery: Delivery, claim: Result<Claim>) -> Result<Claim> {
         let claimed = match claim {
             Ok(Claim::New) => {
-                let written = self.store.write_effect(&mut tx, &effect_of(delivery.id())).await;
+                let written = self
+                    .store
+                    .fixture
+                    .write_effect(&mut tx, &effect_of(delivery.id()))
+                    .await;
                 // Give other consumers time to run.
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 written.map(|()| Claim::New)

@@ -150,7 +150,7 @@ async fn deliver(consumer: &Consumer, number: u64) -> Result<bool> {
     if !claim.is_new() {
         return store.rollback(tx).await.map(|()| claim.is_duplicate());
     }
-    store.write_effect(&mut tx, &effect_of(id)).await?;
+    store.fixture.write_effect(&mut tx, &effect_of(id)).await?;
     if store.pending().is_some() {
         let mut message = consumer.message(second, PendingState::Waiting);
         message.ordering_key = (number % 2 == 0).then(|| (number % 6).to_string());
@@ -174,6 +174,7 @@ async fn run_enqueued(consumer: &Consumer) -> Result<bool> {
         {
             consumer
                 .store
+                .fixture
                 .write_effect(&mut tx, &effect_of(message.message.id))
                 .await?;
         }

@@ -22,7 +22,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, during).await?;
     cx.step("advanced the database's clock by 2 hours");
-    consumer.store.advance_clock(2 * HOUR).await?;
+    consumer.store.fixture.advance_clock(2 * HOUR).await?;
     consumer.commit(tx).await?;
     consumer.process_all(&[after]).await?;
     // The law `time` compares the clocks of the database and of this process. This one checks how the difference changes.

@@ -25,7 +25,7 @@ async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: boo
     consumer.claim_new(&mut tx, id).await?;
     consumer.write_effect(&mut tx, id).await?;
     cx.step("ended the transaction with a statement");
-    if !consumer.store.end_in_handler(&mut tx).await? {
+    if !consumer.store.fixture.end_in_handler(&mut tx).await? {
         consumer.rollback(tx).await?;
         return cx.needs(
             false,

@@ -128,6 +128,7 @@ impl Network {
         for _ in 0..shape.early_effects {
             self.behind_proxy
                 .store
+                .fixture
                 .write_effect(&mut tx, &effect_of(ids[0]))
                 .await?;
         }
@@ -137,7 +138,7 @@ impl Network {
     async fn end(&self, shape: Shape, mut tx: Tx, first: MessageId) -> Result<()> {
         let store = &self.behind_proxy.store;
         for _ in 0..shape.late_effects {
-            if let Err(error) = store.write_effect(&mut tx, &effect_of(first)).await {
+            if let Err(error) = store.fixture.write_effect(&mut tx, &effect_of(first)).await {
                 // The connection is gone, so this may fail too.
                 let _ = store.rollback(tx).await;
                 return Err(Error::new(ErrorKind::Unavailable, "an effect has failed").with_source(error));

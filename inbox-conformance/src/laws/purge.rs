@@ -27,12 +27,12 @@ pub(super) async fn law(cx: &Context) -> Check {
     let removed = purge(&consumer, Purge::older_than(HOUR)).await?;
     expect(removed == 0, "nothing removed: all records are fresh", removed)?;
 
-    let (age, fresh) = match consumer.store.advance_clock(2 * HOUR).await {
+    let (age, fresh) = match consumer.store.fixture.advance_clock(2 * HOUR).await {
         Ok(()) => (HOUR, cx.new_ids(5)),
         // The fixture cannot advance the clock, so wait two seconds instead. New records would then be too old as well,
         // so there are none.
         Err(error) if error.kind() == ErrorKind::Unsupported => {
-            consumer.store.advance_clock(Duration::from_secs(2)).await?;
+            consumer.store.fixture.advance_clock(Duration::from_secs(2)).await?;
             (Duration::from_secs(1), Vec::new())
         }
         Err(error) => return Err(error.into()),

@@ -79,7 +79,7 @@ async fn discarded_later(cx: &Context, consumer: &Consumer) -> Check {
         .park(&[consumer.message(id, PendingState::Dead)], Duration::ZERO)
         .await?;
     cx.step("advanced the database's clock by 2 hours");
-    match consumer.store.advance_clock(2 * HOUR).await {
+    match consumer.store.fixture.advance_clock(2 * HOUR).await {
         // The fixture cannot advance the clock.
         Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
         advanced => advanced?,
@@ -90,7 +90,7 @@ async fn discarded_later(cx: &Context, consumer: &Consumer) -> Check {
     consumer.expect_pending(id, PendingState::Discarded, 0).await?;
 
     cx.step("advanced the database's clock by 2 hours");
-    consumer.store.advance_clock(2 * HOUR).await?;
+    consumer.store.fixture.advance_clock(2 * HOUR).await?;
     purge(consumer, Purge::older_than(HOUR)).await?;
     consumer.expect_not_pending(id).await?;
     consumer.expect_new(id).await

@@ -40,7 +40,7 @@ async fn ended(cx: &Context, consumer: &Consumer, ending: &str) -> Check {
     match ending {
         "rolled back" => consumer.store.rollback(tx).await?,
         "dropped" => drop(tx),
-        _ => consumer.store.sever(tx).await?,
+        _ => consumer.store.fixture.sever(tx).await?,
     }
     consumer.expect_new(id).await
 }
@@ -130,7 +130,7 @@ async fn ended_by_the_handler(cx: &Context, consumer: &Consumer) -> Check {
         let mut tx = consumer.begin().await?;
         consumer.claim_new(&mut tx, id).await?;
         cx.step("ended the transaction with a statement");
-        if !consumer.store.end_in_handler(&mut tx).await? {
+        if !consumer.store.fixture.end_in_handler(&mut tx).await? {
             return consumer.rollback(tx).await;
         }
         let ended = if commit {

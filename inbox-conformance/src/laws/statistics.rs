@@ -61,7 +61,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     count(&consumer.of_group("none"), &[0]).await?;
 
     cx.step("advanced the database's clock by 90 seconds");
-    match consumer.store.advance_clock(Duration::from_secs(90)).await {
+    match consumer.store.fixture.advance_clock(Duration::from_secs(90)).await {
         // The fixture cannot advance the clock.
         Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
         advanced => advanced?,

@@ -50,7 +50,7 @@ async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     other.expect_pending(first, PendingState::Running, 1).await?;
 
     cx.step("advanced the database's clock by 2 hours");
-    match one.store.advance_clock(2 * HOUR).await {
+    match one.store.fixture.advance_clock(2 * HOUR).await {
         // The fixture cannot advance the clock.
         Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
         advanced => advanced?,

@@ -230,7 +230,7 @@ async fn write(one: &Consumer, store: &dyn Pending<Tx = Tx>, tx: &mut Tx, action
             if store.settle(tx, &one.key(lease.id), lease.token).await?.is_none() {
                 return Ok(Answer::TooLate);
             }
-            one.store.write_effect(tx, &effect_of(lease.id)).await?;
+            one.store.fixture.write_effect(tx, &effect_of(lease.id)).await?;
             return Ok(Answer::Worked);
         }
     };

@@ -4,6 +4,7 @@
 //! Each waits ten seconds longer than the store's [`longest_wait`](Transactions::longest_wait) for an answer. They are
 //! as cancel safe as the methods of the store that they call.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -19,8 +20,9 @@ pub use crate::checkpoint::{Canary, CheckpointParts, CheckpointTable, GroupNotes
 #[doc(hidden)]
 pub use crate::checkpoint::{DatabaseName, Evidence, Numbers, Rereadable, Unexplained, heartbeat};
 pub use crate::early_end::{HandlerProgress, Remains, is_early_end};
+use crate::store::internal::{AnyStore, AnyUpkeep, Erased};
 pub use crate::telemetry::meter;
-use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};
+use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions, Upkeep};
 
 /// How timers and schedules are stored. Only for the crates of this project.
 #[doc(hidden)]
@@ -165,6 +167,20 @@ pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
 /// something else.
 pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
     inbox.relatives.read(inbox.group(), source)
+}
+
+/// Returns the same inbox without the type of its store.
+#[doc(hidden)]
+pub fn erase<S: Transactions>(inbox: &Inbox<S>) -> Inbox<AnyStore> {
+    let store = Arc::new(Erased(Arc::clone(&inbox.store)));
+    inbox.with_store::<AnyStore>(Erased(store))
+}
+
+/// Like [`erase`], for purges.
+#[doc(hidden)]
+pub fn erase_upkeep<S: Upkeep>(inbox: &Inbox<S>) -> Inbox<AnyUpkeep> {
+    let store = Arc::new(Erased(Arc::clone(&inbox.store)));
+    inbox.with_store::<AnyUpkeep>(Erased(store))
 }
 
 fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {

@@ -1,10 +1,14 @@
 //! What the stores and tools of this project share. It is no contract: any version may change it.
 
+mod any_tx;
+mod erased;
 mod hooked;
 mod purge;
 mod single_forms;
 mod trial;
 
+pub use self::any_tx::AnyTx;
+pub use self::erased::{AnyStore, AnyUpkeep, Erased};
 pub use self::hooked::{Call, CallKind, Hook, Hooked};
 pub use self::purge::purge_in_steps;
 pub use self::single_forms::{lease_of, only};

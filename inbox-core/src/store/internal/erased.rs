@@ -1,0 +1,205 @@
+//! [`Erased`]: a store whose transactions have no type, so that the consumer and the conformance suite are compiled once.
+
+#![deny(
+    clippy::missing_trait_methods,
+    reason = "a default would silently replace what the store does"
+)]
+
+use std::error::Error as StdError;
+use std::fmt;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+
+use super::any_tx::AnyTx;
+use crate::store::{Due, UnfinishedEnqueues};
+use crate::{
+    Acquired, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key,
+    KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
+    RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, Take, Transactions,
+    Upkeep,
+};
+
+/// Forwards each method to the store `S`, but has [`AnyTx`] as its transaction. So all such stores fit one trait object.
+pub struct Erased<S: ?Sized>(pub Arc<S>);
+
+/// Any store with transactions. The trait object is wrapped again, because an inbox needs a sized store.
+pub type AnyStore = Erased<dyn Transactions<Tx = AnyTx>>;
+
+/// The same for [`Upkeep`], which not every store has.
+pub type AnyUpkeep = Erased<dyn Upkeep<Tx = AnyTx>>;
+
+/// Implements a trait by calling the listed methods on `$inner`. An argument `tx.get` is passed on as `tx.get()`.
+macro_rules! forward {
+    (
+        impl $trait:ident where S: $bound:ident, |$this:ident| $inner:expr;
+        { $($name:ident($($argument:ident $(.$convert:ident)?: $type:ty),*) -> $result:ty;)* }
+        $($items:tt)*
+    ) => {
+        #[async_trait]
+        impl<S: $bound + ?Sized> $trait for Erased<S> {
+            $($items)*
+
+            $(async fn $name(&self, $($argument: $type),*) -> Result<$result> {
+                let $this = self;
+                $inner.$name($($argument $(.$convert())?),*).await
+            })*
+        }
+    };
+}
+
+forward! {
+    impl InboxStore where S: InboxStore, |this| this.0; {
+        try_claim(tx.get: &mut AnyTx, group: &ConsumerGroup, delivery: Delivery) -> Claim;
+        try_claim_batch(tx.get: &mut AnyTx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<Claim>;
+        write_answer(tx.get: &mut AnyTx, key: &Key, answer: &[u8]) -> ();
+        find_answer(key: &Key) -> Option<Vec<u8>>;
+    }
+
+    type Tx = AnyTx;
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        self.0.checkpoints()
+    }
+}
+
+forward! {
+    impl Transactions where S: Transactions, |this| this.0; {
+        ready() -> ();
+        enqueue(tx.get: &mut AnyTx, message: &PendingMessage, delay: Duration) -> Enqueued;
+        enqueue_batch(tx.get: &mut AnyTx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;
+        rollback(tx.take: AnyTx) -> ();
+        commit(tx.take: AnyTx) -> ();
+        mark_processed(group: &ConsumerGroup, deliveries: &[Delivery]) -> ();
+        finish_batch(group: &ConsumerGroup, leases: &[Lease]) -> ();
+    }
+
+    async fn begin(&self) -> Result<AnyTx> {
+        self.0.begin().await.map(AnyTx::new)
+    }
+
+    async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(AnyTx, bool)> {
+        let (tx, is_new) = self.0.begin_with_claim(group, delivery).await?;
+        Ok((AnyTx::new(tx), is_new))
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut AnyTx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.0.unfinished_enqueues(tx.get())
+    }
+
+    fn limit_statements(&self, tx: &mut AnyTx, limit: Duration) {
+        self.0.limit_statements(tx.get(), limit);
+    }
+
+    fn can_begin_early(&self) -> bool {
+        self.0.can_begin_early()
+    }
+
+    fn largest_batch(&self) -> Option<NonZeroUsize> {
+        self.0.largest_batch()
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.0.pool_size()
+    }
+
+    #[allow(deprecated, reason = "every method is forwarded")]
+    fn max_transactions(&self) -> Option<NonZeroUsize> {
+        self.0.max_transactions()
+    }
+
+    fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+        self.0.classify(error)
+    }
+
+    fn longest_wait(&self) -> Duration {
+        self.0.longest_wait()
+    }
+
+    fn retention(&self) -> Option<Duration> {
+        self.0.retention()
+    }
+
+    fn pending(&self) -> Option<&dyn Pending<Tx = AnyTx>> {
+        self.0.pending()?;
+        Some(self)
+    }
+}
+
+forward! {
+    impl Upkeep where S: Upkeep, |this| this.0; {
+        schema_version() -> Option<SchemaVersion>;
+        check() -> Health;
+        find(key: &Key) -> Option<Record>;
+        groups() -> Vec<ConsumerGroup>;
+        count_records(group: &ConsumerGroup) -> RecordCounts;
+        count_old(group: &ConsumerGroup, older_than: Duration) -> u64;
+        record_ages(group: &ConsumerGroup) -> RecordAges;
+        newest_record_age(group: &ConsumerGroup) -> Duration;
+        keep_records_for(group: &ConsumerGroup, retention: Duration) -> ();
+        forget(key: &Key) -> bool;
+        purge(purge: &Purge) -> Purged;
+        setup() -> ();
+        setup_with_progress(progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> ();
+    }
+}
+
+forward! {
+    impl Pending where S: Transactions, |this| this.inner_pending()?; {
+        park(tx.get: &mut AnyTx, message: &PendingMessage, delay: Duration) -> bool;
+        park_batch(tx.get: &mut AnyTx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
+        settle(tx.get: &mut AnyTx, key: &Key, token: i64) -> Option<PendingState>;
+        settle_batch(tx.get: &mut AnyTx, group: &ConsumerGroup, leases: &[Lease]) -> Vec<Option<PendingState>>;
+        replace(tx.get: &mut AnyTx, key: &Key, new: Option<(&PendingMessage, Due)>) -> Option<PendingMessage>;
+        blocked_keys(tx.get: &mut AnyTx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
+        find_pending(key: &Key) -> Option<PendingMessage>;
+        list_pending(
+            group: &ConsumerGroup, state: Option<PendingState>, after: Option<&PendingMessage>, limit: u32
+        ) -> Vec<PendingMessage>;
+        scan_pending(group: &ConsumerGroup, page: ScanPage<'_>) -> Vec<Scanned>;
+        visit_pending(
+            group: &ConsumerGroup, since: SystemTime, visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send)
+        ) -> ();
+        count_pending(group: &ConsumerGroup) -> PendingCounts;
+        queues(group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Vec<KeyQueue>;
+        take(group: &ConsumerGroup, limit: u32, lease: Duration) -> Vec<PendingMessage>;
+        take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
+        acquire(key: &Key, lease: Duration) -> Acquired;
+        renew(key: &Key, token: i64, lease: Duration) -> bool;
+        renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
+        fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
+        release(key: &Key, token: i64) -> bool;
+        release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
+        retry(key: &Key) -> bool;
+        discard(key: &Key) -> bool;
+        change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
+        repair(repaired: &PendingMessage) -> bool;
+        postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
+        bring_forward(group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Vec<SystemTime>;
+        block(key: &Key, token: i64, error: &str) -> bool;
+        listen(group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> ();
+    }
+
+    fn can_replace(&self) -> bool {
+        self.0.pending().is_some_and(Pending::can_replace)
+    }
+
+    fn can_block_keys(&self) -> bool {
+        self.0.pending().is_some_and(Pending::can_block_keys)
+    }
+}
+
+impl<S: Transactions + ?Sized> Erased<S> {
+    fn inner_pending(&self) -> Result<&dyn Pending<Tx = S::Tx>> {
+        let unsupported = || Error::new(ErrorKind::Unsupported, "the store keeps no pending messages");
+        self.0.pending().ok_or_else(unsupported)
+    }
+}
+
+impl<S: ?Sized> fmt::Debug for Erased<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Erased").finish_non_exhaustive()
+    }
+}
